@@ -17,9 +17,9 @@ use torc_node::node::Cuts;
 use crate::args::ServeArgs;
 use crate::exit::Usage;
 
-/// How often a thread that has nothing to do lets others go first before it sleeps. Where processors are busy, more
-/// has come for it by then, and it goes on without having to be woken up; where they are not, this takes a microsecond.
-const TURNS_GIVEN: u32 = 5;
+/// Tasks that a busy thread runs before it looks at sockets and timers again: enough for a batch of requests to get
+/// through the node before the next one is read. With tokio's 61, batches are cut into pieces.
+const EVENT_INTERVAL: u32 = 255;
 /// Time that an orphan has to stop in order before it is ended.
 const ORPHAN_STOP_MAX: Duration = Duration::from_secs(12);
 
@@ -38,7 +38,10 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         .enable_all()
         // Where that is not to be had the node works all the same.
         .on_thread_start(|| drop(torc_timeslice::request(torc_timeslice::SHORTEST)))
-        .on_thread_park(|| (0..TURNS_GIVEN).for_each(|_| thread::yield_now()))
+        // Where processors are busy, more has come for the thread when the others have had their turn, and it goes on
+        // without having to be woken up; where they are not, this takes less than a microsecond.
+        .on_thread_park(thread::yield_now)
+        .event_interval(EVENT_INTERVAL)
         .build()
         .context("cannot start the runtime")?;
     runtime.block_on(async {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -124,6 +125,7 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
             _ = outlets.submissions.recv_many(&mut submissions, BATCH_MAX), if !outlets.submissions.is_closed() => {}
             () = &mut alarm => {}
         }
+        let_others_run().await;
         drain(&mut outlets, &mut mail, &mut peers, &mut submissions);
         let now = task.tools.handle.now();
         task.tools.handle.on_turn(task.tools.index, now);
@@ -146,6 +148,22 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
         task.commit_all(now);
         task.answer_drains();
     }
+}
+
+/// Goes behind the tasks that are ready to run, so that what they bring shares one turn, one commit and one datagram.
+///
+/// tokio runs a task that was just woken before all others (its LIFO slot): a shard would take each request alone,
+/// however many connections have one. `yield_now` would also wait for a look at the sockets, a system call each turn.
+async fn let_others_run() {
+    let mut has_waited = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// Takes what else waits already: one turn for all of it.
@@ -462,5 +480,27 @@ impl Task {
                 let _ = done.send(());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The order in which tokio runs tasks is no promise of its: this notices when it changes.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn requests_of_all_tasks_that_are_ready_share_one_turn() {
+        const CONNECTIONS: usize = 20;
+        let shard = tokio::spawn(async {
+            let (submit, mut submissions) = mpsc::unbounded_channel();
+            for _ in 0..CONNECTIONS {
+                let submit = submit.clone();
+                tokio::spawn(async move { submit.send(()) });
+            }
+            submissions.recv().await;
+            let_others_run().await;
+            1 + submissions.len()
+        });
+        assert_eq!(shard.await.unwrap(), CONNECTIONS);
     }
 }

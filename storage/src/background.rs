@@ -1,70 +1,119 @@
-//! RocksDB's compactions give way to requests.
+//! RocksDB's flushes and compactions give way to requests.
 //!
-//! A compaction has time; a request has not. Where both want the same processors, the scheduler is told so.
-//! RocksDB itself offers only the lowest priority of all (`LowerThreadPoolCPUPriority`, nice 19), with
-//! which compactions stand still on a busy machine until RocksDB stops the writes.
+//! A compaction has time; a request has not. Where both want the same processors, the threads that write tables take a
+//! smaller share of them, and take it in short turns: a priority alone decides how often such a thread gets a processor,
+//! but then it keeps it until the kernel's next tick, up to 4 ms at 250 Hz (docs/adr/0048).
+//!
+//! RocksDB itself offers only the lowest priority of all (`LowerThreadPoolCPUPriority`, nice 19), with which
+//! compactions stand still on a busy machine until RocksDB stops the writes.
 
-use std::{fs, io};
+use std::cell::Cell;
+use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, setpriority_process};
+use rocksdb::SliceTransform;
+use rustix::process::setpriority_process;
 
 /// RocksDB's threads by the begin of their names, and the priority that each kind gets: those that compact
 /// have about a tenth of the weight of a thread that serves requests, those that flush a third
 /// (`sched_prio_to_weight` of Linux). Writes wait for a flush when the next write buffer is full before it
 /// is done. Source: `BGThreadWrapper` and `StartBGThreads` in threadpool_imp.cc 11.8.
 const THREADS: [(&str, i32); 2] = [("rocksdb:low", 10), ("rocksdb:high", 5)];
+/// For how long such a thread works before it lets others go first.
+const TURN: Duration = Duration::from_micros(200);
 
-/// Lowers the priority of the threads of this process that compact and flush; answers whether there were
-/// threads of both kinds. RocksDB starts them when it needs them first.
-///
-/// # Errors
-/// When the system does not tell which threads there are, or does not let their priority be changed.
-pub(crate) fn give_way() -> io::Result<bool> {
-    let mut found = [false; THREADS.len()];
-    for task in fs::read_dir("/proc/self/task")? {
-        let task = task?;
-        // Threads end at any time.
-        let Ok(name) = fs::read_to_string(task.path().join("comm")) else {
-            continue;
-        };
-        let id = task.file_name().to_str().and_then(|id| id.parse().ok());
-        let kind = THREADS.iter().position(|(kind, _)| name.starts_with(kind));
-        if let (Some(id), Some(kind)) = (id.and_then(Pid::from_raw), kind) {
-            setpriority_process(Some(id), THREADS[kind].1)?;
-            found[kind] = true;
-        }
+thread_local! {
+    /// When this thread's turn began; `None` for a thread that is not RocksDB's.
+    static TURN_BEGAN: Cell<Option<Instant>> = Cell::new(step_back().then(Instant::now));
+}
+
+/// A prefix extractor by which no key has a prefix, so that filters and reads are the same as without it. It is the one
+/// callback of RocksDB's C interface that flushes and compactions both make for each key that they write, and they hold
+/// no lock then (`FullFilterBlockBuilder::Add` in full_filter_block.cc 11.8).
+pub(crate) fn between_keys() -> SliceTransform {
+    let has_prefix = |_: &[u8]| {
+        take_turns();
+        false
+    };
+    SliceTransform::create("torc.no-prefix", |key| key, Some(has_prefix))
+}
+
+fn take_turns() {
+    if TURN_BEGAN.get().is_some_and(|at| at.elapsed() >= TURN) {
+        std::thread::yield_now();
+        TURN_BEGAN.set(Some(Instant::now()));
     }
-    Ok(found == [true; THREADS.len()])
+}
+
+/// Lowers the priority of the calling thread if it is one of RocksDB's; answers whether it is.
+fn step_back() -> bool {
+    let name = rustix::thread::name().unwrap_or_default();
+    let is_it = |(kind, _): &(&str, i32)| name.to_bytes().starts_with(kind.as_bytes());
+    let Some((kind, nice)) = THREADS.into_iter().find(is_it) else {
+        return false;
+    };
+    if let Err(error) = setpriority_process(Some(rustix::thread::gettid()), nice) {
+        tracing::info!(kind, %error, "tables are written with the priority of requests: the system did not let it be lowered");
+    }
+    // A thread that lets others go first may be charged for the rest of its slice, so there is to be no rest. Kernels
+    // that know no such slices charge nothing.
+    let _ = torc_timeslice::request(TURN);
+    true
 }
 
 #[cfg(test)]
 mod tests {
+    use std::{fs, thread};
+
+    use rustix::process::{Pid, getpriority_process};
+
     use super::*;
+    use crate::schema::RECORDS;
+    use crate::testing::Writer;
+    use crate::{Options, Store};
+
+    /// Of this process's threads whose names begin so.
+    fn priorities(kind: &str) -> Vec<i32> {
+        let of = |task: fs::DirEntry| {
+            let name = fs::read_to_string(task.path().join("comm")).ok()?;
+            let id = Pid::from_raw(task.file_name().to_str()?.parse().ok()?);
+            getpriority_process(id)
+                .ok()
+                .filter(|_| name.starts_with(kind))
+        };
+        let tasks = fs::read_dir("/proc/self/task").unwrap();
+        tasks.flatten().filter_map(of).collect()
+    }
 
     #[test]
-    fn threads_in_the_background_give_way_and_no_others() {
-        let (tell, told) = std::sync::mpsc::channel();
-        let threads = THREADS.map(|(kind, _)| {
-            let (to_end, ended) = std::sync::mpsc::channel::<()>();
-            let tell = tell.clone();
-            let wait = std::thread::Builder::new()
-                .name(format!("{kind}7"))
-                .spawn(move || {
-                    tell.send(rustix::thread::gettid()).unwrap();
-                    let _ = ended.recv();
-                })
-                .unwrap();
-            (told.recv().unwrap(), to_end, wait)
-        });
-        let priority = |of| rustix::process::getpriority_process(Some(of)).unwrap();
-        let own = rustix::thread::gettid();
-        let before = priority(own);
-        assert!(give_way().unwrap());
-        for ((id, to_end, wait), (kind, nice)) in threads.into_iter().zip(THREADS) {
-            assert_eq!(priority(id), nice, "{kind}");
-            drop(to_end);
-            wait.join().unwrap();
+    fn threads_that_flush_and_compact_give_way_and_no_others() {
+        let usual = getpriority_process(None).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let mut options = Options::new(folder.path().join("data"));
+        options.reserve = 0;
+        let (store, _) = Store::open(options).unwrap();
+        let (db, records) = (&store.inner().db, store.inner().family(RECORDS));
+        let mut writer = Writer::new(&store);
+        for version in 1..=2 {
+            writer.write(version).unwrap();
+            db.flush_cf(records).unwrap();
         }
-        assert_eq!(priority(own), before);
+        db.compact_range_cf(records, None::<&[u8]>, None::<&[u8]>);
+        for (kind, nice) in THREADS {
+            assert!(priorities(kind).contains(&nice), "{kind}");
+        }
+        assert_eq!(priorities("torc-commit").into_iter().max(), Some(usual));
+    }
+
+    #[test]
+    fn a_turn_ends_when_its_time_is_over() {
+        let work = || {
+            let first = TURN_BEGAN.get().expect("it takes turns");
+            while first.elapsed() < TURN {}
+            take_turns();
+            assert!(TURN_BEGAN.get() >= Some(first + TURN));
+        };
+        let named = thread::Builder::new().name("rocksdb:low".to_owned());
+        named.spawn(work).unwrap().join().unwrap();
+        assert_eq!(TURN_BEGAN.get(), None, "other threads take none");
     }
 }

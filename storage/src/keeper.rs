@@ -1,5 +1,5 @@
-//! The keeper: syncs the mark, and under [`Durability::Interval`] the log, beside the committer; has compactions give
-//! way to requests, and notices when there are none any more.
+//! The keeper: syncs the mark, and under [`Durability::Interval`] the log, beside the committer; notices when
+//! there are no compactions any more.
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::background;
 use crate::backlog::Backlog;
 use crate::error::FatalStep;
 use crate::options::Durability;
@@ -57,7 +56,6 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
     let mut mark_due = Instant::now() + TICK;
     let mut log_due = interval.map(|every| Instant::now() + every);
     let mut look_due = Instant::now();
-    let mut give_way = true;
     let mut backlog = Backlog::default();
     loop {
         let next = log_due.map_or(mark_due, |due| due.min(mark_due));
@@ -87,12 +85,6 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
         if Instant::now() >= look_due {
             look_due = Instant::now() + LOOK_EVERY;
             inner.space.note_stuck(backlog.look(&inner));
-            // Until RocksDB has started all of its threads.
-            give_way = give_way
-                && !background::give_way().unwrap_or_else(|error| {
-                    tracing::info!(%error, "compactions run with the priority of requests: the system did not let it be lowered");
-                    true
-                });
         }
     }
 }

@@ -7,6 +7,7 @@ use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options as Rocks,
 };
 
+use crate::background;
 use crate::merge;
 use crate::options::Options;
 use crate::schema::{CHANGES, HINTS, RECORDS};
@@ -17,6 +18,8 @@ const SUCCESSIVE_MERGES_MAX: usize = 16;
 /// Has them folded also when the value before them must be read from a table first. Otherwise each further write of
 /// such a key would go through all of its operands, find that value missing, and add one more.
 const ALWAYS_FOLD: &str = "strict_max_successive_merges=true";
+/// Has iterators go through all keys in order, as they do where there is no prefix extractor.
+const TOTAL_ORDER: &str = "prefix_seek_opt_in_only=true";
 /// Write buffer of the families that see few bytes.
 const SMALL_BUFFER: usize = 1 << 20;
 /// Tables of level 0 that start a compaction (RocksDB's default, named because sizes follow from it).
@@ -57,6 +60,8 @@ pub(crate) fn database(options: &Options) -> Rocks {
     let files = options.open_tables.max(64) + 10;
     rocks.set_max_open_files(i32::try_from(files).unwrap_or(i32::MAX));
     rocks.set_bytes_per_sync(1 << 20);
+    // A system call that writes RocksDB's usual megabyte keeps a processor from requests for milliseconds.
+    rocks.set_writable_file_max_buffer_size(128 << 10);
     rocks.set_max_log_file_size(LOG_FILE_BYTES);
     rocks.set_keep_log_file_num(4);
     rocks.set_log_level(LogLevel::Info);
@@ -66,6 +71,8 @@ pub(crate) fn database(options: &Options) -> Rocks {
     // Counters without timers: the clock is what makes statistics dear.
     rocks.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
     rocks
+        .get_options_from_string(TOTAL_ORDER)
+        .expect("RocksDB knows the option")
 }
 
 /// Options of one column family.
@@ -73,6 +80,7 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     let mut rocks = Rocks::default();
     rocks.set_block_based_table_factory(&tables(cache));
     rocks.set_compression_type(DBCompressionType::Lz4);
+    rocks.set_prefix_extractor(background::between_keys());
     // Writes are slowed down, and never stopped for good: see `backlog`.
     rocks.set_level_zero_slowdown_writes_trigger(TABLES_SLOW as i32);
     rocks.set_level_zero_stop_writes_trigger(i32::MAX);

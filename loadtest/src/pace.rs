@@ -106,7 +106,7 @@ impl Iterator for Schedule {
 #[derive(Debug)]
 pub(crate) struct Ticker {
     timer: TimerFd,
-    /// The same timer, as the runtime waits for it: what expires is read from it as from a pipe.
+    /// The same timer, as the runtime waits for it: it becomes readable, like a pipe.
     rings: pipe::Receiver,
 }
 
@@ -130,12 +130,11 @@ impl Ticker {
             let expiration = Expiration::OneShot(wait.into());
             self.timer.set(expiration, TimerSetTimeFlags::empty())?;
             self.rings.readable().await?;
-            // How often it has expired; when it has not, the loop waits again.
-            let mut times = [0; 8];
-            match self.rings.try_read(&mut times) {
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
-                _ => {}
-            }
+            // Setting the timer forgets that it has expired, so nothing need be read: only the runtime is told to wait
+            // for the next time.
+            let _ = self
+                .rings
+                .try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }
     }
 }

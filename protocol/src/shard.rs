@@ -89,6 +89,12 @@ impl Shard {
         }
     }
 
+    /// The hash trees as they would be written down now, by bucket and partition, in that order; for checkers. They do
+    /// not know of writes that are on their way to disk.
+    pub fn trees(&self) -> impl Iterator<Item = ((BucketId, PartitionId), Bytes)> {
+        self.core.trees.encode()
+    }
+
     /// Takes over what an earlier life has stored under [`crate::store::StateKey::Floor`]. To be called before
     /// anything happens.
     pub fn restore_floor(&mut self, bucket: BucketId, partition: PartitionId, bytes: &[u8]) {

@@ -305,7 +305,7 @@ impl World {
         }
     }
 
-    /// Whether that message is lost because of what it says: of a floor, or the same question of a read again.
+    /// Whether that message is lost because of what it says: of a floor, a write, or a read's question again.
     pub(crate) fn loses(&mut self, node: usize, to: NodeId, message: &PeerMessage) -> bool {
         let permille = match &message.body {
             PeerBody::Floor(message) => {
@@ -316,7 +316,12 @@ impl World {
                     FloorBody::Ask(FloorAsk::Inherit | FloorAsk::Raise { .. })
                         | FloorBody::Answer(FloorAnswer::Closed { .. })
                 );
+                let raises = matches!(message.body, FloorBody::Ask(FloorAsk::Raise { .. }));
                 self.faults.floor_loss * if late { 2 } else { 1 }
+                    + if raises { self.faults.raise_loss } else { 0 }
+            }
+            PeerBody::Request(request) if matches!(request.kind, RequestKind::Write { .. }) => {
+                self.faults.write_loss
             }
             PeerBody::Request(request) if self.faults.again > 0 => {
                 let reads = matches!(request.kind, RequestKind::Read { .. });

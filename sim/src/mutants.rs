@@ -4,7 +4,7 @@ use torc_protocol::mutant::Mutant;
 
 use crate::check::Invariant;
 
-/// Invariants of which a mutant breaks one first; none where worlds cannot show it yet.
+/// Invariants of which a mutant breaks one first.
 #[must_use]
 pub fn broken(mutant: Mutant) -> &'static [Invariant] {
     use Invariant as I;
@@ -89,10 +89,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ClosesNotAwaited
         | Mutant::RoleWithoutCloses
         | Mutant::FloorOverwritten => &[I::Floors],
-        Mutant::TreesSavedEarly => &[I::Converge],
-        // The one takes an owner that is alone with its floor, and silent the second time that it is asked; the other
-        // a member that gains partitions, crashes before it has stored that, and has a write by then which the owner
-        // lacks that it copies from later on.
-        Mutant::FloorOfNoAnswer | Mutant::BlankAfterCrash => &[],
+        Mutant::TreesSavedEarly | Mutant::BlankAfterCrash => &[I::Converge],
+        Mutant::FloorOfNoAnswer => &[I::Order, I::Readable],
     }
 }

@@ -39,6 +39,7 @@ mod node;
 mod shards;
 mod stop;
 mod text;
+mod trees;
 
 /// The bucket that is there all the time.
 pub(crate) const BUCKET: BucketId = BucketId(1);

@@ -39,12 +39,7 @@ mod aside {
 
     #[test]
     fn every_deliberate_bug_is_found() {
-        let shown: Vec<Mutant> = Mutant::ALL
-            .iter()
-            .copied()
-            .filter(|mutant| !broken(*mutant).is_empty())
-            .collect();
-        let (first, second) = shown.split_at(shown.len() / 2);
+        let (first, second) = Mutant::ALL.split_at(Mutant::ALL.len() / 2);
         let search = |mutants: &[Mutant]| -> Vec<(Mutant, Option<(u64, Violation)>)> {
             mutants
                 .iter()

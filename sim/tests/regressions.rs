@@ -4,7 +4,7 @@
 use torc_sim::{Plan, run};
 
 /// Seed, operations, and what it once showed.
-const SEEDS: [(u64, u64, &str); 26] = [
+const SEEDS: [(u64, u64, &str); 27] = [
     (3, 500, "a late promise was blamed on its sender"),
     (
         64,
@@ -66,6 +66,11 @@ const SEEDS: [(u64, u64, &str); 26] = [
         6_031,
         5_000,
         "the checkers knew no deletion that a read still answered by when something newer had outdone it",
+    ),
+    (
+        448,
+        1_000,
+        "a hash tree was checked while its shard had not heard that a tombstone was gone",
     ),
     (13_140, 5_000, "a simulated disk tore batches apart"),
     (

@@ -152,11 +152,8 @@ impl World {
         if self.plan.forgets() {
             return;
         }
-        // Known gap: a replica that restarts does not know that it has stored a version from a clock that was
-        // ahead by more than the drift, and then does not tell an older write that it lost (seed 100709).
-        // And an owner that has lost records acknowledges a write without knowing what it lost to.
-        let gap = self.plan.faults.jumps > 0 && self.plan.faults.crashes > 0
-            || self.cut_at.is_some_and(|at| at >= op.begun)
+        // An owner that has lost records acknowledges a write without knowing what it lost to.
+        let gap = self.cut_at.is_some_and(|at| at >= op.begun)
             || !placed.view.config.recovering.is_empty();
         let floor = op.floor(key);
         let again = written.queued && floor.seen_by(&parts) == Some(digest.version);

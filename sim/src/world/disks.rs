@@ -240,6 +240,7 @@ impl World {
         } else {
             if let Some(slot) = self.slot(at) {
                 slot.drain.ends(id);
+                slot.open_commits -= 1;
             }
             self.input_if_alive(at, Input::Committed(id, result));
         }

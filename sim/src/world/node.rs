@@ -51,6 +51,8 @@ pub(crate) struct Slot {
     pub(crate) drained: RingVersion,
     /// Its records on their way to disk.
     pub(super) drain: Drain,
+    /// Commits of any kind whose outcome it has not heard.
+    pub(super) open_commits: usize,
     /// Hints waiting by target, as last told.
     pub(crate) waiting: BTreeMap<NodeId, u64>,
 }
@@ -352,6 +354,7 @@ impl World {
             placed: None,
             drained: RingVersion(0),
             drain: Drain::default(),
+            open_commits: 0,
             waiting,
         });
     }

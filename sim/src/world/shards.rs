@@ -76,7 +76,11 @@ impl World {
             }
         }
         let Some(slot) = self.slot(at) else { return };
+        let is_joint = matches!(&input, Input::Config(view) if view.config.target.is_some());
         slot.shard.handle(now, input);
+        if is_joint {
+            self.check_kept_trees(at);
+        }
         while let Some(output) = self.slot(at).and_then(|slot| slot.shard.next_output()) {
             self.output(at, output);
         }
@@ -120,6 +124,9 @@ impl World {
                         .any(|w| matches!(w, Write::Merge { .. }))
                 {
                     slot.drain.begins(id, placed.view.config.ring_version);
+                }
+                if let Some(slot) = self.slot(at) {
+                    slot.open_commits += 1;
                 }
                 self.commit(at, id, batch);
             }

@@ -1,14 +1,12 @@
 //! Nodes that are stopped in order, as their shell does it: no new request, then no open one, then no message, then
 //! no write; and the hash trees are there for the next life.
 
-use torc_protocol::merkle::{Span, Tree, TreeKey};
 use torc_protocol::shard_io::Input;
 use torc_protocol::store::StateKey;
 use torc_protocol::time::MS;
 
-use super::node::{Place, SECRET};
+use super::node::Place;
 use super::{Ev, World};
-use crate::check::trees;
 
 /// How far a node has come with it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,7 +41,7 @@ impl World {
             this.stopping = Stopping::Saving;
             self.input_all(node, || Input::Save);
         } else {
-            self.check_trees(node);
+            self.check_saved_trees(node);
             self.nodes[node].disk.close(&mut self.rng);
             self.note(format_args!("n{node} has stopped"));
             self.down(node);
@@ -58,29 +56,6 @@ impl World {
             self.input(Place { node, life, shard }, input());
         }
         self.schedule(5 * MS, Ev::Stop { node, life });
-    }
-
-    /// What a node has written down of its copies is what it holds.
-    fn check_trees(&mut self, node: usize) {
-        // A second value under an equal version is found by reading everything again.
-        if self.plan.faults.twins > 0 {
-            return;
-        }
-        let (this, bits) = (&self.nodes[node], self.plan.bits);
-        let store = &this.disk.visible;
-        let key = TreeKey::new(&SECRET);
-        let all = store.states.iter().try_for_each(|(at, bytes)| {
-            let StateKey::Tree(bucket, partition) = *at else {
-                return Ok(());
-            };
-            let tree = Tree::decode(bytes.clone()).unwrap_or(Tree::blank(0));
-            let (first, last) = (partition.first_token(bits), partition.last_token(bits));
-            let floor = store.floor(bucket, partition);
-            let records = store.between(bucket, first, last);
-            let span = Span { partition, bits };
-            trees::holds((this.member.id, span, floor), &tree, &key, records)
-        });
-        self.check(all);
     }
 
     /// The shards of a new life take over the trees that the last one wrote down. These are gone from disk before

@@ -257,6 +257,12 @@ impl Put {
         }
     }
 
+    /// Its bucket is gone. Owners that do not know that yet may have the write and show it, so the outcome is unknown.
+    pub(crate) fn abandon(&mut self, core: &mut Core) {
+        self.doubt = true;
+        self.fail(core);
+    }
+
     fn fail(&mut self, core: &mut Core) {
         let (required, received) = (self.tally.required(), self.tally.received());
         // An owner that has not answered may have the write all the same.

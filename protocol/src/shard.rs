@@ -361,6 +361,10 @@ impl Shard {
             return;
         };
         op.disarm(&mut self.core);
+        if let Op::Put(put) = &mut op {
+            put.abandon(&mut self.core);
+            return;
+        }
         let (ask, caller) = op.caller();
         caller.answer(
             &mut self.core,

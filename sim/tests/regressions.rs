@@ -4,7 +4,7 @@
 use torc_sim::{Plan, run};
 
 /// Seed, operations, and what it once showed.
-const SEEDS: [(u64, u64, &str); 27] = [
+const SEEDS: [(u64, u64, &str); 28] = [
     (3, 500, "a late promise was blamed on its sender"),
     (
         64,
@@ -71,6 +71,11 @@ const SEEDS: [(u64, u64, &str); 27] = [
         448,
         1_000,
         "a hash tree was checked while its shard had not heard that a tombstone was gone",
+    ),
+    (
+        101_241,
+        5_000,
+        "a write whose bucket was deleted meanwhile was said to have no effect, and was read",
     ),
     (13_140, 5_000, "a simulated disk tore batches apart"),
     (

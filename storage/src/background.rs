@@ -64,6 +64,7 @@ fn step_back() -> bool {
 mod tests {
     use std::{fs, thread};
 
+    use rocksdb::{BottommostLevelCompaction, CompactOptions};
     use rustix::process::{Pid, getpriority_process};
 
     use super::*;
@@ -93,11 +94,13 @@ mod tests {
         let (store, _) = Store::open(options).unwrap();
         let (db, records) = (&store.inner().db, store.inner().family(RECORDS));
         let mut writer = Writer::new(&store);
-        for version in 1..=2 {
-            writer.write(version).unwrap();
-            db.flush_cf(records).unwrap();
+        writer.write(1).unwrap();
+        // The first one flushes, and may only move the table to the last level; the second one writes it anew.
+        let mut anew = CompactOptions::default();
+        anew.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        for _ in 0..2 {
+            db.compact_range_cf_opt(records, None::<&[u8]>, None::<&[u8]>, &anew);
         }
-        db.compact_range_cf(records, None::<&[u8]>, None::<&[u8]>);
         for (kind, nice) in THREADS {
             assert!(priorities(kind).contains(&nice), "{kind}");
         }

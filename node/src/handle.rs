@@ -542,7 +542,8 @@ impl Handle {
     pub async fn submit(&self, request: ClientRequest) -> ClientReply {
         match &self.side().cache {
             None => self.dispatch(request).await,
-            Some(cache) => self.submit_beside(cache, request, false).await.0,
+            // In a box, or requests without a cache would carry the room for it.
+            Some(cache) => Box::pin(self.submit_beside(cache, request, false)).await.0,
         }
     }
 

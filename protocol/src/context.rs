@@ -13,6 +13,8 @@
 //!
 //! Source: Preguiça, Baquero et al., "Dotted Version Vectors" (2010), for contexts in place of clocks.
 
+use std::fmt::Write as _;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::BufMut;
@@ -228,10 +230,14 @@ fn dots_of(body: &[u8]) -> Result<Causal, ContextError> {
 /// The entity tag of a state, quotes included: `"hlc-node-hash"`, each of 16 hexadecimal digits.
 #[must_use]
 pub fn etag(digest: Digest) -> String {
-    format!(
+    // With room for all of it: `format!` would grow the text three times, for each answer.
+    let mut text = String::with_capacity(3 * 16 + 4);
+    let _ = write!(
+        text,
         "\"{:016x}-{:016x}-{:016x}\"",
         digest.version.hlc.0, digest.version.node.0, digest.hash
-    )
+    );
+    text
 }
 
 /// The state in an entity tag, with or without quotes and the prefix of a weak one; `None` for tags that

@@ -7,6 +7,7 @@
 //! Invariant: bytes of a response of ours are never looked into, so no stored value can be mistaken for
 //! such a refusal. The phase decides, not the content.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -27,6 +28,8 @@ pub(super) const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Bytes of an answer that its peer has to take in the time that it may keep one waiting.
 pub(super) const PIECE: usize = 64 << 10;
+/// Head and body of an answer are copied together up to so many bytes.
+const JOINED_BYTES_MAX: usize = 4 << 10;
 
 const IDLE: u8 = 0;
 const HEAD: u8 = 1;
@@ -408,6 +411,22 @@ fn is_cut(line: &[u8]) -> bool {
     is_request && words.next().is_some_and(|target| target.contains(&b'#'))
 }
 
+/// The bytes of all slices, where that takes no copy or a short one. One piece goes to the socket by `send`; `writev`
+/// takes the longer way through the kernel's layer of files.
+fn in_one_piece<'a>(slices: &'a [IoSlice<'_>]) -> Option<Cow<'a, [u8]>> {
+    if let [only] = slices {
+        return Some(Cow::Borrowed(only));
+    }
+    let len = slices.iter().map(|slice| slice.len()).sum();
+    (len <= JOINED_BYTES_MAX).then(|| {
+        let mut joined = Vec::with_capacity(len);
+        for slice in slices {
+            joined.extend_from_slice(slice);
+        }
+        Cow::Owned(joined)
+    })
+}
+
 impl AsyncRead for Guarded {
     fn poll_read(
         self: Pin<&mut Self>,
@@ -460,7 +479,11 @@ impl AsyncWrite for Guarded {
         if this.replacement.is_some() || this.is_refusal(first) {
             return this.replace(cx, first);
         }
-        let result = Pin::new(&mut this.stream).poll_write_vectored(cx, slices);
+        let stream = Pin::new(&mut this.stream);
+        let result = match in_one_piece(slices) {
+            Some(bytes) => stream.poll_write(cx, &bytes),
+            None => stream.poll_write_vectored(cx, slices),
+        };
         this.on_write(result)
     }
 
@@ -488,7 +511,16 @@ impl AsyncWrite for Guarded {
 
 #[cfg(test)]
 mod tests {
-    use super::is_cut;
+    use super::*;
+
+    #[test]
+    fn short_answers_are_joined_and_long_ones_never_copied() {
+        let long = [0; JOINED_BYTES_MAX + 1];
+        let [head, none, body, long] = [&b"head "[..], b"", b"body", &long].map(IoSlice::new);
+        assert_eq!(*in_one_piece(&[head, none, body]).unwrap(), *b"head body");
+        assert_eq!(in_one_piece(&[head, long]), None);
+        assert!(matches!(in_one_piece(&[long]), Some(Cow::Borrowed(_))));
+    }
 
     #[test]
     fn only_the_target_of_a_request_is_looked_at() {

@@ -353,7 +353,7 @@ async fn store(
         }
         let at = (target.bucket, target.key.clone());
         let what = (value, query.quorum, context);
-        let taken = writes::accept(call, queue, at, what, time).await?;
+        let taken = Box::pin(writes::accept(call, queue, at, what, time)).await?;
         let mut response = writes::accepted(&taken);
         stamp(
             response.headers_mut(),

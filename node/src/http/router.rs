@@ -157,19 +157,20 @@ async fn dispatch(
         _ => {}
     }
     let handle = call.handle();
+    // All but keys in boxes: a future is as large as its largest branch, and is moved for each request.
     match route {
         Route::Key => keys::serve(call, body).await,
-        Route::Batch => batch::serve(call, body).await,
-        Route::Compatible => compat::serve(call, body).await,
-        Route::BucketInfo => operate::bucket(call, body).await,
-        Route::RingPlan => operate::plan(call, body).await,
-        Route::RingCommit => operate::commit(call, body).await,
-        Route::RingAbort => operate::abort(call, body).await,
-        Route::Writes | Route::Write => writes::serve(call, body).await,
+        Route::Batch => Box::pin(batch::serve(call, body)).await,
+        Route::Compatible => Box::pin(compat::serve(call, body)).await,
+        Route::BucketInfo => Box::pin(operate::bucket(call, body)).await,
+        Route::RingPlan => Box::pin(operate::plan(call, body)).await,
+        Route::RingCommit => Box::pin(operate::commit(call, body)).await,
+        Route::RingAbort => Box::pin(operate::abort(call, body)).await,
+        Route::Writes | Route::Write => Box::pin(writes::serve(call, body)).await,
         // What nobody reads is not to be kept for as long as an answer takes.
         Route::Bucket => {
             drop(body);
-            list::serve(call).await
+            Box::pin(list::serve(call)).await
         }
         Route::None => Err(nothing_here(call)),
         Route::Repair => admin::repair(call),
@@ -190,12 +191,12 @@ async fn dispatch(
         Route::RingOwners => admin::owners(call),
         Route::RingVerify => {
             drop(body);
-            verify::verify(call).await
+            Box::pin(verify::verify(call)).await
         }
         Route::Cluster => admin::cluster(call),
         Route::RingChange => {
             drop(body);
-            operate::change(call).await
+            Box::pin(operate::change(call)).await
         }
         Route::Buckets => operate::buckets(call),
     }
@@ -274,5 +275,22 @@ struct Text<'a>(&'a Bytes);
 impl std::fmt::Display for Text<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(std::str::from_utf8(self.0).unwrap_or("-"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_future_of_a_request_stays_small() {
+        fn bytes<F>(_: fn(Guard, Side, Request<Incoming>) -> F) -> usize {
+            size_of::<F>()
+        }
+        let bytes = bytes(serve);
+        assert!(
+            bytes <= 3 << 10,
+            "{bytes} bytes: box what is seldom awaited"
+        );
     }
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -262,7 +263,7 @@ async fn connection(
     };
     let requests = service_fn(|request| {
         let guard = Guard::new(Arc::clone(facade), Arc::clone(&conn));
-        async move { Ok::<_, Infallible>(router::serve(guard, side, request).await) }
+        router::serve(guard, side, request).map(Ok::<_, Infallible>)
     });
     let mut watched = Watched {
         conn: &conn,

@@ -3,7 +3,6 @@
 
 import contextlib
 import datetime
-import importlib.util
 import io
 import json
 import math
@@ -15,7 +14,9 @@ from pathlib import Path
 # Nothing is left beside the sources.
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(Path(__file__).parent))
+sys.path.insert(0, str(Path(__file__).parent / "../scripts/bench"))
 import cost  # noqa: E402
+import regress  # noqa: E402
 
 TODAY = datetime.date(2026, 12, 1)
 BENCH = {
@@ -156,11 +157,6 @@ class CostTest(unittest.TestCase):
 
     def test_what_the_bench_writes_is_what_is_read(self):
         # The bench's own code makes the rows, with a load and servers that are not there.
-        place = Path(__file__).parent / "../scripts/bench/regress.py"
-        spec = importlib.util.spec_from_file_location("regress", place)
-        regress = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(regress)
-
         class Servers:
             looked = 0
 
@@ -174,7 +170,7 @@ class CostTest(unittest.TestCase):
 
         bench = regress.Bench("", str(self.folder))
         bench.run = lambda *_, **__: {
-            "operations": 1000, "throughput": 1000.0, "errors": 0, "missing": 0, "latency_us": {"p50": 1, "p99": 2},
+            "operations": 1000, "throughput": 1000.0, "errors": 0, "missing": 0, "stolen": 0, "latency_us": {"p50": 1, "p99": 2},
             "instrument": {"cpu_us_per_operation": 10, "context_switches_per_operation": 0.1},
         }
         with contextlib.redirect_stdout(io.StringIO()):
@@ -192,7 +188,7 @@ class CostTest(unittest.TestCase):
             self.assertEqual(result["measured"]["put_peer_bytes"], 2000)
             self.assertEqual(result["measured"]["rss_mib"], 100)
         # And the rows that it names are those that the bench measures.
-        source = place.read_text()
+        source = Path(regress.__file__).read_text()
         for row in ['f"put quorum, {durability}"', '"get quorum, os"', '"get one, os"']:
             self.assertIn(f"bench.measure({row}", source)
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -171,4 +171,21 @@ fn no_load_goes_to_another_machine_by_accident() {
             "{said}"
         );
     }
+}
+
+#[test]
+fn the_regression_bench_passes_its_own_tests() {
+    let tests = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../scripts/bench/test_bench.py"
+    );
+    let output = Command::new("python3")
+        .args(["-B", tests])
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }

@@ -19,14 +19,18 @@ import tempfile
 import time
 import urllib.request
 
+import goals
+
 SECONDS = float(os.environ.get("BENCH_SECONDS", "8"))
 CONNECTIONS = int(os.environ.get("BENCH_CONNECTIONS", "64"))
 RECORDS = int(os.environ.get("BENCH_RECORDS", "50000"))
 VALUE_BYTES = 1024
 # After a change of load: what was read before is out of memory, and writes of the old load are still compacted.
 SETTLE_SECONDS = 5
+# Fewer than the machine has, under `taskset`.
+CORES = os.sched_getaffinity(0)
 # Three nodes share the cores, as in `torc demo`.
-SHARED = {"TOKIO_WORKER_THREADS": str(max(1, os.cpu_count() // 3))}
+SHARED = {"TOKIO_WORKER_THREADS": str(max(1, len(CORES) // 3))}
 TICK = os.sysconf("SC_CLK_TCK")
 
 
@@ -56,6 +60,18 @@ def wait_for(what, look, seconds=60):
         if time.monotonic() > end:
             raise SystemExit(f"waited {seconds} s for {what}")
         time.sleep(0.1)
+
+
+def stolen_ticks(stat, cores):
+    """For how long the host of a virtual machine has kept those cores waiting, by the text of /proc/stat (proc_stat(5))."""
+    names = {f"cpu{core}" for core in cores}
+    return sum(int(fields[8]) for fields in map(str.split, stat.splitlines()) if fields[0] in names)
+
+
+def stolen_seconds():
+    """The same so far, on average for a core in use."""
+    with open("/proc/stat") as file:
+        return stolen_ticks(file.read(), CORES) / TICK / len(CORES)
 
 
 class Process:
@@ -166,9 +182,13 @@ class Bench:
             "--records", str(RECORDS), "--duration", f"{int(seconds * 1000)}ms", "--warm-up", f"{warm_up}s", "-c", str(connections),
             "--json", result, *more,
         ]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, timeout=600)
+        begin, before = time.monotonic(), stolen_seconds()
+        done = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, timeout=600)
+        if done.returncode != 0:
+            raise SystemExit(f"{' '.join(command)} failed:\n{done.stderr}")
+        stolen = (stolen_seconds() - before) / (time.monotonic() - begin)
         with open(result) as file:
-            return json.load(file)
+            return {**json.load(file), "stolen": round(stolen, 3)}
 
     def measure(self, name, server, *run, **more):
         """One load, with what it cost the servers. No warm-up, so that all that they do is counted."""
@@ -180,6 +200,7 @@ class Bench:
         row = {
             "per_second": round(result["throughput"]),
             "errors": result["errors"] + result["missing"],
+            "stolen": result["stolen"],
             "p50_us": latency["p50"],
             "p99_us": latency["p99"],
             "servers_cpu_us": round(each["cpu"] * 1e6, 1),
@@ -210,6 +231,8 @@ class Bench:
         result = self.run(cluster.http, mix, "--rate", f"{rate:.0f}", "--no-load", *more, warm_up=SETTLE_SECONDS)
         latency = result["latency_us"]
         self.rows[name]["at_half_rate"] = {
+            "errors": result["errors"] + result["missing"],
+            "stolen": result["stolen"],
             "p50_us": latency["p50"],
             "p99_us": latency["p99"],
             "p99_of_p50": round(latency["p99"] / max(latency["p50"], 1), 2),
@@ -251,7 +274,7 @@ def alone(bench, durability, batch):
 
 
 def ratios(rows):
-    cores = os.cpu_count()
+    cores = len(CORES)
     bare, quinn = rows["bare hyper"], rows["bare quinn"]
     store = rows["rocksdb alone, os"]
     http_us = bare["servers_cpu_us"] + bare["load_cpu_us"]
@@ -302,19 +325,23 @@ def main():
     with open("/proc/cpuinfo") as file:
         model = re.search(r"model name\s*: (.*)", file.read())
     result = {
-        "machine": {"cores": os.cpu_count(), "cpu": model.group(1) if model else "", "kernel": os.uname().release,
+        "machine": {"cores": len(CORES), "cpu": model.group(1) if model else "", "kernel": os.uname().release,
                     "load_before": LOAD_BEFORE},
         "settings": {"seconds": SECONDS, "connections": CONNECTIONS, "records": RECORDS, "value_bytes": VALUE_BYTES},
         "rows": bench.rows,
         "budget": budget,
         "ratios": found,
+        "goals": list(goals.judge(bench.rows, found)),
     }
     with open(out, "w") as file:
         json.dump(result, file, indent=1)
         file.write("\n")
     print("budget of this run:", ", ".join(f"{name} {value}" for name, value in budget.items()))
     for name, value in found.items():
-        print(f"  {name:34} {value:.3f}")
+        if name not in goals.RATIOS:
+            print(f"  {name:34} {value:.3f}")
+    print("goals for two cores (the rates, or on a slower machine the ratios; and the latencies at half rate):")
+    print(*map(goals.line, result["goals"]), sep="\n")
     print("written to", out)
 
 

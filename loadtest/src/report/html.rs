@@ -12,8 +12,10 @@ use torc_client::Quorum;
 const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:1200px;margin:2em auto;padding:0 1em;color:#1b1b1b}\
 h1{font-size:1.6em}h2{font-size:1.25em;margin-top:2em}table{border-collapse:collapse;font-variant-numeric:tabular-nums}\
 th,td{padding:.25em .6em;border-bottom:1px solid #ddd;text-align:right;white-space:nowrap}\
-th:first-child,td:first-child{text-align:left}th{font-size:.85em}svg{max-width:100%;height:auto;margin:.5em 0}\
-.note{color:#555;font-size:.9em}.scroll{overflow-x:auto}";
+th:first-child,td:first-child{text-align:left}th{font-size:.85em;white-space:normal;vertical-align:bottom}\
+svg{max-width:100%;height:auto;margin:.5em 0}\
+.note{color:#555;font-size:.9em}.scroll{overflow-x:auto}\
+@media print{table{font-size:7pt}th,td{padding:.25em .4em}.scroll{overflow:visible}}";
 
 /// A page in the making.
 #[derive(Debug)]

@@ -1,5 +1,5 @@
 //! The cluster machine: once per node, it owns the config, the agreement on it, joins, the start check,
-//! and what members tell each other of their clocks. Pure: see [`crate::cluster_io`] for its boundary.
+//! and what members tell each other of their clocks. Pure: see [`crate::io::cluster`] for its boundary.
 //!
 //! Invariants:
 //! - One config per version, applied in order, none skipped; "applied" is durable before it is told.
@@ -12,7 +12,9 @@
 //! It does not move data: the shards do (`transfer.rs`), and tell when they have it.
 
 mod admin;
+pub mod agree;
 mod change;
+pub mod clocks;
 mod configs;
 mod drive;
 mod history;
@@ -30,17 +32,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::{Config, ConfigVersion, Member, NodeId};
 
-use crate::cluster_io::{
+use crate::io::cluster::{
     BootstrapRefusal, CLUSTER_BOUND, CLUSTER_CLOCK_SHARD, ClusterEvent, ClusterInput,
     ClusterOutput, ClusterSettings, Persisted,
 };
-use crate::cluster_message::ClusterMessage;
-use crate::hlc::{Hlc, HlcClock, Pace};
-use crate::message::{PeerBody, PeerMessage};
+use crate::io::store::{Batch, CommitId, StateKey, StoreError, Sync, Write};
 use crate::mutant::Mutant;
-use crate::rng::Rng;
-use crate::store::{Batch, CommitId, StateKey, StoreError, Sync, Write};
-use crate::time::{JumpGuard, MS, Mono, Now, SECOND};
+use crate::types::hlc::{Hlc, HlcClock, Pace};
+use crate::types::rng::Rng;
+use crate::types::time::{JumpGuard, MS, Mono, Now, SECOND};
+use crate::wire::cluster::ClusterMessage;
+use crate::wire::message::{PeerBody, PeerMessage};
 
 /// Commits in flight above which votes are not taken: their senders ask again.
 const COMMITS_MAX: usize = 256;

@@ -5,15 +5,15 @@ use torc_ring::{
     Bucket, BucketId, ClusterId, Config, Member, NodeId, Owners, Quorum, Secret, Token,
 };
 
-use crate::client::RequestId;
-use crate::core::{Ask, Caller, Core, ShardSettings};
-use crate::hlc::Hlc;
-use crate::message::{PeerBody, RecordKey};
-use crate::quorum::Need;
-use crate::record::Record;
-use crate::shard_io::{Event, Output, View};
-use crate::time::{Mono, Now, SECOND, Wall};
-use crate::version::Version;
+use crate::io::client::RequestId;
+use crate::io::shard::{Event, Output, View};
+use crate::shard::core::{Ask, Caller, Core, ShardSettings};
+use crate::types::hlc::Hlc;
+use crate::types::quorum::Need;
+use crate::types::record::Record;
+use crate::types::time::{Mono, Now, SECOND, Wall};
+use crate::types::version::Version;
+use crate::wire::message::{PeerBody, RecordKey};
 
 /// When tests begin.
 pub(crate) const START: Now = Now {

@@ -10,27 +10,39 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::{BucketId, PartitionId, RingVersion};
 
-use crate::client::{ClientError, ClientReply, ClientRequest, RequestId};
-use crate::core::{Core, HOUSEKEEPING, Step, Timer};
-use crate::early::Early;
-use crate::floor::{FloorStatus, Keeper};
-use crate::get::For;
-use crate::hints::Hints;
-use crate::message::OpId;
+use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
+use crate::io::shard::{Input, Output, View};
+use crate::io::store::HintTotal;
 use crate::mutant::Mutant;
-use crate::repair::Repair;
-use crate::replicate::Replica;
-use crate::shard_io::{Input, Output, View};
-use crate::store::HintTotal;
-use crate::time::{Mono, Now};
+use crate::shard::coordinator::get::For;
+use crate::shard::core::{Core, HOUSEKEEPING, Step, Timer};
+use crate::shard::early::Early;
+use crate::shard::gc::{FloorStatus, Keeper};
+use crate::shard::handoff::Hints;
+use crate::shard::repair::Repair;
+use crate::shard::replica::Replica;
+use crate::types::time::{Mono, Now};
+use crate::wire::message::OpId;
 
+mod budget;
+mod coordinator;
+pub(crate) mod core;
+mod early;
+mod foreground;
+pub mod gc;
+mod handoff;
+mod latency;
+mod newest;
 mod op;
 mod peer;
+mod repair;
+mod replica;
 mod start;
+mod trees;
 
 use self::op::Op;
 pub(crate) use self::start::PutChoice;
-pub use crate::core::ShardSettings;
+pub use crate::shard::core::ShardSettings;
 
 /// A slice of a node's partitions.
 #[derive(Debug)]
@@ -79,7 +91,7 @@ impl Shard {
         }
     }
 
-    /// Takes over a hash tree that an earlier life wrote down when it stopped ([`crate::store::StateKey::Tree`]); the
+    /// Takes over a hash tree that an earlier life wrote down when it stopped ([`crate::io::store::StateKey::Tree`]); the
     /// caller has deleted it durably by now. To be called before anything happens.
     pub fn restore_tree(&mut self, bucket: BucketId, partition: PartitionId, bytes: Bytes) {
         if usize::from(partition.0) % usize::from(self.core.settings.count)
@@ -95,7 +107,7 @@ impl Shard {
         self.core.trees.encode()
     }
 
-    /// Takes over what an earlier life has stored under [`crate::store::StateKey::Floor`]. To be called before
+    /// Takes over what an earlier life has stored under [`crate::io::store::StateKey::Floor`]. To be called before
     /// anything happens.
     pub fn restore_floor(&mut self, bucket: BucketId, partition: PartitionId, bytes: &[u8]) {
         if usize::from(partition.0) % usize::from(self.core.settings.count)
@@ -189,7 +201,7 @@ impl Shard {
         self.open + self.watches + self.parked.len()
     }
 
-    /// What waits to be collected in this shard now, and why; [`crate::shard_io::Event::Floors`] says it too.
+    /// What waits to be collected in this shard now, and why; [`crate::io::shard::Event::Floors`] says it too.
     #[must_use]
     pub fn floor_status(&self) -> FloorStatus {
         self.floor.status(&self.core)
@@ -249,8 +261,8 @@ impl Shard {
 
     fn on_committed(
         &mut self,
-        id: crate::store::CommitId,
-        result: Result<(), crate::store::StoreError>,
+        id: crate::io::store::CommitId,
+        result: Result<(), crate::io::store::StoreError>,
     ) {
         self.core.newest.on_committed(id, result.is_ok());
         if self.core.on_bound_committed(id, result.is_ok()) {

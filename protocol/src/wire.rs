@@ -11,16 +11,20 @@ use bincode::error::{DecodeError, EncodeError};
 use bytes::{BufMut, Bytes, BytesMut};
 use torc_ring::{BucketId, Config, Token};
 
-use crate::message::{PeerMessage, RecordKey};
-use crate::record::{KEY_LEN_MAX, Record, VALUE_LEN_MAX};
+use crate::types::record::{KEY_LEN_MAX, Record, VALUE_LEN_MAX};
+use crate::wire::message::{PeerMessage, RecordKey};
+
+pub mod cluster;
+pub mod floor;
+pub mod message;
+pub mod sync;
 
 /// Version of this format; a peer that speaks another one is refused.
 pub const WIRE_VERSION: u8 = 3;
 /// Greatest length of an encoded message, in bytes: the greatest value and room for all around it.
 pub const MESSAGE_LEN_MAX: usize = VALUE_LEN_MAX + (1 << 20);
 
-const _: () =
-    assert!(MESSAGE_LEN_MAX > VALUE_LEN_MAX + KEY_LEN_MAX + crate::message::TRACE_LEN_MAX);
+const _: () = assert!(MESSAGE_LEN_MAX > VALUE_LEN_MAX + KEY_LEN_MAX + message::TRACE_LEN_MAX);
 
 /// Why bytes are no message, or a message no bytes.
 #[derive(Debug, thiserror::Error)]
@@ -249,9 +253,11 @@ mod tests {
     use super::*;
 
     use crate::fixture::{config as cluster, key, tombstone};
-    use crate::hlc::Hlc;
-    use crate::message::{OpId, PeerBody, Reply, ReplyKind, Request, RequestKind, WritePurpose};
-    use crate::record::{Parts, VALUE_LEN_MAX};
+    use crate::types::hlc::Hlc;
+    use crate::types::record::{Parts, VALUE_LEN_MAX};
+    use crate::wire::message::{
+        OpId, PeerBody, Reply, ReplyKind, Request, RequestKind, WritePurpose,
+    };
 
     fn write(value_len: usize, trace_len: usize) -> PeerMessage {
         let record = Record::value(Parts {

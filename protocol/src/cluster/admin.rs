@@ -13,12 +13,12 @@ use torc_ring::{
 };
 
 use super::Cluster;
-use crate::cluster_admin::{
+use crate::io::admin::{
     AdminError, AdminId, AdminReply, AdminRequest, BucketChange, BucketSettings, ChangePhase,
     NodeStatus, Role, Status,
 };
-use crate::cluster_io::ClusterOutput;
-use crate::time::{MS, Mono, Now, SECOND};
+use crate::io::cluster::ClusterOutput;
+use crate::types::time::{MS, Mono, Now, SECOND};
 
 /// Requests that may wait at a time.
 const PENDING_MAX: usize = 64;

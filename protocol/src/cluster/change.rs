@@ -12,10 +12,10 @@ use torc_ring::config::{MEMBERS_MAX, WEIGHT_MAX, is_node_name};
 use torc_ring::{ClusterId, Config, ConfigVersion, Member, NodeId, RingChange};
 
 use super::{Cluster, RESEND};
-use crate::cluster_io::{ChangeOutcome, ClusterEvent};
-use crate::cluster_message::{CLUSTER_PROTOCOL, ClusterMessage, JOINERS_MAX, JoinRefusal};
-use crate::rng::Rng;
-use crate::time::{MS, Mono, Now, SECOND};
+use crate::io::cluster::{ChangeOutcome, ClusterEvent};
+use crate::types::rng::Rng;
+use crate::types::time::{MS, Mono, Now, SECOND};
+use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JOINERS_MAX, JoinRefusal};
 
 /// Joins that arrive within this time become one change, in microseconds.
 const GATHER: u64 = 100 * MS;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use torc_ring::{Config, ConfigVersion, NodeId, RingVersion, change};
 
 use super::{After, Cluster, Phase, put_number};
-use crate::cluster_io::{ClusterEvent, ClusterOutput, LEFTOVERS_MAX};
-use crate::cluster_message::{CONFIGS_MAX, ClusterMessage};
+use crate::io::cluster::{ClusterEvent, ClusterOutput, LEFTOVERS_MAX};
+use crate::io::store::{Leftover, StateKey, StoreError, Write};
 use crate::mutant::Mutant;
-use crate::store::{Leftover, StateKey, StoreError, Write};
-use crate::time::{Mono, Now, SECOND};
+use crate::types::time::{Mono, Now, SECOND};
+use crate::wire::cluster::{CONFIGS_MAX, ClusterMessage};
 use crate::wire::{self, Blob};
 
 /// Decided versions that a node keeps in any case.

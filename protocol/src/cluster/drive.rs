@@ -14,11 +14,11 @@ use std::sync::Arc;
 use torc_ring::{ChangeEnd, Config, NodeId, PartitionId, Quorum, Ring, RingVersion};
 
 use super::{Cluster, RESEND};
-use crate::cluster_admin::Progress;
-use crate::cluster_io::ClusterEvent;
-use crate::cluster_message::ClusterMessage;
+use crate::io::admin::Progress;
+use crate::io::cluster::ClusterEvent;
 use crate::mutant::Mutant;
-use crate::time::{Mono, Now, SECOND};
+use crate::types::time::{Mono, Now, SECOND};
+use crate::wire::cluster::ClusterMessage;
 
 /// A member drives a joint phase that nobody seems to drive after this time, in microseconds.
 const DRIVE_AFTER: (u64, u64) = (2 * SECOND, 4 * SECOND);
@@ -366,7 +366,7 @@ mod tests {
     use super::*;
 
     use crate::fixture::{START, config, member};
-    use crate::time::MS;
+    use crate::types::time::MS;
 
     fn progress(covered: bool, done: u64) -> Progress {
         Progress {

@@ -10,9 +10,9 @@ use torc_ring::{Config, ConfigVersion, NodeId, change};
 
 use super::configs::HISTORY_MAX;
 use super::{After, Cluster};
-use crate::cluster_message::{CONFIGS_MAX, ClusterMessage};
-use crate::store::{StateKey, Write};
-use crate::time::{Mono, Now, SECOND};
+use crate::io::store::{StateKey, Write};
+use crate::types::time::{Mono, Now, SECOND};
+use crate::wire::cluster::{CONFIGS_MAX, ClusterMessage};
 use crate::wire::{self, Blob};
 
 /// The next member is asked after this time, in microseconds.

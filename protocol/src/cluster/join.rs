@@ -5,9 +5,9 @@ use std::sync::Arc;
 use torc_ring::{Config, NodeId};
 
 use super::{Cluster, Phase};
-use crate::cluster_io::{ClusterEvent, ClusterOutput};
-use crate::cluster_message::{CLUSTER_PROTOCOL, ClusterMessage, JoinRefusal};
-use crate::time::{MS, Mono, Now, SECOND};
+use crate::io::cluster::{ClusterEvent, ClusterOutput};
+use crate::types::time::{MS, Mono, Now, SECOND};
+use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JoinRefusal};
 use crate::wire::{self, Blob};
 
 /// Greatest number of nodes named by `--join` that are asked.

@@ -7,10 +7,10 @@
 use torc_ring::{ChangeEnd, Config, ConfigVersion, NodeId};
 
 use super::{Cluster, Phase};
-use crate::cluster_io::ClusterOutput;
-use crate::cluster_message::{CLUSTER_PROTOCOL, ClusterMessage, JoinRefusal};
+use crate::io::cluster::ClusterOutput;
 use crate::mutant::Mutant;
-use crate::time::{Mono, Now, SECOND};
+use crate::types::time::{Mono, Now, SECOND};
+use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JoinRefusal};
 
 /// Those that have not stored the config that lets this node go are told it this often, in microseconds.
 const TELL_EVERY: u64 = SECOND;

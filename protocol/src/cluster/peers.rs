@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 
 use super::{After, Cluster, put_number};
-use crate::clocks::{ClockVerdict, Clocks};
-use crate::cluster_io::{ClusterEvent, ClusterOutput};
-use crate::cluster_message::{ClusterMessage, Standing};
-use crate::hlc::Hlc;
-use crate::store::{StateKey, Write};
-use crate::time::{Mono, Now, SECOND, Wall};
+use crate::cluster::clocks::{ClockVerdict, Clocks};
+use crate::io::cluster::{ClusterEvent, ClusterOutput};
+use crate::io::store::{StateKey, Write};
+use crate::types::hlc::Hlc;
+use crate::types::time::{Mono, Now, SECOND, Wall};
+use crate::wire::cluster::{ClusterMessage, Standing};
 
 /// Time between two pings of one peer, in microseconds; in clusters of more than [`PING_PEERS`] members
 /// it grows with their number.

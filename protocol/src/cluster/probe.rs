@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use torc_ring::{Member, NodeId};
 
 use super::Cluster;
-use crate::cluster_io::ClusterOutput;
-use crate::cluster_message::{ClusterMessage, JOINERS_MAX};
-use crate::time::{Mono, Now, SECOND};
+use crate::io::cluster::ClusterOutput;
+use crate::types::time::{Mono, Now, SECOND};
+use crate::wire::cluster::{ClusterMessage, JOINERS_MAX};
 
 /// Probes that are worked on at once; further ones are sent again by who asks.
 const PROBES_MAX: usize = 8;

@@ -4,7 +4,7 @@
 //! - it serves only under a ring version above every one that was on its disk when this life began, in a config
 //!   that says that it recovers: so nothing counts that it acknowledged or answered before;
 //! - a config takes it off the list only on its own word, naming the ring version that is the newest, that it
-//!   has covered the others ([`crate::transfer`]).
+//!   has covered the others (`shard/repair/transfer.rs`).
 //!
 //! Each life that may have lost records asks for a ring version of its own. A member that is said to recover
 //! without knowing why (a late copy of a question that was answered already) covers the others all the same,
@@ -16,9 +16,9 @@ use std::sync::Arc;
 use torc_ring::{Config, NodeId, RingVersion};
 
 use super::Cluster;
-use crate::cluster_io::{ClusterEvent, ClusterOutput};
-use crate::cluster_message::ClusterMessage;
-use crate::time::{MS, Mono, Now};
+use crate::io::cluster::{ClusterEvent, ClusterOutput};
+use crate::types::time::{MS, Mono, Now};
+use crate::wire::cluster::ClusterMessage;
 
 /// What is not decided yet is asked for again after this time, in microseconds.
 const ASK_AGAIN: (u64, u64) = (300 * MS, 700 * MS);

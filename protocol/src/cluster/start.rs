@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use torc_ring::{ClusterId, NodeId};
 
 use super::{Cluster, Phase};
-use crate::cluster_io::{ClusterEvent, ClusterOutput};
-use crate::cluster_message::ClusterMessage;
-use crate::hlc::Hlc;
-use crate::time::{MS, Mono, Now, SECOND};
+use crate::io::cluster::{ClusterEvent, ClusterOutput};
+use crate::types::hlc::Hlc;
+use crate::types::time::{MS, Mono, Now, SECOND};
+use crate::wire::cluster::ClusterMessage;
 
 /// Members are waited for at least this long, in microseconds, unless all have answered.
 const WAIT: u64 = 3 * SECOND;

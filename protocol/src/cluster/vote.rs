@@ -6,13 +6,13 @@ use std::sync::Arc;
 use torc_ring::{Config, ConfigVersion, NodeId, change};
 
 use super::{After, COMMITS_MAX, Cluster};
-use crate::agree::{Acceptor, Ballot, Proposer, Verdict};
-use crate::cluster_io::ClusterEvent;
-use crate::cluster_message::ClusterMessage;
-use crate::hlc::Hlc;
+use crate::cluster::agree::{Acceptor, Ballot, Proposer, Verdict};
+use crate::io::cluster::ClusterEvent;
+use crate::io::store::{StateKey, Write};
 use crate::mutant::Mutant;
-use crate::store::{StateKey, Write};
-use crate::time::{MS, Mono, Now, SECOND};
+use crate::types::hlc::Hlc;
+use crate::types::time::{MS, Mono, Now, SECOND};
+use crate::wire::cluster::ClusterMessage;
 use crate::wire::{self, Blob};
 
 /// A value that was accepted and is not known to be decided is driven on after this time, in microseconds.

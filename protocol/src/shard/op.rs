@@ -2,12 +2,12 @@
 
 use torc_ring::{BucketId, RingVersion};
 
-use crate::core::{Ask, Caller, Core};
-use crate::get::Get;
-use crate::list::List;
-use crate::put::Put;
-use crate::verify::Verify;
-use crate::watch::Watch;
+use crate::shard::coordinator::get::Get;
+use crate::shard::coordinator::list::List;
+use crate::shard::coordinator::put::Put;
+use crate::shard::coordinator::verify::Verify;
+use crate::shard::coordinator::watch::Watch;
+use crate::shard::core::{Ask, Caller, Core};
 
 #[derive(Debug)]
 pub(super) enum Op {

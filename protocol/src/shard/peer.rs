@@ -2,15 +2,17 @@
 
 use torc_ring::NodeId;
 
-use crate::core::{Ask, Step};
-use crate::get::For;
-use crate::hints::StandIn;
-use crate::message::{PeerBody, PeerMessage, Refusal, Reply, ReplyKind, Request, RequestKind};
+use crate::io::shard::Output;
 use crate::mutant::Mutant;
-use crate::record::KEY_LEN_MAX;
-use crate::replicate::{self};
-use crate::shard_io::Output;
-use crate::watch::Wish;
+use crate::shard::coordinator::get::For;
+use crate::shard::coordinator::watch::Wish;
+use crate::shard::core::{Ask, Step};
+use crate::shard::handoff::StandIn;
+use crate::shard::replica::{self};
+use crate::types::record::KEY_LEN_MAX;
+use crate::wire::message::{
+    PeerBody, PeerMessage, Refusal, Reply, ReplyKind, Request, RequestKind,
+};
 
 use super::Shard;
 use super::op::Op;
@@ -43,7 +45,7 @@ impl Shard {
             RequestKind::List { .. } => 1,
         };
         if key_len == 0 || key_len > KEY_LEN_MAX {
-            replicate::refuse_request(&mut self.core, from, &request, Refusal::NotOwner);
+            replica::refuse_request(&mut self.core, from, &request, Refusal::NotOwner);
             return;
         }
         let Some(request) = self.keep_early(from, request) else {
@@ -82,7 +84,7 @@ impl Shard {
                 let tree = self.core.tree_of(key);
                 self.floor.ask_role(&mut self.core, tree);
             }
-            replicate::refuse_request(&mut self.core, from, &request, refusal);
+            replica::refuse_request(&mut self.core, from, &request, refusal);
             return;
         }
         let deadline = self.core.now.mono.plus(u64::from(request.remaining_us));
@@ -119,7 +121,7 @@ impl Shard {
             return None;
         };
         if request.ring != core.ring_version() || core.is_to_come(key.bucket) {
-            return Some(replicate::stale(core));
+            return Some(replica::stale(core));
         }
         if !core.serving {
             return Some(Refusal::Overloaded);
@@ -148,9 +150,12 @@ impl Shard {
         if !core.may_promise(tree, record.version()) {
             return Some(Refusal::Closed);
         }
-        let purpose = (crate::message::WritePurpose::Client, crate::hlc::Hlc(0));
+        let purpose = (
+            crate::wire::message::WritePurpose::Client,
+            crate::types::hlc::Hlc(0),
+        );
         // Closes are of owners; a node that stands in has only its promise.
-        match replicate::admit_write(core, tree, record, purpose) {
+        match replica::admit_write(core, tree, record, purpose) {
             Err(Refusal::Closed | Refusal::Inheriting) | Ok(()) => None,
             Err(refusal) => Some(refusal),
         }

@@ -5,24 +5,24 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use torc_ring::{Bucket, BucketId, ConflictMode, NodeId, PartitionId, Quorum, Token};
 
-use crate::client::{
+use crate::io::client::{
     ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value, record_of,
 };
-use crate::core::{Ask, Caller, Step};
-use crate::get::{self, For, Get};
-use crate::list::{List, What};
-use crate::message::{OpId, RecordKey};
+use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
-use crate::put::{self, Put};
-use crate::quorum::Need;
-use crate::record::{Kind, Record};
-use crate::replicate::{self};
-use crate::shard_io::{Event, View};
-use crate::time::{Mono, Wall};
-use crate::verify::Verify;
-use crate::version::Version;
-use crate::watch::{Watch, Wish};
+use crate::shard::coordinator::get::{self, For, Get};
+use crate::shard::coordinator::list::{List, What};
+use crate::shard::coordinator::put::{self, Put};
+use crate::shard::coordinator::verify::Verify;
+use crate::shard::coordinator::watch::{Watch, Wish};
+use crate::shard::core::{Ask, Caller, Step};
+use crate::shard::replica::{self};
+use crate::types::quorum::Need;
+use crate::types::record::{Kind, Record};
+use crate::types::time::{Mono, Wall};
+use crate::types::version::Version;
 use crate::wire::Blob;
+use crate::wire::message::{OpId, RecordKey};
 
 use super::Shard;
 use super::op::Op;
@@ -217,7 +217,7 @@ impl Shard {
                 prefix,
                 limit,
             } => {
-                let limit = (*limit).clamp(1, replicate::LIST_MAX as usize);
+                let limit = (*limit).clamp(1, replica::LIST_MAX as usize);
                 let what = What {
                     bucket: bucket.id,
                     partition: *partition,
@@ -441,7 +441,7 @@ impl Shard {
         ids: (Ask, Caller),
         key: RecordKey,
         r: Option<Quorum>,
-        known: Option<crate::version::Digest>,
+        known: Option<crate::types::version::Digest>,
     ) {
         let op = ids.0.op;
         self.watches += 1;

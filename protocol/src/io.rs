@@ -1,0 +1,8 @@
+//! Inputs and outputs of the shard and cluster state machines, including storage queries and batches.
+
+pub mod admin;
+pub mod changes;
+pub mod client;
+pub mod cluster;
+pub mod shard;
+pub mod store;

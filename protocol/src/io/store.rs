@@ -1,0 +1,465 @@
+//! What the core asks of a disk, and what the disk answers: data, no trait and no I/O.
+//!
+//! A [`Batch`] is atomic: after a crash all of its writes are there or none. [`Batch::sync`] says what
+//! must have happened before the shell may report it as committed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
+
+use crate::io::changes::Lane;
+use crate::types::hlc::Hlc;
+use crate::types::record::{Outline, Record};
+use crate::types::version::Digest;
+use crate::wire::message::RecordKey;
+
+/// Names a read that the shell has been asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ReadId(pub u64);
+
+/// Names a batch that the shell has been asked to commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CommitId(pub u64);
+
+/// Writes that take effect together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Batch {
+    /// In order.
+    pub writes: Vec<Write>,
+    /// What "committed" means for it.
+    pub sync: Sync,
+}
+
+/// When a batch counts as committed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Sync {
+    /// As the node's `durability` says.
+    #[default]
+    Policy,
+    /// After an fsync, whatever the node's durability says: what the protocol must not forget.
+    Fsync,
+}
+
+/// One write of a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Write {
+    /// Merge the record into the key's state (the semilattice of [`Record::merge`]); reads nothing first.
+    Merge {
+        /// The key.
+        key: RecordKey,
+        /// The record.
+        record: Record,
+        /// What is stored of the key, if anything, is older: the record may take its place. The core says so when
+        /// it commits; `false` is always right.
+        newest: bool,
+    },
+    /// Drop every record in the range.
+    Drop(Leftover),
+    /// Drop the record of this key.
+    Remove {
+        /// The key.
+        key: RecordKey,
+    },
+    /// Keep a hint.
+    HintPut {
+        /// Where.
+        at: HintKey,
+        /// What.
+        hint: Hint,
+    },
+    /// Drop a hint.
+    HintDelete {
+        /// Where.
+        at: HintKey,
+    },
+    /// Set a piece of node state.
+    StatePut {
+        /// Which.
+        key: StateKey,
+        /// Bytes whose form belongs to the writer.
+        value: Bytes,
+    },
+    /// Forget a piece of node state.
+    StateDelete {
+        /// Which.
+        key: StateKey,
+    },
+}
+
+impl Write {
+    /// Has the record merged into the key's state.
+    #[must_use]
+    pub fn merge(key: RecordKey, record: Record) -> Self {
+        let newest = false;
+        Self::Merge {
+            key,
+            record,
+            newest,
+        }
+    }
+}
+
+/// Tokens of a bucket that a node has records of and does not own, as far as that goes on without a gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Leftover {
+    /// Bucket; it may be deleted.
+    pub bucket: BucketId,
+    /// First token.
+    pub first: Token,
+    /// Last token, inclusive.
+    pub last: Token,
+}
+
+/// Number of slots that hints are kept in; a multiple of every possible number of shards, so that a node
+/// may restart with another number of them.
+pub const HINT_SLOTS: u8 = 64;
+
+/// Where a hint lies: ordered by target, slot, and the order in which hints came.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct HintKey {
+    /// The owner that missed the write.
+    pub target: NodeId,
+    /// `partition % HINT_SLOTS`.
+    pub slot: u8,
+    /// Rises with each hint of a shard, also across restarts (an HLC timestamp).
+    pub seq: u64,
+}
+
+/// A write that its target missed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hint {
+    /// The key.
+    pub key: RecordKey,
+    /// The record.
+    pub record: Record,
+    /// Whether it counted towards a write quorum (sloppy): then no bound may drop it.
+    pub counted: bool,
+}
+
+impl Hint {
+    /// What it counts for against the bound in bytes.
+    #[must_use]
+    pub fn weight(&self) -> u64 {
+        (self.key.key.len() + self.record.len() + 64) as u64
+    }
+}
+
+/// What waits for one target in one slot, as counted when the store is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HintTotal {
+    /// Target.
+    pub target: NodeId,
+    /// Slot.
+    pub slot: u8,
+    /// Number of hints.
+    pub count: u64,
+    /// How many of them counted towards a write quorum.
+    pub counted: u64,
+    /// Sum of their [`Hint::weight`]s.
+    pub bytes: u64,
+    /// Greatest sequence number.
+    pub last_seq: u64,
+}
+
+/// Counts hints by target and slot.
+#[derive(Debug, Default)]
+pub struct HintCounter(BTreeMap<(NodeId, u8), HintTotal>);
+
+impl HintCounter {
+    /// One more, with its [`Hint::weight`].
+    pub fn add(&mut self, at: HintKey, counted: bool, weight: u64) {
+        let (target, slot) = (at.target, at.slot);
+        let total = self.0.entry((target, slot)).or_insert(HintTotal {
+            target,
+            slot,
+            count: 0,
+            counted: 0,
+            bytes: 0,
+            last_seq: 0,
+        });
+        total.count += 1;
+        total.counted += u64::from(counted);
+        total.bytes += weight;
+        total.last_seq = total.last_seq.max(at.seq);
+    }
+
+    /// In order of target and slot.
+    #[must_use]
+    pub fn totals(self) -> Vec<HintTotal> {
+        self.0.into_values().collect()
+    }
+
+    /// The totals of hints that are all in memory.
+    #[must_use]
+    pub fn count(hints: &BTreeMap<HintKey, Hint>) -> Vec<HintTotal> {
+        let mut counter = Self::default();
+        for (&at, hint) in hints {
+            counter.add(at, hint.counted, hint.weight());
+        }
+        counter.totals()
+    }
+}
+
+/// A piece of node state; each has its own key on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum StateKey {
+    /// This node's identity and name: written once, when the data directory is made.
+    Identity,
+    /// Durable clock bound of one of this node's shards (its index), or of its cluster machine (255).
+    HlcBound(u8),
+    /// A bound from above of every version that one of this node's shards (its index) has stored.
+    NewestBound(u8),
+    /// The clock bound that this node remembers of a peer.
+    PeerBound(NodeId),
+    /// What this node has promised and accepted as an acceptor of that config version.
+    Acceptor(ConfigVersion),
+    /// The decided config of that version.
+    Decided(ConfigVersion),
+    /// The config version that this node has applied.
+    Applied,
+    /// A note of a change that others are still to be told of, see [`crate::io::changes`]; numbered in the
+    /// order in which they came.
+    Change(Lane, u64),
+    /// The hash tree of a bucket's partition, as it was when the node stopped. Consumed at the start, so that
+    /// a life that ends without stopping leaves none.
+    Tree(BucketId, PartitionId),
+    /// Floor, close and promise of a bucket's partition, see [`crate::shard::gc::Mark`].
+    Floor(BucketId, PartitionId),
+}
+
+/// A question to the disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Query {
+    /// The state of a key.
+    Record(RecordKey),
+    /// Keys of a bucket within a range of tokens, in order of (token, key), and what their records say of
+    /// themselves.
+    List {
+        /// Bucket.
+        bucket: BucketId,
+        /// First token.
+        first: Token,
+        /// Last token, inclusive.
+        last: Token,
+        /// Only keys after this (token, key).
+        after: Option<(Token, Bytes)>,
+        /// Only keys that begin so.
+        prefix: Bytes,
+        /// At most this many entries; the disk may stop earlier, also after looking at many keys that do
+        /// not begin with `prefix`, and says where it stopped.
+        limit: usize,
+    },
+    /// Keys and digests of a bucket within a range of tokens, in order of (token, key), read from disk with
+    /// all checksums checked.
+    Digests {
+        /// Bucket.
+        bucket: BucketId,
+        /// First token.
+        first: Token,
+        /// Last token, inclusive.
+        last: Token,
+        /// Only keys after this (token, key).
+        after: Option<(Token, Bytes)>,
+        /// At most this many; the disk may stop earlier, and says where it stopped.
+        limit: usize,
+    },
+    /// Records of a bucket within a range of tokens, in order of (token, key).
+    Page {
+        /// Bucket.
+        bucket: BucketId,
+        /// First token.
+        first: Token,
+        /// Last token, inclusive.
+        last: Token,
+        /// Only keys after this (token, key).
+        after: Option<(Token, Bytes)>,
+        /// Bytes of records; one more record may go over it.
+        bytes: usize,
+    },
+    /// The records of these keys; those that are not there are left out.
+    Keys {
+        /// In order, all of one bucket.
+        keys: Vec<RecordKey>,
+        /// Bytes of records, after which the disk stops; one more record may go over it.
+        bytes: usize,
+    },
+    /// Hints of one target and slot from a sequence number on (exclusive), in order.
+    Hints {
+        /// Target.
+        target: NodeId,
+        /// Slot.
+        slot: u8,
+        /// Only those after this; 0 for all.
+        after: u64,
+        /// At most this many.
+        limit: usize,
+    },
+}
+
+/// The disk's answer to a [`Query`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Found {
+    /// To [`Query::Record`].
+    Record(Option<Record>),
+    /// To [`Query::Page`] and [`Query::Keys`].
+    Records {
+        /// In order.
+        entries: Vec<(RecordKey, Record)>,
+        /// Where the disk stopped; `None` at the end of the range, or after the last key.
+        reached: Option<(Token, Bytes)>,
+    },
+    /// To [`Query::List`].
+    List {
+        /// In order.
+        entries: Vec<(RecordKey, Outline)>,
+        /// Where the disk stopped; `None` at the end of the range.
+        reached: Option<(Token, Bytes)>,
+    },
+    /// To [`Query::Digests`].
+    Digests {
+        /// In order.
+        entries: Vec<DigestEntry>,
+        /// Where the disk stopped; `None` at the end of the range.
+        reached: Option<(Token, Bytes)>,
+        /// Bytes of keys and records that were looked at.
+        bytes: u64,
+    },
+    /// To [`Query::Hints`]; `None` in place of a hint that is corrupt.
+    Hints(Vec<(HintKey, Option<Hint>)>),
+}
+
+impl Found {
+    /// The answer to [`Query::Digests`] where these records were looked at.
+    #[must_use]
+    pub fn digests(found: Vec<(RecordKey, Record)>, reached: Option<(Token, Bytes)>) -> Self {
+        let bytes = found
+            .iter()
+            .map(|(key, record)| key.key.len() + record.len());
+        Self::Digests {
+            bytes: bytes.sum::<usize>() as u64,
+            entries: found
+                .into_iter()
+                .map(|(key, record)| DigestEntry {
+                    token: key.token,
+                    key: key.key,
+                    digest: record.digest(),
+                    dead_at: record.dead_at(),
+                })
+                .collect(),
+            reached,
+        }
+    }
+}
+
+/// What a disk that keeps its records in memory finds of a bucket between two tokens, both included, behind `after`:
+/// until it has `limit` records or so many bytes, and where it stopped then. For simulated disks.
+#[must_use]
+#[allow(clippy::type_complexity)]
+pub fn page(
+    records: &BTreeMap<RecordKey, Record>,
+    (bucket, first, last): (BucketId, Token, Token),
+    after: Option<&(Token, Bytes)>,
+    limit: usize,
+    bytes: usize,
+) -> (Vec<(RecordKey, Record)>, Option<(Token, Bytes)>) {
+    let (token, key) = after.cloned().unwrap_or((first, Bytes::new()));
+    let token = token.max(first);
+    let start = RecordKey { bucket, token, key };
+    let (mut found, mut sum) = (Vec::new(), 0);
+    for (key, record) in records.range(start..) {
+        if key.bucket != bucket || key.token > last {
+            break;
+        }
+        if after.is_some_and(|(token, after)| (key.token, &key.key) <= (*token, after)) {
+            continue;
+        }
+        sum += record.len();
+        found.push((key.clone(), record.clone()));
+        if found.len() >= limit || sum >= bytes {
+            return (found, Some((key.token, key.key.clone())));
+        }
+    }
+    (found, None)
+}
+
+/// A key in a page of digests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DigestEntry {
+    /// Token.
+    pub token: Token,
+    /// Key.
+    pub key: Bytes,
+    /// Version and hash of its state.
+    pub digest: Digest,
+    /// The least floor at which the state is dead ([`Record::dead_at`]); `None` for never.
+    pub dead_at: Option<Hlc>,
+}
+
+/// Why the disk could not do what it was asked. It has said the details in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum StoreError {
+    /// No room: writes are refused, reads served.
+    #[error("disk is full: writes are refused until there is room")]
+    Full,
+    /// A checksum does not match.
+    #[error("stored data is corrupt")]
+    Corrupt,
+    /// Anything else.
+    #[error("storage failed")]
+    Failed,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{key_at, tombstone};
+
+    #[test]
+    fn hints_are_counted_by_target_and_slot() {
+        let hint = |counted| Hint {
+            key: key_at(1),
+            record: tombstone(1),
+            counted,
+        };
+        let weight = 3 + tombstone(1).len() as u64 + 64;
+        assert_eq!(hint(true).weight(), weight);
+        let at = |slot, seq| HintKey {
+            target: NodeId(1),
+            slot,
+            seq,
+        };
+        let hints = BTreeMap::from([
+            (at(1, 5), hint(true)),
+            (at(1, 7), hint(false)),
+            (at(1, 8), hint(true)),
+            (at(2, 6), hint(false)),
+        ]);
+        let total = |slot, count, counted, last_seq| HintTotal {
+            target: NodeId(1),
+            slot,
+            count,
+            counted,
+            bytes: count * weight,
+            last_seq,
+        };
+        let totals = [total(1, 3, 2, 8), total(2, 1, 0, 6)];
+        assert_eq!(HintCounter::count(&hints), totals);
+    }
+
+    #[test]
+    fn a_page_ends_with_its_last_token_or_where_it_is_full() {
+        let records: BTreeMap<_, _> = (1..=5).map(|token| (key_at(token), tombstone(1))).collect();
+        let tokens = |first, last, after: Option<u64>, limit, bytes| {
+            let range = (BucketId(1), Token(first), Token(last));
+            let after = after.map(|token| (Token(token), Bytes::from_static(b"key")));
+            let (found, reached) = page(&records, range, after.as_ref(), limit, bytes);
+            let tokens: Vec<_> = found.iter().map(|(key, _)| key.token.0).collect();
+            (tokens, reached.map(|(token, _)| token.0))
+        };
+        assert_eq!(tokens(2, 4, None, 9, 9_999), (vec![2, 3, 4], None));
+        assert_eq!(tokens(1, 5, Some(2), 2, 9_999), (vec![3, 4], Some(4)));
+        let two = tombstone(1).len() + 1;
+        assert_eq!(tokens(1, 5, None, 9, two), (vec![1, 2], Some(2)));
+    }
+}

@@ -1,0 +1,85 @@
+//! A read whose newest value cannot be written back, because the disks of too many owners are full.
+//!
+//! Such a value was refused: a write that counts is held by w owners. With n owners and r answers to a read, every
+//! state that was acknowledged (r + w > n) or answered by a read (2r > n) is at n−r+1 owners or more, or something
+//! newer in its place. So the greatest state that so many have is at least as new, and a later read finds no older
+//! one. It is answered if as many owners have it as have what other reads answer; where half of an even n
+//! has the newer state, that is not so.
+
+use torc_ring::NodeId;
+
+use super::{Answer, Get, Outcome, Phase};
+use crate::shard::core::{Core, Step};
+use crate::types::record::{Kind, Record};
+use crate::types::version::Digest;
+
+impl Phase {
+    /// Whether digests are of no use any more.
+    pub(super) fn wants_values(&self) -> bool {
+        matches!(self, Self::Collect { all_full: true } | Self::All)
+    }
+}
+
+impl Get {
+    /// Whether all owners can be asked what they have: there is one set of them, and none may lack what it had.
+    pub(super) fn may_ask_all(&self, merged: Option<&Record>) -> bool {
+        let (need, all) = (&self.plan.need, self.plan.repair_need.nodes());
+        !need.is_joint()
+            && need.nodes().len() == all.len()
+            && merged.is_none_or(|record| record.kind() != Kind::Siblings)
+    }
+
+    /// Asks all owners for what they have.
+    pub(super) fn ask_all(&mut self, core: &mut Core) -> (Step, Option<Outcome>) {
+        self.phase = Phase::All;
+        let since = core.now.mono;
+        for node in self.plan.need.nodes().to_vec() {
+            match self.answers.iter_mut().find(|(of, _)| *of == node) {
+                Some((_, Answer::Full(_))) => continue,
+                Some((_, answer)) => *answer = Answer::Asked { since },
+                None => self.answers.push((node, Answer::Asked { since })),
+            }
+            self.send_read(core, node, false);
+        }
+        self.arm(core);
+        self.settle_all(core)
+    }
+
+    pub(super) fn settle_all(&mut self, core: &mut Core) -> (Step, Option<Outcome>) {
+        let silent = |node: &NodeId, answer: &Answer| match answer {
+            Answer::Refused => true,
+            Answer::Asked { .. } => core.dead.contains(node),
+            Answer::Full(_) | Answer::Digest(_) => false,
+        };
+        let owners = self.plan.need.nodes().len();
+        if self
+            .answers
+            .iter()
+            .any(|(node, answer)| silent(node, answer))
+        {
+            let error = super::no_quorum(owners as u8, self.answered().received());
+            return self.finish(core, Err(error));
+        }
+        let judged = self.judged(core);
+        if judged.len() < owners {
+            return (Step::Wait, None);
+        }
+        let mut states: Vec<Option<Digest>> = judged.iter().map(|(_, digest)| *digest).collect();
+        states.sort_unstable_by(|one, other| other.cmp(one));
+        let required = usize::from(self.plan.need.tally().required());
+        let state = states
+            .get(owners.saturating_sub(required))
+            .copied()
+            .flatten();
+        let held = states.iter().filter(|&&held| held >= state).count();
+        let enough = self.plan.repair_need.tally().required();
+        if held < usize::from(enough) {
+            let error = super::no_quorum(enough, held as u8);
+            return self.finish(core, Err(error));
+        }
+        let record = self
+            .fulls(&judged)
+            .find(|record| Some(record.digest()) == state);
+        self.finish(core, Ok(record))
+    }
+}

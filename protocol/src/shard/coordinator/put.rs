@@ -1,0 +1,513 @@
+//! Write coordinator: succeeds once `w` distinct owners have made the write durable; owners that miss it
+//! get a hint.
+//!
+//! Invariant: the version is minted once; whatever is sent again, to whomever, is the same record.
+//! Source: Dynamo (2007), sections 4.5 and 4.6. Reads no clock, does no I/O.
+
+use torc_ring::{NodeId, RingVersion};
+
+use crate::io::client::{ClientError, ClientReply};
+use crate::mutant::Mutant;
+use crate::shard::PutChoice;
+use crate::shard::core::{Ask, Caller, Core, Step};
+use crate::types::hlc::Hlc;
+use crate::types::quorum::{Need, Tally, Verdict};
+use crate::types::record::{Parts, Record};
+use crate::types::time::{MS, Mono};
+use crate::types::version::Version;
+use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
+
+/// How long to wait before a replica at an older ring version is asked again, in microseconds.
+pub(crate) const RETRY_OLDER: u64 = 25 * MS;
+/// An unanswered write asks silent owners again after so long, in microseconds; each time after twice as long.
+const AGAIN: u64 = 250 * MS;
+
+/// One write on its way.
+#[derive(Debug)]
+pub(crate) struct Put {
+    pub(crate) ask: Ask,
+    pub(crate) caller: Caller,
+    pub(crate) key: RecordKey,
+    pub(crate) record: Record,
+    pub(crate) choice: PutChoice,
+    tally: Tally,
+    /// Dead owners and the nodes that stand in for them.
+    stand_ins: Vec<(NodeId, NodeId)>,
+    /// Owners that have a hint already.
+    hinted: Vec<NodeId>,
+    /// Owners at an older ring version, to be asked again.
+    retry: Vec<NodeId>,
+    /// Greatest version that an owner has stored.
+    stored: Version,
+    disk_full: bool,
+    /// Somebody may have the write although no ack of the present ring says so: it was sent under an
+    /// earlier ring, or a disk failed in the middle of it.
+    doubt: bool,
+    hint_at: Mono,
+    /// When silent owners are asked again, and how long after they were last.
+    again: (Mono, u64),
+    wake: Option<Mono>,
+}
+
+/// How a write is to be coordinated.
+pub(crate) struct Plan {
+    pub(crate) need: Need,
+    /// The next nodes on the ring, when they may stand in.
+    pub(crate) stand_ins: Vec<NodeId>,
+}
+
+impl Put {
+    /// Sends the write to every owner that is alive, and finds stand-ins for the others.
+    pub(crate) fn start(
+        core: &mut Core,
+        (ask, caller): (Ask, Caller),
+        (key, record): (RecordKey, Record),
+        (plan, choice): (Plan, PutChoice),
+    ) -> Self {
+        let hint_at = core
+            .now
+            .mono
+            .plus(core.settings.hint_after)
+            .min(ask.deadline);
+        let stored = record.version();
+        let tally = plan.need.tally();
+        let mut put = Self {
+            ask,
+            caller,
+            key,
+            record,
+            choice,
+            again: ask_again(core, &tally),
+            tally,
+            stand_ins: Vec::new(),
+            hinted: Vec::new(),
+            retry: Vec::new(),
+            stored,
+            disk_full: false,
+            doubt: false,
+            hint_at,
+            wake: None,
+        };
+        put.send_all(core, plan.stand_ins);
+        put.arm(core);
+        put
+    }
+
+    fn send_all(&mut self, core: &mut Core, stand_ins: Vec<NodeId>) {
+        let mut free = stand_ins
+            .into_iter()
+            .filter(|node| !core.dead.contains(node))
+            .collect::<Vec<_>>()
+            .into_iter();
+        for owner in self.tally.nodes().to_vec() {
+            if !core.dead.contains(&owner) {
+                self.send_to(core, owner);
+            } else if let Some(node) = free.next() {
+                self.stand_ins.push((owner, node));
+                self.send_to(core, node);
+            } else {
+                self.tally.fail(owner);
+            }
+        }
+    }
+
+    /// Sends the write to an owner, or to a stand-in with the name of the owner that it stands in for.
+    fn send_to(&self, core: &mut Core, node: NodeId) {
+        let (key, record) = (self.key.clone(), self.record.clone());
+        let kind = match self
+            .stand_ins
+            .iter()
+            .find(|&&(_, stand_in)| stand_in == node)
+        {
+            Some(&(target, _)) => RequestKind::StandIn {
+                target,
+                key,
+                record,
+            },
+            None => RequestKind::Write {
+                key,
+                record,
+                purpose: WritePurpose::Client,
+                fsync: self.choice.fsync,
+                floor: Hlc(0),
+            },
+        };
+        core.request(node, &self.ask, kind);
+    }
+
+    /// Starts again under another ring version, with no acks: what was promised under the old one does
+    /// not count under the new one.
+    pub(crate) fn restart(&mut self, core: &mut Core, ring: RingVersion, plan: Plan) {
+        self.ask.ring = ring;
+        self.doubt = true;
+        if !core.has(Mutant::AcksKeptAcrossRings) {
+            self.tally = plan.need.tally();
+        }
+        if core.has(Mutant::RetryRemints) {
+            self.remint(core);
+        }
+        self.stand_ins.clear();
+        self.retry.clear();
+        self.disk_full = false;
+        self.send_all(core, plan.stand_ins);
+        self.again = ask_again(core, &self.tally);
+        self.arm(core);
+    }
+
+    /// What a retry must never do.
+    fn remint(&mut self, core: &mut Core) {
+        if let Ok(hlc) = core.clock.mint(core.now.wall) {
+            let version = Version {
+                hlc,
+                node: core.node(),
+            };
+            let (content_type, value) = (self.record.content_type(), self.record.value_bytes());
+            let parts = Parts {
+                version,
+                expiry: self.record.expiry(),
+                content_type,
+                value: &value,
+            };
+            self.record = Record::value(parts);
+        }
+    }
+
+    /// An answer came.
+    pub(crate) fn on_reply(&mut self, core: &mut Core, from: NodeId, kind: &ReplyKind) -> Step {
+        match kind {
+            ReplyKind::Written { stored } => {
+                self.stored = self.stored.max(*stored);
+                if !self.tally.ack(from) && core.has(Mutant::DuplicateAckCounts) {
+                    let another = self.tally.missing().next();
+                    another.map(|node| self.tally.ack(node));
+                }
+            }
+            ReplyKind::StoodIn => {
+                if let Some(&(owner, _)) = self.stand_ins.iter().find(|(_, node)| *node == from) {
+                    self.hinted.push(owner);
+                    self.tally.ack(owner);
+                }
+            }
+            ReplyKind::Refused(refusal) => self.on_refused(core, from, *refusal),
+            ReplyKind::Full { .. }
+            | ReplyKind::Digest { .. }
+            | ReplyKind::Listed(_)
+            | ReplyKind::Changed => {}
+        }
+        self.settle(core)
+    }
+
+    fn on_refused(&mut self, core: &mut Core, from: NodeId, refusal: Refusal) {
+        let owner = self
+            .stand_ins
+            .iter()
+            .find(|(_, node)| *node == from)
+            .map_or(from, |&(owner, _)| owner);
+        match refusal {
+            Refusal::RingVersion { config } => {
+                let ours = core.view.as_ref().map(|view| view.config.version);
+                if ours.is_some_and(|ours| config <= ours) && !self.retry.contains(&from) {
+                    self.retry.push(from);
+                    self.arm(core);
+                }
+            }
+            Refusal::Inheriting => {
+                if !self.retry.contains(&from) {
+                    self.retry.push(from);
+                    self.arm(core);
+                }
+            }
+            Refusal::DiskFull => {
+                self.disk_full = true;
+                self.tally.fail(owner);
+            }
+            Refusal::Storage => {
+                self.doubt = true;
+                self.tally.fail(owner);
+            }
+            Refusal::NotOwner
+            | Refusal::Expired
+            | Refusal::Overloaded
+            | Refusal::ClockDrift
+            | Refusal::Closed => {
+                self.tally.fail(owner);
+            }
+        }
+    }
+
+    /// Answers the client when the answers suffice or cannot any more. The operation is over when no owner
+    /// can be waited for any more.
+    pub(crate) fn settle(&mut self, core: &mut Core) -> Step {
+        match self.tally.verdict() {
+            Verdict::Met => {
+                let digest = self.record.digest();
+                let superseded =
+                    self.stored > digest.version && !core.has(Mutant::SupersededUntold);
+                let reply = ClientReply::Stored { digest, superseded };
+                self.caller
+                    .answer(core, &self.ask, self.tally.required(), reply);
+            }
+            Verdict::Unreachable => self.fail(core),
+            Verdict::Pending => return Step::Wait,
+        }
+        if self.tally.waiting() || !self.retry.is_empty() {
+            Step::Wait
+        } else {
+            Step::Done
+        }
+    }
+
+    /// Its bucket is gone. Owners that do not know that yet may have the write and show it, so the outcome is unknown.
+    pub(crate) fn abandon(&mut self, core: &mut Core) {
+        self.doubt = true;
+        self.fail(core);
+    }
+
+    fn fail(&mut self, core: &mut Core) {
+        let (required, received) = (self.tally.required(), self.tally.received());
+        // An owner that has not answered may have the write all the same.
+        let doubt = self.doubt && !core.has(Mutant::DoubtForgotten);
+        let maybe_applied =
+            doubt || self.tally.any() || self.tally.waiting() || !self.hinted.is_empty();
+        let error = if self.disk_full {
+            ClientError::DiskFull {
+                required,
+                received,
+                maybe_applied,
+            }
+        } else {
+            ClientError::Quorum {
+                required,
+                received,
+                maybe_applied,
+            }
+        };
+        self.caller
+            .answer(core, &self.ask, required, ClientReply::Failed(error));
+    }
+
+    /// The timer rang: ask again, give hints, or give up.
+    pub(crate) fn on_timer(&mut self, core: &mut Core) -> Step {
+        self.wake = None;
+        let now = core.now.mono;
+        if now >= self.ask.deadline {
+            self.fail(core);
+            return Step::Done;
+        }
+        if self.lingers() && now >= self.hint_at {
+            return Step::Done;
+        }
+        if now >= self.again.0 && !self.lingers() {
+            self.retry_silent(core.node());
+            let pause = 2 * self.again.1;
+            self.again = (now.plus(pause), pause);
+        }
+        for node in std::mem::take(&mut self.retry) {
+            self.send_to(core, node);
+        }
+        self.arm(core);
+        Step::Wait
+    }
+
+    /// What was sent may be lost: a node that joins hears nothing of members that it does not know yet, and a
+    /// connection can end with what is on it.
+    fn retry_silent(&mut self, own: NodeId) {
+        for owner in self.tally.silent() {
+            let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
+            let node = stand_in.map_or(owner, |&(_, node)| node);
+            // Nothing gets lost on the way to this node's own disk, and who refused for now has stored nothing.
+            if node != own && !self.retry.contains(&node) {
+                // One of the two may be refused, and the other one stored.
+                self.doubt = true;
+                self.retry.push(node);
+            }
+        }
+    }
+
+    /// Owners that do not have the write: they get hints if anybody has it at all (a write that nobody
+    /// acked is not made to take effect later by its coordinator).
+    pub(crate) fn missed(&self) -> Vec<NodeId> {
+        if !self.tally.any() {
+            return Vec::new();
+        }
+        self.tally
+            .missing()
+            .filter(|node| !self.hinted.contains(node))
+            .collect()
+    }
+
+    /// Whether the client has its answer and only slow owners are waited for.
+    pub(crate) fn lingers(&self) -> bool {
+        self.caller.request.is_none()
+    }
+
+    /// One timer serves all: an answered write gives up on slow owners at `hint_at`, an unanswered one asks
+    /// them again until its deadline.
+    fn arm(&mut self, core: &mut Core) {
+        let now = core.now.mono;
+        let mut at = if self.lingers() && now < self.hint_at {
+            self.hint_at
+        } else {
+            self.ask.deadline
+        };
+        if !self.lingers() {
+            at = at.min(self.again.0.max(now.plus(1)));
+        }
+        if !self.retry.is_empty() {
+            at = at.min(now.plus(RETRY_OLDER));
+        }
+        core.set_timer(self.ask.op, self.wake, Some(at));
+        self.wake = Some(at);
+    }
+
+    /// Takes the timer away: the operation is over.
+    pub(crate) fn disarm(&mut self, core: &mut Core) {
+        core.set_timer(self.ask.op, self.wake.take(), None);
+    }
+}
+
+/// When silent owners are asked again, and after how long. A node that joins may not know this one yet, and hears
+/// nothing until it does: that is soon.
+fn ask_again(core: &Core, tally: &Tally) -> (Mono, u64) {
+    let mut others = tally.nodes().iter().filter(|&&node| node != core.node());
+    let all_known = others.all(|&node| core.latency.knows(node));
+    let pause = if all_known { AGAIN } else { RETRY_OLDER };
+    (core.now.mono.plus(pause), pause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use torc_ring::ConfigVersion;
+
+    use crate::fixture::{START, asked, key, need, node_two, requested, tombstone};
+    use crate::io::shard::Output;
+    use crate::types::time::SECOND;
+
+    /// A write that two of three owners have to take; nobody has answered yet.
+    fn put(core: &mut Core) -> Put {
+        let plan = Plan {
+            need: need(2),
+            stand_ins: vec![NodeId(4)],
+        };
+        let choice = PutChoice {
+            w: None,
+            sloppy: None,
+            fsync: false,
+        };
+        let asked = asked(core, "put");
+        Put::start(core, asked, (key(0), tombstone(1)), (plan, choice))
+    }
+
+    fn written() -> ReplyKind {
+        let stored = tombstone(1).version();
+        ReplyKind::Written { stored }
+    }
+
+    #[test]
+    fn owners_that_are_not_ready_are_asked_again_soon_and_once() {
+        let mut core = node_two(5);
+        let ours = core.view.as_ref().expect("a config").config.version;
+        let ring = |config| Refusal::RingVersion { config };
+        for (refusal, again) in [
+            (ring(ours), vec![1]),
+            (ring(ConfigVersion(ours.0 + 1)), vec![]),
+            (Refusal::Inheriting, vec![1]),
+        ] {
+            core.latency.heard(NodeId(1));
+            core.latency.heard(NodeId(3));
+            let mut put = put(&mut core);
+            assert_eq!(requested(&mut core), [1, 2, 3]);
+            for _ in 0..2 {
+                let refused = ReplyKind::Refused(refusal);
+                assert_eq!(put.on_reply(&mut core, NodeId(1), &refused), Step::Wait);
+            }
+            let soon = START.mono.plus(RETRY_OLDER);
+            assert_eq!(put.wake == Some(soon), !again.is_empty());
+            core.now.mono = soon;
+            core.timers.clear();
+            put.on_timer(&mut core);
+            assert_eq!(requested(&mut core), again, "{refusal:?}");
+            put.disarm(&mut core);
+            assert!(core.timers.is_empty());
+            core.now.mono = START.mono;
+        }
+    }
+
+    #[test]
+    fn silent_owners_are_asked_again_after_twice_as_long_each_time() {
+        for (known, first) in [(true, AGAIN), (false, RETRY_OLDER)] {
+            let mut core = node_two(5);
+            core.latency.heard(NodeId(1));
+            if known {
+                core.latency.heard(NodeId(3));
+            }
+            core.dead.insert(NodeId(1));
+            let mut put = put(&mut core);
+            assert_eq!(requested(&mut core), [2, 3, 4], "one stands in");
+            let mut pause = first;
+            for _ in 0..3 {
+                core.now.mono = core.now.mono.plus(pause - 1);
+                put.on_timer(&mut core);
+                assert!(requested(&mut core).is_empty());
+                core.now.mono = core.now.mono.plus(1);
+                put.on_timer(&mut core);
+                assert_eq!(requested(&mut core), [3, 4], "not the node itself");
+                pause *= 2;
+            }
+        }
+    }
+
+    #[test]
+    fn an_answered_write_waits_for_slow_owners_until_they_get_their_hint() {
+        let mut core = node_two(3);
+        let mut put = put(&mut core);
+        assert_eq!(put.on_reply(&mut core, NodeId(1), &written()), Step::Wait);
+        assert!(!put.lingers());
+        assert_eq!(put.on_reply(&mut core, NodeId(2), &written()), Step::Wait);
+        assert!(put.lingers());
+        put.arm(&mut core);
+        assert_eq!(put.wake, Some(put.hint_at));
+        requested(&mut core);
+        core.now.mono = Mono(put.hint_at.0 - 1);
+        assert_eq!(put.on_timer(&mut core), Step::Wait);
+        assert!(requested(&mut core).is_empty());
+        core.now.mono = put.hint_at;
+        assert_eq!(put.on_timer(&mut core), Step::Done);
+        assert_eq!(put.missed(), [NodeId(3)]);
+    }
+
+    #[test]
+    fn an_unanswered_write_is_awaited_until_its_deadline() {
+        let mut core = node_two(3);
+        let mut put = put(&mut core);
+        put.again.0 = put.ask.deadline;
+        put.arm(&mut core);
+        assert_eq!(put.wake, Some(START.mono.plus(2 * SECOND)));
+    }
+
+    #[test]
+    fn a_write_that_nobody_can_have_taken_says_so() {
+        let failure = |refused: &[u64]| {
+            let mut core = node_two(3);
+            let mut put = put(&mut core);
+            for &node in refused {
+                let refusal = ReplyKind::Refused(Refusal::Overloaded);
+                put.on_reply(&mut core, NodeId(node), &refusal);
+            }
+            core.now.mono = put.ask.deadline;
+            put.on_timer(&mut core);
+            core.out.drain(..).find_map(|output| match output {
+                Output::Reply(
+                    _,
+                    ClientReply::Failed(ClientError::Quorum { maybe_applied, .. }),
+                ) => Some(maybe_applied),
+                _ => None,
+            })
+        };
+        assert_eq!(failure(&[]), Some(true), "they may have it");
+        assert_eq!(failure(&[1]), Some(true));
+        assert_eq!(failure(&[1, 2, 3]), Some(true), "one had not answered yet");
+    }
+}

@@ -1,0 +1,210 @@
+//! Requests that come before their config: of a ring version that this node does not have yet, and writes that it has
+//! the ring for but does not serve yet. They wait here for a moment, instead of being refused and sent again: while a
+//! config spreads, that would be every request between nodes on the two sides of it.
+//!
+//! Bounds: [`COUNT_MAX`] requests and [`BYTES_MAX`] bytes of records, and each only until nobody waits for its answer.
+
+use std::collections::BTreeMap;
+
+use torc_ring::{NodeId, RingVersion};
+
+use crate::types::time::Mono;
+use crate::wire::message::{OpId, Request, RequestKind};
+
+const COUNT_MAX: usize = 4_096;
+const BYTES_MAX: usize = 16 << 20;
+
+/// Requests that wait, by who asked and for what: one that is repeated takes the place of the one before.
+#[derive(Debug, Default)]
+pub(crate) struct Early {
+    requests: BTreeMap<(NodeId, OpId), (Mono, Request)>,
+    bytes: usize,
+}
+
+impl Early {
+    /// Keeps a request that came early to a node which has applied `ring`, and serves or does not; gives it back if it
+    /// did not come early, or if there is no room. Watches have time, and are many: they do not wait here.
+    pub(crate) fn keep(
+        &mut self,
+        (ring, serves): (RingVersion, bool),
+        now: Mono,
+        (from, request): (NodeId, Request),
+    ) -> Option<Request> {
+        let waits = match &request.kind {
+            RequestKind::Watch { .. } => false,
+            RequestKind::Write { .. } if request.ring == ring => !serves,
+            _ => request.ring > ring,
+        };
+        if !waits {
+            return Some(request);
+        }
+        let at = (from, request.op);
+        if let Some((_, before)) = self.requests.remove(&at) {
+            self.bytes -= weight(&before);
+        }
+        let bytes = self.bytes + weight(&request);
+        if self.requests.len() >= COUNT_MAX || bytes > BYTES_MAX {
+            return Some(request);
+        }
+        self.bytes = bytes;
+        let deadline = now.plus(u64::from(request.remaining_us));
+        self.requests.insert(at, (deadline, request));
+        None
+    }
+
+    /// Those that need not wait for another ring version than `ring`, with what is left of their time.
+    pub(crate) fn take(&mut self, ring: RingVersion, now: Mono) -> Vec<(NodeId, Request)> {
+        let all = std::mem::take(&mut self.requests).into_iter();
+        let (ready, rest) = all.partition(|(_, (_, request))| request.ring <= ring);
+        self.requests = rest;
+        let mut taken = Vec::new();
+        for ((from, _), (deadline, mut request)) in ready {
+            self.bytes -= weight(&request);
+            if deadline > now {
+                request.remaining_us = u32::try_from(deadline.since(now)).unwrap_or(u32::MAX);
+                taken.push((from, request));
+            }
+        }
+        taken
+    }
+
+    /// Forgets those that nobody waits for any more.
+    pub(crate) fn housekeeping(&mut self, now: Mono) {
+        self.requests.retain(|_, (deadline, _)| *deadline > now);
+        let requests = self.requests.values();
+        self.bytes = requests.map(|(_, request)| weight(request)).sum();
+    }
+}
+
+fn weight(request: &Request) -> usize {
+    match &request.kind {
+        RequestKind::Write { record, .. } | RequestKind::StandIn { record, .. } => record.len(),
+        RequestKind::Read { .. } | RequestKind::Watch { .. } | RequestKind::List { .. } => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use torc_ring::{BucketId, Token};
+
+    use super::*;
+    use crate::types::hlc::Hlc;
+    use crate::types::record::{Parts, Record};
+    use crate::types::time::{MS, SECOND};
+    use crate::types::version::Version;
+    use crate::wire::Blob;
+    use crate::wire::message::{RecordKey, WritePurpose};
+
+    const FROM: NodeId = NodeId(2);
+    const NOW: Mono = Mono(SECOND);
+
+    fn write(op: u64, ring: u64, len: usize) -> Request {
+        let version = Version {
+            hlc: Hlc(1),
+            node: FROM,
+        };
+        let parts = Parts {
+            version,
+            expiry: None,
+            content_type: b"",
+            value: &vec![0; len],
+        };
+        Request {
+            op: OpId::new(0, op),
+            ring: RingVersion(ring),
+            remaining_us: 100_000,
+            trace: Blob::default(),
+            kind: RequestKind::Write {
+                key: RecordKey {
+                    bucket: BucketId(1),
+                    token: Token(1),
+                    key: Bytes::from_static(b"k"),
+                },
+                record: Record::value(parts),
+                purpose: WritePurpose::Client,
+                fsync: false,
+                floor: Hlc(0),
+            },
+        }
+    }
+
+    fn keeps(early: &mut Early, ring: u64, serves: bool, request: Request) -> bool {
+        let kept = early.keep((RingVersion(ring), serves), NOW, (FROM, request));
+        kept.is_none()
+    }
+
+    #[test]
+    fn only_what_can_be_served_soon_waits() {
+        let mut early = Early::default();
+        assert!(!keeps(&mut early, 2, true, write(1, 2, 1)));
+        assert!(!keeps(&mut early, 2, true, write(1, 1, 1)));
+        assert!(!keeps(&mut early, 2, false, write(1, 1, 1)));
+        assert!(keeps(&mut early, 2, true, write(1, 3, 1)));
+        assert!(keeps(&mut early, 2, false, write(2, 2, 1)));
+        assert_eq!(early.take(RingVersion(2), NOW).len(), 1);
+        let later = Mono(NOW.0 + 40 * MS);
+        let taken = early.take(RingVersion(4), later);
+        assert_eq!(taken.len(), 1);
+        assert_eq!(taken[0].1.remaining_us, 60_000);
+        assert_eq!(early.bytes, 0);
+    }
+
+    #[test]
+    fn there_is_room_for_so_many_and_a_repeated_one_takes_no_more() {
+        let mut early = Early::default();
+        let large = BYTES_MAX / 2;
+        for _ in 0..3 {
+            assert!(keeps(&mut early, 1, true, write(1, 2, large)));
+        }
+        for _ in 0..2 {
+            assert!(keeps(&mut early, 1, true, write(2, 2, 1)));
+        }
+        assert!(
+            !keeps(&mut early, 1, true, write(3, 2, large)),
+            "a small one that is repeated makes no room for a large one"
+        );
+        early.housekeeping(Mono(NOW.0 + SECOND));
+        assert_eq!((early.bytes, early.requests.len()), (0, 0));
+        for op in 0..COUNT_MAX as u64 {
+            assert!(keeps(&mut early, 1, true, write(op, 2, 1)));
+        }
+        assert!(keeps(&mut early, 1, true, write(0, 2, 1)));
+        assert!(!keeps(
+            &mut early,
+            1,
+            true,
+            write(u64::from(u32::MAX), 2, 1)
+        ));
+    }
+
+    #[test]
+    fn a_watch_does_not_wait_and_nobody_is_answered_after_the_deadline() {
+        let mut early = Early::default();
+        let mut watch = write(1, 3, 1);
+        let RequestKind::Write { key, .. } = watch.kind else {
+            panic!("a write")
+        };
+        watch.kind = RequestKind::Watch { key, known: None };
+        assert!(!keeps(&mut early, 2, true, watch));
+        assert!(keeps(&mut early, 2, true, write(1, 3, 1)));
+        assert!(keeps(&mut early, 2, true, write(2, 4, 1)));
+        let deadline = NOW.plus(100_000);
+        assert_eq!(early.take(RingVersion(3), deadline).len(), 0);
+        early.housekeeping(deadline);
+        assert_eq!(early.requests.len(), 0);
+    }
+
+    #[test]
+    fn the_room_can_be_filled_to_the_last_byte() {
+        let mut early = Early::default();
+        let overhead = weight(&write(1, 2, 0));
+        assert!(keeps(
+            &mut early,
+            1,
+            true,
+            write(1, 2, BYTES_MAX - overhead)
+        ));
+        assert_eq!(early.bytes, BYTES_MAX);
+    }
+}

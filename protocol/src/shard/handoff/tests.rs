@@ -1,0 +1,302 @@
+use super::*;
+
+use crate::fixture::{START, config, key, node_two, tombstone};
+use crate::io::shard::View;
+
+const TARGET: NodeId = NodeId(3);
+
+fn store(hints: &mut Hints, core: &mut Core, partition: u64, counted: bool) -> CommitId {
+    let stand_in = counted.then(|| StandIn {
+        node: NodeId(1),
+        ask: Ask {
+            op: core.new_op(),
+            ring: core.ring_version(),
+            deadline: START.mono.plus(SECOND),
+            trace: Bytes::new(),
+        },
+    });
+    hints.store(core, TARGET, (key(partition), tombstone(1)), stand_in);
+    *hints
+        .commits
+        .keys()
+        .next_back()
+        .expect("on its way to disk")
+}
+
+fn weight() -> u64 {
+    let hint = Hint {
+        key: key(0),
+        record: tombstone(1),
+        counted: false,
+    };
+    hint.weight()
+}
+
+#[test]
+fn hints_lie_in_the_slots_of_their_partitions_in_the_order_in_which_they_came() {
+    let (mut core, mut hints) = (node_two(3), Hints::default());
+    assert!(!hints.has_writes());
+    for partition in [0, 1, 3, 3] {
+        store(&mut hints, &mut core, partition, false);
+    }
+    assert!(hints.has_writes());
+    let places: Vec<HintKey> = hints.commits.values().map(Pending::at).collect();
+    assert!(places.iter().map(|at| at.slot).eq([0, 1, 3, 3]));
+    assert!(places.is_sorted_by(|a, b| a.seq < b.seq));
+    assert_eq!(hints.targets_of(3), [TARGET]);
+    assert_eq!(hints.targets_of(2), []);
+}
+
+#[test]
+fn the_room_for_hints_can_be_filled_to_the_last_byte() {
+    let (mut core, mut hints) = (node_two(3), Hints::default());
+    core.settings.hint_bytes_max = 2 * weight();
+    for _ in 0..3 {
+        store(&mut hints, &mut core, 0, false);
+    }
+    let target = &hints.targets[&TARGET];
+    assert_eq!((target.waiting, target.bytes), (2, 2 * weight()));
+}
+
+#[test]
+fn those_that_counted_towards_a_write_are_counted() {
+    let (mut core, mut hints) = (node_two(3), Hints::default());
+    for counted in [true, false, true, true] {
+        store(&mut hints, &mut core, 0, counted);
+    }
+    let at = HintKey {
+        target: TARGET,
+        slot: 0,
+        seq: 0,
+    };
+    for (counted, left) in [(true, 2), (false, 2), (true, 1)] {
+        let weight = weight();
+        hints.forget(&mut core, at, Size { weight, counted });
+        assert_eq!(
+            (hints.targets[&TARGET].counted, core.counted_hints),
+            (left, left)
+        );
+    }
+}
+
+#[test]
+fn a_hint_for_which_there_was_no_room_is_forgotten_and_one_that_may_be_there_is_not() {
+    for (error, waiting) in [(StoreError::Full, 0), (StoreError::Failed, 1)] {
+        let (mut core, mut hints) = (node_two(3), Hints::default());
+        let id = store(&mut hints, &mut core, 0, false);
+        assert!(hints.on_committed(&mut core, id, Err(error)));
+        assert_eq!(hints.targets[&TARGET].waiting, waiting);
+    }
+}
+
+/// A target of which so many hints wait, with these in each slot.
+fn waiting(waiting: u64, slots: &[(u8, u64)], delivery: Delivery) -> Hints {
+    let target = Target {
+        waiting,
+        slots: slots.iter().copied().collect(),
+        delivery,
+        ..Target::default()
+    };
+    Hints {
+        targets: BTreeMap::from([(TARGET, target)]),
+        ..Hints::default()
+    }
+}
+
+#[test]
+fn the_next_batch_is_read_when_the_last_one_is_over_and_paid() {
+    let reads = |waits, slots: &[(u8, u64)], delivery| {
+        let mut hints = waiting(waits, slots, delivery);
+        hints.deliver(&mut node_two(3), TARGET);
+        hints.reads.values().next().map(|question| question.settled)
+    };
+    let (now, later) = (START.mono, START.mono.plus(1));
+    let flying = |left, resume| Delivery::Flying {
+        left,
+        failed: false,
+        resume,
+    };
+    let yes = Some(Some(5));
+    for (delivery, expected) in [
+        (Delivery::Idle, yes),
+        (Delivery::Backoff(now), yes),
+        (Delivery::Backoff(later), None),
+        (Delivery::Reading, None),
+        (flying(1, now), None),
+        (flying(0, later), None),
+        (flying(0, now), yes),
+    ] {
+        assert_eq!(reads(5, &[(7, 5)], delivery), expected, "{delivery:?}");
+    }
+    assert_eq!(
+        reads(0, &[(7, 5)], Delivery::Idle),
+        yes,
+        "the disk knows better"
+    );
+    assert_eq!(reads(0, &[], Delivery::Idle), None);
+}
+
+#[test]
+fn what_is_on_its_way_to_disk_may_be_missed_by_a_look() {
+    let (mut core, mut hints) = (node_two(3), Hints::default());
+    store(&mut hints, &mut core, 0, false);
+    hints.deliver(&mut core, TARGET);
+    assert!(
+        hints
+            .reads
+            .values()
+            .all(|question| question.settled.is_none())
+    );
+    assert_eq!(hints.reads.len(), 1);
+}
+
+#[test]
+fn a_slot_that_turns_out_to_be_empty_is_counted_anew() {
+    let mut core = node_two(3);
+    let mut hints = waiting(7, &[(1, 4), (2, 3)], Delivery::Idle);
+    // One more has come to the second slot since it was looked at.
+    for (slot, settled, left, slots) in [(1, 4, 3, 1), (2, 2, 1, 1), (2, 1, 0, 0)] {
+        let question = Question {
+            target: TARGET,
+            slot,
+            settled: Some(settled),
+        };
+        hints.reads.insert(ReadId(u64::from(slot)), question);
+        let nothing = Ok(Found::Hints(Vec::new()));
+        assert!(hints.on_read(&mut core, ReadId(u64::from(slot)), &nothing));
+        let target = &hints.targets[&TARGET];
+        assert_eq!((target.waiting, target.slots.len()), (left, slots));
+    }
+}
+
+#[test]
+fn a_disk_that_does_not_answer_is_asked_again_after_a_pause() {
+    let mut core = node_two(3);
+    let mut hints = waiting(1, &[(1, 1)], Delivery::Idle);
+    hints.deliver(&mut core, TARGET);
+    let id = *hints.reads.keys().next().expect("a question");
+    hints.on_read(&mut core, id, &Err(StoreError::Failed));
+    hints.deliver(&mut core, TARGET);
+    assert!(hints.reads.is_empty());
+    core.now.mono = core.now.mono.plus(BACKOFF);
+    hints.deliver(&mut core, TARGET);
+    assert_eq!(hints.reads.len(), 1);
+}
+
+#[test]
+fn who_has_left_and_has_no_hints_is_forgotten() {
+    let mut core = node_two(3);
+    core.dead.insert(TARGET);
+    let is_kept = |core: &mut Core, node: u64, waits, slots: &[(u8, u64)], delivery| {
+        let mut hints = waiting(waits, slots, delivery);
+        let target = hints.targets.remove(&TARGET).expect("it is there");
+        hints.targets.insert(NodeId(node), target);
+        hints.housekeeping(core);
+        !hints.targets.is_empty()
+    };
+    let later = Delivery::Backoff(START.mono.plus(1));
+    assert!(is_kept(&mut core, 3, 0, &[], Delivery::Idle), "a member");
+    assert!(!is_kept(&mut core, 9, 0, &[], Delivery::Idle));
+    assert!(is_kept(&mut core, 9, 1, &[], Delivery::Idle));
+    assert!(is_kept(&mut core, 9, 0, &[(1, 1)], Delivery::Idle));
+    assert!(is_kept(&mut core, 9, 0, &[], later), "it still moves");
+}
+
+/// Hints of these versions are found on disk, and are sent.
+fn sent(core: &mut Core, found: &[(u64, bool)]) -> Hints {
+    let mut hints = waiting(
+        found.len() as u64,
+        &[(0, found.len() as u64)],
+        Delivery::Reading,
+    );
+    let found: Vec<_> = (1..)
+        .zip(found)
+        .map(|(seq, &(hlc, counted))| {
+            let at = HintKey {
+                target: TARGET,
+                slot: 0,
+                seq,
+            };
+            let hint = Hint {
+                key: key(0),
+                record: tombstone(hlc),
+                counted,
+            };
+            (at, Some(hint))
+        })
+        .collect();
+    hints.send(core, TARGET, &found);
+    hints
+}
+
+#[test]
+fn old_hints_are_dropped_unless_they_counted_and_the_next_batch_waits_for_its_turn() {
+    let mut core = node_two(3);
+    core.settings.hint_rate = weight();
+    let recent = Hlc::from_micros(START.wall.0).0;
+    let hints = sent(&mut core, &[(1, false), (1, true), (recent, false)]);
+    assert_eq!((hints.flights.len(), hints.commits.len()), (2, 1));
+    let dropped = hints.commits.values().next();
+    assert!(matches!(dropped, Some(Pending::Delete { at, .. }) if at.seq == 1));
+    let delivery = hints.targets[&TARGET].delivery;
+    let due = START.mono.plus(2 * SECOND);
+    assert!(matches!(delivery, Delivery::Flying { left: 2, resume, .. } if resume == due));
+    core.clock_trusted = false;
+    let hints = sent(&mut core, &[(1, false)]);
+    assert_eq!(
+        hints.flights.len(),
+        1,
+        "a clock that is off says nothing about age"
+    );
+}
+
+#[test]
+fn a_closed_partition_drops_what_did_not_count_and_other_refusals_nothing() {
+    let recent = Hlc::from_micros(START.wall.0).0;
+    for (counted, refusal, dropped) in [
+        (false, Refusal::Closed, true),
+        (true, Refusal::Closed, false),
+        (false, Refusal::Overloaded, false),
+    ] {
+        let mut core = node_two(3);
+        let mut hints = sent(&mut core, &[(recent, counted)]);
+        let op = *hints.flights.keys().next().expect("on its way");
+        assert!(hints.on_reply(&mut core, op, TARGET, &ReplyKind::Refused(refusal)));
+        assert_eq!(hints.commits.len(), usize::from(dropped), "{refusal:?}");
+        assert!(hints.flights.is_empty());
+    }
+}
+
+#[test]
+fn a_batch_is_over_with_its_last_hint_and_a_failure_makes_a_pause() {
+    let mut core = node_two(3);
+    let recent = Hlc::from_micros(START.wall.0).0;
+    let mut hints = sent(&mut core, &[(recent, false), (recent, false)]);
+    let ops: Vec<OpId> = hints.flights.keys().copied().collect();
+    assert!(hints.on_timer(&mut core, ops[0]));
+    assert!(!hints.on_timer(&mut core, ops[0]), "it is over");
+    let delivery = |hints: &Hints| hints.targets[&TARGET].delivery;
+    assert!(matches!(delivery(&hints), Delivery::Flying { left: 1, .. }));
+    // The other one is given up when its time has come.
+    core.now.mono = START.mono.plus(DELIVERY_DEADLINE - 1);
+    hints.housekeeping(&mut core);
+    assert_eq!(hints.flights.len(), 1);
+    core.now.mono = START.mono.plus(DELIVERY_DEADLINE);
+    hints.housekeeping(&mut core);
+    assert_eq!(hints.flights.len(), 0);
+    let until = core.now.mono.plus(BACKOFF);
+    assert!(matches!(delivery(&hints), Delivery::Backoff(at) if at == until));
+}
+
+#[test]
+fn what_a_dead_member_that_is_removed_missed_goes_to_the_other_owners() {
+    let mut core = node_two(3);
+    assert_eq!(recipients(&core, TARGET, &key(0)), [TARGET]);
+    let mut removal = config(3);
+    removal.target = Some(removal.current[..2].to_vec());
+    removal.abandoned = vec![TARGET];
+    core.view = Some(View::new(removal));
+    let mut found = recipients(&core, TARGET, &key(0));
+    found.sort_unstable();
+    assert_eq!(found, [NodeId(1), NodeId(2)]);
+}

@@ -1,0 +1,188 @@
+//! How quickly peers answer: whom to ask first, and when to ask one more.
+//!
+//! The 95th percentile is followed by stochastic approximation (Robbins and Monro 1951; "frugal
+//! streaming", Ma et al. 2013): one number per peer, no samples kept. Hedging at the p95 is from Dean and
+//! Barroso, "The Tail at Scale" (2013).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use torc_ring::NodeId;
+
+use crate::types::time::MS;
+
+/// Peers remembered at most; beyond, the slowest is forgotten.
+const PEERS_MAX: usize = 2_000;
+/// What a peer is believed to need before it has answered once, in microseconds.
+const UNKNOWN: u64 = 20 * MS;
+/// Bounds of the wait before a hedge, in microseconds.
+const HEDGE: std::ops::RangeInclusive<u64> = (2 * MS)..=(500 * MS);
+/// Who was waited for in vain so often, and has not answered anything since, is silent.
+const IN_VAIN: u32 = 2;
+
+/// Latencies of all peers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Latencies {
+    peers: BTreeMap<NodeId, Peer>,
+    /// Who has answered anything.
+    heard: BTreeSet<NodeId>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Peer {
+    /// Exponentially weighted mean in microseconds.
+    mean: u64,
+    /// Estimate of the 95th percentile in microseconds.
+    p95: u64,
+    /// How often it was waited for in vain since its last answer.
+    in_vain: u32,
+}
+
+impl Latencies {
+    /// `node` took `micros` to answer, or has not answered for so long.
+    pub(crate) fn observe(&mut self, node: NodeId, micros: u64) {
+        if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&node) {
+            let slowest = self
+                .peers
+                .iter()
+                .max_by_key(|(_, peer)| peer.mean)
+                .map(|(&id, _)| id);
+            slowest.map(|id| self.peers.remove(&id));
+        }
+        let peer = self.peers.entry(node).or_insert(Peer {
+            mean: micros,
+            p95: micros.saturating_mul(2),
+            in_vain: 0,
+        });
+        peer.mean = (peer.mean * 7 + micros) / 8;
+        let step = (peer.p95 / 16).max(20);
+        peer.p95 = if micros > peer.p95 {
+            peer.p95.saturating_add(step * 19 / 20)
+        } else {
+            peer.p95.saturating_sub(step / 20)
+        };
+    }
+
+    /// `node` has not answered for `micros`, and another is asked in its place.
+    pub(crate) fn waited(&mut self, node: NodeId, micros: u64) {
+        self.observe(node, micros);
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.in_vain = peer.in_vain.saturating_add(1);
+        }
+    }
+
+    /// `node` has answered something, early or late, or is believed to be back.
+    pub(crate) fn heard(&mut self, node: NodeId) {
+        if self.heard.len() >= PEERS_MAX {
+            self.heard.clear();
+        }
+        self.heard.insert(node);
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.in_vain = 0;
+        }
+    }
+
+    /// Whether `node` has answered anything yet.
+    pub(crate) fn knows(&self, node: NodeId) -> bool {
+        self.heard.contains(&node)
+    }
+
+    /// Whether `node` seems to have gone away, long before it is believed dead. Each time that it is waited for, the
+    /// estimate of how long that takes would rise.
+    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.in_vain >= IN_VAIN)
+    }
+
+    /// Mean latency in microseconds, for ordering.
+    pub(crate) fn mean(&self, node: NodeId) -> u64 {
+        self.peers.get(&node).map_or(UNKNOWN, |peer| peer.mean)
+    }
+
+    /// How long to wait for `node` before another is asked too, in microseconds.
+    pub(crate) fn hedge_after(&self, node: NodeId) -> u64 {
+        self.peers
+            .get(&node)
+            .map_or(UNKNOWN, |peer| peer.p95)
+            .clamp(*HEDGE.start(), *HEDGE.end())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_estimate_settles_near_the_95th_percentile() {
+        let mut latencies = Latencies::default();
+        let node = NodeId(1);
+        let mut state = 1_u64;
+        for _ in 0..20_000 {
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
+            latencies.observe(node, 10_000 + (state >> 33) % 10_000);
+        }
+        let hedge = latencies.hedge_after(node);
+        assert!(
+            (17_500..=21_500).contains(&hedge),
+            "p95 of 10..20 ms is 19.5 ms, estimated {hedge} us"
+        );
+    }
+
+    const NODE: NodeId = NodeId(1);
+
+    #[test]
+    fn a_peer_that_never_answered_is_taken_for_a_slow_one() {
+        let latencies = Latencies::default();
+        assert_eq!(latencies.mean(NODE), UNKNOWN);
+        assert_eq!(latencies.hedge_after(NODE), UNKNOWN);
+    }
+
+    #[test]
+    fn the_mean_follows_by_an_eighth() {
+        let mut latencies = Latencies::default();
+        latencies.observe(NODE, 800);
+        latencies.observe(NODE, 1_600);
+        assert_eq!(latencies.mean(NODE), 900);
+    }
+
+    #[test]
+    fn a_slow_answer_raises_the_estimate_nineteen_times_as_far_as_a_quick_one_lowers_it() {
+        let mut latencies = Latencies::default();
+        latencies.observe(NODE, 80_000);
+        let first = latencies.hedge_after(NODE);
+        latencies.observe(NODE, first);
+        let lowered = first - latencies.hedge_after(NODE);
+        let second = latencies.hedge_after(NODE);
+        latencies.observe(NODE, second + 1);
+        let raised = latencies.hedge_after(NODE) - second;
+        assert!((15..=17).contains(&(second / raised)), "by a sixteenth");
+        assert!((18..=20).contains(&(raised / lowered)));
+    }
+
+    #[test]
+    fn who_is_waited_for_in_vain_twice_is_silent_until_it_answers() {
+        let mut latencies = Latencies::default();
+        latencies.waited(NODE, 1_000);
+        assert!(!latencies.is_silent(NODE));
+        latencies.waited(NODE, 1_000);
+        assert!(latencies.is_silent(NODE));
+        latencies.heard(NODE);
+        assert!(!latencies.is_silent(NODE));
+    }
+
+    #[test]
+    fn the_slowest_of_too_many_peers_is_forgotten() {
+        let mut latencies = Latencies::default();
+        for id in 1..=PEERS_MAX as u64 {
+            latencies.observe(NodeId(id), 1_000 + id);
+        }
+        latencies.observe(NodeId(3), 1_003);
+        assert_eq!(latencies.peers.len(), PEERS_MAX);
+        latencies.observe(NodeId(9_999), 5);
+        assert_eq!(latencies.peers.len(), PEERS_MAX);
+        assert_eq!(latencies.mean(NodeId(PEERS_MAX as u64)), UNKNOWN);
+        assert_eq!(latencies.mean(NodeId(9_999)), 5);
+    }
+}

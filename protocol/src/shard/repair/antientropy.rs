@@ -1,0 +1,622 @@
+//! When which partition is compared with which other owner: continuously, the newest doubt first, then what
+//! has been unverified for longest. One of a few sessions goes to the latter, or to the oldest doubt, whatever
+//! new doubts there are.
+//!
+//! A pair is a partition and another owner of it; a session compares all buckets that the two share there.
+//! Pairs are spread over time so that a round of all of them takes a fraction of the age that is aimed at;
+//! doubts (a dropped hint, a node that came back, a finished ring change, somebody's wish) do not wait.
+//! Bounds: one entry for each pair; [`NOTICES_MAX`] notices for other nodes, beyond which the oldest is
+//! given up (the round finds what it spoke of); a slow scan makes one leaf after the other be read anew.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use torc_ring::{Bucket, BucketId, NodeId, PartitionId, RingVersion};
+
+use crate::io::shard::Event;
+use crate::shard::budget::Budget;
+use crate::shard::core::Core;
+use crate::shard::trees::{Ended, Refresher, TreeId};
+use crate::types::hlc::Hlc;
+use crate::types::time::{Mono, Now, SECOND};
+use crate::wire::message::{OpId, PeerBody};
+use crate::wire::sync::{SyncAsk, SyncBody, SyncMessage};
+
+/// A round of all pairs takes the aimed-at age divided by this, when nothing is in doubt.
+const ROUNDS: u64 = 4;
+/// After a failed session the pair waits so long, doubled each time up to the greatest, in microseconds.
+const BACKOFF: u64 = SECOND / 2;
+const BACKOFF_MAX: u64 = 30 * SECOND;
+/// Of so many sessions one is for what has waited longest.
+const TURNS: u32 = 4;
+/// How long a node that has started waits for its peers to compare, in microseconds.
+const START_PATIENCE: u64 = 5 * SECOND;
+/// Notices to other nodes that wait for an answer.
+const NOTICES_MAX: usize = 4_096;
+/// A notice is repeated after so long, in microseconds, and given up after so many times.
+const NOTICE_EVERY: u64 = 5 * SECOND;
+const NOTICE_TRIES: u32 = 60;
+/// Notices that are sent in one go.
+const NOTICES_AT_ONCE: usize = 64;
+/// How often the age is told, in microseconds.
+const REPORT_EVERY: u64 = SECOND;
+/// Leaves that the slow scan has read anew in one go.
+const SCRUB_LEAVES: usize = 16;
+/// A round of the slow scan takes at least so many times the aimed-at age, however little there is to read.
+const SCRUB_ROUND: u64 = 6;
+
+/// Another owner of a partition.
+pub(crate) type PairId = (PartitionId, NodeId);
+
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    pairs: BTreeMap<PairId, Pair>,
+    /// Partitions of which a session is held: two at a time would bring over the same keys twice.
+    busy: BTreeSet<PartitionId>,
+    /// Doubts by time, the newest last, so that it is found at once.
+    doubts: BTreeSet<(Mono, PairId)>,
+    notices: BTreeMap<(PartitionId, NodeId, NodeId), Notice>,
+    last_start: Mono,
+    /// Sessions so far.
+    turn: u32,
+    reported: Mono,
+    scrub: Scrub,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pair {
+    /// Both copies are known to have agreed at that moment.
+    verified: Mono,
+    doubt: Option<Mono>,
+    not_before: Mono,
+    failures: u32,
+}
+
+/// Tells an owner that another one's copy may lack writes.
+#[derive(Clone, Copy, Debug)]
+struct Notice {
+    session: OpId,
+    due: Mono,
+    tries: u32,
+}
+
+#[derive(Debug)]
+struct Scrub {
+    budget: Budget,
+    on: bool,
+    at: (TreeId, usize),
+    round: Mono,
+    reading: Option<(TreeId, u64)>,
+}
+
+impl Schedule {
+    pub(crate) fn new(core: &Core) -> Self {
+        let rate = core.settings.scrub_rate;
+        Self {
+            pairs: BTreeMap::new(),
+            busy: BTreeSet::new(),
+            doubts: BTreeSet::new(),
+            notices: BTreeMap::new(),
+            last_start: core.now.mono,
+            turn: 0,
+            reported: core.now.mono,
+            scrub: Scrub {
+                budget: Budget::new(rate),
+                on: rate > 0,
+                at: (FIRST_TREE, 0),
+                round: core.now.mono,
+                reading: None,
+            },
+        }
+    }
+
+    /// Takes over the pairs of the present config. In a ring change, partitions that move are left to its
+    /// coverage.
+    pub(crate) fn rebuild(&mut self, core: &Core) {
+        let Some(view) = core.view.as_ref() else {
+            return;
+        };
+        let (node, now) = (core.node(), core.now.mono);
+        let mut before = std::mem::take(&mut self.pairs);
+        let shard = u32::from(core.settings.index);
+        let step = usize::from(core.settings.count);
+        // One of those that have the same owners everywhere.
+        let kinds: BTreeMap<(u8, u8), &Bucket> = view
+            .config
+            .buckets
+            .iter()
+            .map(|bucket| ((bucket.n, view.config.target_replicas(bucket)), bucket))
+            .collect();
+        for index in (shard..view.ring.partitions()).step_by(step) {
+            let partition = PartitionId(index as u16);
+            for bucket in kinds.values() {
+                let owners = view.ring.owners_of(bucket, partition);
+                if !owners.current.contains(&node) || owners.target.is_some() {
+                    continue;
+                }
+                for &peer in owners.current.iter().filter(|&&peer| peer != node) {
+                    let id = (partition, peer);
+                    let fresh = Pair {
+                        verified: now,
+                        doubt: None,
+                        not_before: now,
+                        failures: 0,
+                    };
+                    let pair = before.remove(&id).unwrap_or(fresh);
+                    self.pairs.entry(id).or_insert(pair);
+                }
+            }
+        }
+        let pairs = &self.pairs;
+        self.doubts.retain(|(_, id)| pairs.contains_key(id));
+    }
+
+    // ---- doubts
+
+    /// The two copies may differ. Where comparing them has failed of late, it is not tried any sooner: a node that
+    /// goes on missing writes and cannot take them would keep all others waiting.
+    pub(crate) fn doubt(&mut self, now: Now, id: PairId) {
+        let Some(pair) = self.pairs.get_mut(&id) else {
+            return;
+        };
+        if let Some(old) = pair.doubt.replace(now.mono) {
+            self.doubts.remove(&(old, id));
+        }
+        self.doubts.insert((now.mono, id));
+    }
+
+    /// The node was away, and may have missed anything.
+    pub(crate) fn doubt_node(&mut self, now: Now, node: NodeId) {
+        self.doubt_where(now, |(_, peer)| peer == node);
+    }
+
+    pub(crate) fn doubt_all(&mut self, now: Now) {
+        self.doubt_where(now, |_| true);
+    }
+
+    /// This node has started. A crash takes along writes that were on their way, and the hints that would have made
+    /// up for them. Peers that have missed this node compare at once; where all went down together, nobody has
+    /// missed anybody, and then one of each two begins.
+    pub(crate) fn doubt_at_start(&mut self, core: &Core) {
+        self.doubt_all(core.now);
+        for ((_, peer), pair) in &mut self.pairs {
+            let patience = if core.node() < *peer { 1 } else { 2 };
+            pair.not_before = core.now.mono.plus(patience * START_PATIENCE);
+        }
+    }
+
+    fn doubt_where(&mut self, now: Now, which: impl Fn(PairId) -> bool) {
+        let ids: Vec<PairId> = self.pairs.keys().copied().filter(|&id| which(id)).collect();
+        for id in ids {
+            self.doubt(now, id);
+            if let Some(pair) = self.pairs.get_mut(&id) {
+                (pair.failures, pair.not_before) = (0, now.mono);
+            }
+        }
+    }
+
+    /// The other side has compared.
+    pub(crate) fn verified(&mut self, core: &Core, id: PairId, age_us: u64) {
+        let since = Mono(core.now.mono.0.saturating_sub(age_us));
+        self.settle(id, since);
+    }
+
+    fn settle(&mut self, id: PairId, since: Mono) {
+        let Some(pair) = self.pairs.get_mut(&id) else {
+            return;
+        };
+        pair.verified = pair.verified.max(since);
+        // A doubt that came up after the session had begun stays.
+        if let Some(doubt) = pair.doubt.filter(|&doubt| doubt <= since) {
+            pair.doubt = None;
+            self.doubts.remove(&(doubt, id));
+        }
+    }
+
+    // ---- sessions
+
+    /// The pair that is to be compared next, and the buckets that both own there.
+    pub(crate) fn next(&mut self, core: &Core) -> Option<(PairId, Vec<BucketId>)> {
+        let now = core.now.mono;
+        let may = |id: PairId, pair: &Pair| {
+            !self.busy.contains(&id.0) && pair.not_before <= now && !core.dead.contains(&id.1)
+        };
+        let free = |&(_, id): &(Mono, PairId)| {
+            let pair = self.pairs.get(&id);
+            pair.is_some_and(|pair| may(id, pair)).then_some(id)
+        };
+        let id = if self.turn % TURNS == TURNS - 1 {
+            let longest = self.longest_unverified(core, 0, may);
+            longest.or_else(|| self.doubts.iter().find_map(free))?
+        } else {
+            let newest = self.doubts.iter().rev().find_map(free);
+            newest.or_else(|| self.longest_unverified(core, self.pace(core), may))?
+        };
+        self.turn = self.turn.wrapping_add(1);
+        let buckets = shared_buckets(core, id);
+        self.busy.insert(id.0);
+        self.last_start = now;
+        Some((id, buckets))
+    }
+
+    /// Time between two sessions that spreads a round, in microseconds.
+    fn pace(&self, core: &Core) -> u64 {
+        core.settings.antientropy_age_target / ROUNDS / (self.pairs.len() as u64 + 1)
+    }
+
+    fn longest_unverified(
+        &self,
+        core: &Core,
+        pace: u64,
+        may: impl Fn(PairId, &Pair) -> bool,
+    ) -> Option<PairId> {
+        let target = core.settings.antientropy_age_target;
+        let now = core.now.mono;
+        if now.since(self.last_start) < pace {
+            return None;
+        }
+        let (&id, _) = self
+            .pairs
+            .iter()
+            .filter(|&(&id, pair)| {
+                // The greater of the two begins only what the lesser has not.
+                let patience = if core.node() < id.1 { 4 } else { 2 };
+                now.since(pair.verified) >= target / patience && may(id, pair)
+            })
+            .min_by_key(|(_, pair)| pair.verified)?;
+        Some(id)
+    }
+
+    /// A session ended; `started` when both sides agree since then.
+    pub(crate) fn ended(&mut self, core: &Core, id: PairId, started: Option<Mono>) {
+        self.busy.remove(&id.0);
+        if let Some(pair) = self.pairs.get_mut(&id) {
+            if started.is_some() {
+                pair.failures = 0;
+            } else {
+                let wait = (BACKOFF << pair.failures.min(8)).min(BACKOFF_MAX);
+                pair.failures += 1;
+                pair.not_before = core.now.mono.plus(wait);
+            }
+        }
+        if let Some(started) = started {
+            self.settle(id, started);
+        }
+    }
+
+    // ---- from time to time
+
+    pub(crate) fn housekeeping(&mut self, core: &mut Core) {
+        self.take_doubts(core);
+        self.send_notices(core);
+        let now = core.now.mono;
+        if now.since(self.reported) < REPORT_EVERY {
+            return;
+        }
+        self.reported = now;
+        let oldest = self.pairs.values().map(|pair| pair.verified).min();
+        core.event(Event::Agreement {
+            age_us: oldest.map_or(0, |verified| now.since(verified)),
+            pairs: self.pairs.len() as u64,
+            doubts: self.doubts.len() as u64,
+        });
+    }
+
+    /// Hints were dropped: the copy of their target is compared with each other owner's.
+    fn take_doubts(&mut self, core: &mut Core) {
+        let Some(view) = core.view.clone() else {
+            return;
+        };
+        let now = core.now;
+        for (partition, target) in std::mem::take(&mut core.doubts) {
+            let owners: BTreeSet<NodeId> = view
+                .ring
+                .replica_counts()
+                .flat_map(|n| view.ring.owners(n, partition))
+                .copied()
+                .collect();
+            if !owners.contains(&target) {
+                continue;
+            }
+            for &owner in owners.iter().filter(|&&owner| owner != target) {
+                if owner == core.node() {
+                    self.doubt(now, (partition, target));
+                    continue;
+                }
+                if self.notices.len() >= NOTICES_MAX {
+                    self.notices.pop_first();
+                }
+                let notice = Notice {
+                    session: core.new_op(),
+                    due: now.mono,
+                    tries: 0,
+                };
+                self.notices.insert((partition, target, owner), notice);
+            }
+        }
+    }
+
+    fn send_notices(&mut self, core: &mut Core) {
+        let now = core.now.mono;
+        let due: Vec<_> = self
+            .notices
+            .iter()
+            .filter(|(_, notice)| notice.due <= now)
+            .map(|(&id, _)| id)
+            .take(NOTICES_AT_ONCE)
+            .collect();
+        for id in due {
+            let Some(notice) = self.notices.get_mut(&id) else {
+                continue;
+            };
+            notice.due = now.plus(NOTICE_EVERY);
+            notice.tries += 1;
+            let (partition, node, owner) = id;
+            let message = SyncMessage {
+                session: notice.session,
+                number: 0,
+                ring: core.ring_version(),
+                partition,
+                floor: Hlc(0),
+                body: SyncBody::Ask {
+                    remaining_us: NOTICE_EVERY as u32,
+                    ask: SyncAsk::Doubt { node },
+                },
+            };
+            if notice.tries >= NOTICE_TRIES {
+                self.notices.remove(&id);
+            }
+            core.send(owner, PeerBody::Sync(message));
+        }
+    }
+
+    /// An owner has taken note.
+    pub(crate) fn noted(&mut self, session: OpId, from: NodeId) {
+        self.notices
+            .retain(|&(_, _, owner), notice| (notice.session, owner) != (session, from));
+    }
+
+    // ---- the slow scan
+
+    /// Has the next leaves read from disk although nothing was written to them: what is lost or rotten there
+    /// shows in the sums, or as an error.
+    pub(crate) fn scrub(&mut self, core: &mut Core, refresher: &mut Refresher) {
+        let scrub = &mut self.scrub;
+        if !scrub.on
+            || core.ring_version() == RingVersion(0)
+            || scrub.reading.is_some()
+            || scrub.budget.wait(core.now.mono) > 0
+        {
+            return;
+        }
+        let (id, first) = scrub.at;
+        let leaves = core.trees.leaves(id);
+        if first >= leaves {
+            if let Some(next) = core.trees.after(id) {
+                scrub.at = (next, 0);
+                return;
+            }
+            let least = core.settings.antientropy_age_target * SCRUB_ROUND;
+            if core.now.mono.since(scrub.round) >= least {
+                (scrub.at, scrub.round) = ((FIRST_TREE, 0), core.now.mono);
+            }
+            return;
+        }
+        let end = (first + SCRUB_LEAVES).min(leaves);
+        for leaf in first..end {
+            core.trees.distrust(id, leaf);
+        }
+        scrub.at.1 = end;
+        scrub.reading = refresher.refresh(core, id).map(|round| (id, round));
+    }
+
+    /// A tree was brought up to date.
+    pub(crate) fn on_tree(&mut self, core: &Core, ended: &Ended) {
+        if self
+            .scrub
+            .reading
+            .is_some_and(|(id, round)| id == ended.id && round <= ended.round)
+        {
+            self.scrub.reading = None;
+            self.scrub.budget.take(ended.bytes, core.now.mono);
+        }
+    }
+}
+
+const FIRST_TREE: TreeId = (BucketId(0), PartitionId(0));
+
+/// The buckets of which both this node and the other one own the partition.
+fn shared_buckets(core: &Core, (partition, peer): PairId) -> Vec<BucketId> {
+    let Some(view) = core.view.as_ref() else {
+        return Vec::new();
+    };
+    let shared = view.config.buckets.iter().filter(|bucket| {
+        let owners = view.ring.owners_of(bucket, partition);
+        crate::shard::repair::is_merged(bucket.conflict)
+            && owners.target.is_none()
+            && owners.contains(core.node())
+            && owners.contains(peer)
+    });
+    shared.map(|bucket| bucket.id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{START, events, node_two, outputs};
+    use crate::io::shard::Output;
+
+    const TARGET: u64 = 600 * SECOND;
+
+    fn schedule(core: &Core) -> Schedule {
+        let mut schedule = Schedule::new(core);
+        schedule.rebuild(core);
+        schedule
+    }
+
+    /// The next pair, whose session then ends well.
+    fn compared(schedule: &mut Schedule, core: &Core) -> Option<PairId> {
+        let (id, _) = schedule.next(core)?;
+        schedule.ended(core, id, Some(core.now.mono));
+        Some(id)
+    }
+
+    #[test]
+    fn a_pair_is_a_partition_that_two_nodes_own() {
+        assert_eq!(schedule(&node_two(3)).pairs.len(), 4 * 2);
+        let core = node_two(5);
+        let mut schedule = schedule(&core);
+        let ring = &core.view.as_ref().expect("a config").ring;
+        let owned = |index: &u32| {
+            ring.owners(3, PartitionId(*index as u16))
+                .contains(&NodeId(2))
+        };
+        assert_eq!(schedule.pairs.len(), (0..4).filter(owned).count() * 2);
+        schedule.doubt_all(core.now);
+        while let Some((id, buckets)) = schedule.next(&core) {
+            assert_eq!(buckets, [BucketId(1)], "the other bucket has one owner");
+            schedule.ended(&core, id, Some(core.now.mono));
+        }
+    }
+
+    #[test]
+    fn the_newest_doubt_comes_first_and_every_fourth_time_the_oldest() {
+        let mut core = node_two(3);
+        let mut schedule = schedule(&core);
+        assert_eq!(schedule.next(&core), None, "all is well");
+        let pairs: Vec<PairId> = schedule.pairs.keys().copied().collect();
+        for &pair in &pairs {
+            core.now.mono = core.now.mono.plus(1);
+            schedule.doubt(core.now, pair);
+        }
+        let order: Vec<usize> = std::iter::from_fn(|| compared(&mut schedule, &core))
+            .map(|id| pairs.iter().position(|pair| *pair == id).expect("a pair"))
+            .collect();
+        assert_eq!(order, [7, 6, 5, 0, 4, 3, 2, 1]);
+    }
+
+    #[test]
+    fn a_round_is_spread_over_time_and_the_lesser_node_begins() {
+        let mut core = node_two(3);
+        let mut schedule = schedule(&core);
+        let pace = TARGET / ROUNDS / 9;
+        let mut found = Vec::new();
+        for (due, peer) in [(TARGET / 4, NodeId(3)), (TARGET / 2, NodeId(1))] {
+            core.now.mono = START.mono.plus(due - 1);
+            assert_eq!(schedule.next(&core), None);
+            core.now.mono = START.mono.plus(due);
+            for _ in 0..4 {
+                let id = compared(&mut schedule, &core).expect("it is due");
+                assert_eq!(id.1, peer);
+                found.push(id);
+                core.now.mono = core.now.mono.plus(pace - 1);
+                // Each fourth one waits for no turn.
+                if schedule.turn % TURNS != TURNS - 1 {
+                    assert_eq!(schedule.next(&core), None, "not so soon");
+                }
+                core.now.mono = core.now.mono.plus(1);
+            }
+        }
+        found.sort_unstable();
+        assert!(found.iter().eq(schedule.pairs.keys()));
+    }
+
+    #[test]
+    fn after_each_failure_a_pair_waits_twice_as_long() {
+        let mut core = node_two(3);
+        let mut schedule = schedule(&core);
+        let pair = (PartitionId(0), NodeId(3));
+        schedule.doubt(core.now, pair);
+        for wait in [1, 2, 4, 8, 16, 32, 60, 60].map(|halves| halves * SECOND / 2) {
+            assert_eq!(schedule.next(&core).expect("in doubt").0, pair);
+            schedule.ended(&core, pair, None);
+            core.now.mono = core.now.mono.plus(wait - 1);
+            assert_eq!(schedule.next(&core), None);
+            core.now.mono = core.now.mono.plus(1);
+        }
+    }
+
+    #[test]
+    fn what_the_other_side_has_compared_is_in_doubt_no_more() {
+        let mut core = node_two(3);
+        let mut schedule = schedule(&core);
+        let pair = (PartitionId(0), NodeId(3));
+        schedule.doubt(core.now, pair);
+        core.now.mono = core.now.mono.plus(SECOND);
+        schedule.verified(&core, pair, SECOND + 1);
+        assert_eq!(schedule.doubts.len(), 1, "that was before the doubt");
+        schedule.verified(&core, pair, SECOND);
+        assert_eq!(schedule.next(&core), None);
+    }
+
+    #[test]
+    fn a_node_that_has_started_waits_for_its_peers_and_longer_for_the_lesser() {
+        let mut core = node_two(3);
+        let mut schedule = schedule(&core);
+        schedule.doubt_at_start(&core);
+        for (wait, peer) in [(START_PATIENCE, NodeId(3)), (2 * START_PATIENCE, NodeId(1))] {
+            core.now.mono = START.mono.plus(wait - 1);
+            assert_eq!(schedule.next(&core), None);
+            core.now.mono = START.mono.plus(wait);
+            for _ in 0..4 {
+                assert_eq!(compared(&mut schedule, &core).map(|id| id.1), Some(peer));
+            }
+        }
+    }
+
+    #[test]
+    fn the_age_is_told_every_second() {
+        let mut core = node_two(3);
+        let mut schedule = schedule(&core);
+        let mut told = Vec::new();
+        for _ in 0..25 {
+            core.now.mono = core.now.mono.plus(SECOND / 10);
+            schedule.housekeeping(&mut core);
+            for event in events(&mut core) {
+                if let Event::Agreement { age_us, pairs, .. } = event {
+                    told.push((age_us, pairs));
+                }
+            }
+        }
+        assert_eq!(told, [(SECOND, 8), (2 * SECOND, 8)]);
+    }
+
+    #[test]
+    fn owners_are_told_of_a_dropped_hint_until_they_have_taken_note() {
+        let mut core = node_two(5);
+        let mut schedule = schedule(&core);
+        let view = core.view.clone().expect("a config");
+        let others = (0..4).map(|index| view.ring.owners(3, PartitionId(index)).to_vec());
+        let mut others = others
+            .enumerate()
+            .filter(|(_, owners)| !owners.contains(&NodeId(2)));
+        let (index, owners) = others.next().expect("a partition of others");
+        core.doubts.insert((PartitionId(index as u16), owners[0]));
+        // Who was told, and in which exchange.
+        let tell = |schedule: &mut Schedule, core: &mut Core, after: u64| {
+            core.now.mono = core.now.mono.plus(after);
+            schedule.housekeeping(core);
+            let mut told = Vec::new();
+            for output in outputs(core) {
+                if let Output::Send(to, message) = output
+                    && let PeerBody::Sync(message) = message.body
+                {
+                    told.push((to, message.session));
+                }
+            }
+            told.sort_unstable();
+            told
+        };
+        let first = tell(&mut schedule, &mut core, 0);
+        let mut expected = vec![owners[1], owners[2]];
+        expected.sort_unstable();
+        assert!(first.iter().map(|(to, _)| *to).eq(expected));
+        assert_eq!(tell(&mut schedule, &mut core, NOTICE_EVERY - 1), []);
+        assert_eq!(tell(&mut schedule, &mut core, 1), first, "again");
+        // One of them takes note; the other one never does.
+        schedule.noted(first[0].1, first[0].0);
+        for _ in 2..NOTICE_TRIES {
+            assert_eq!(tell(&mut schedule, &mut core, NOTICE_EVERY), first[1..]);
+        }
+        assert_eq!(tell(&mut schedule, &mut core, NOTICE_EVERY), [], "given up");
+    }
+}

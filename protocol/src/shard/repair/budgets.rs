@@ -1,0 +1,74 @@
+//! What comparing copies and moving them may use, in bytes per second.
+
+use super::Purpose;
+use crate::shard::budget::{Budget, LEAST};
+use crate::shard::core::Core;
+
+/// While partitions move, so many bytes may be read to compare them for each one that may be moved: what is read is
+/// neither sent nor written.
+const READ_OF_MOVED: u64 = 8;
+
+#[derive(Debug)]
+pub(super) struct Budgets {
+    /// Read and sent in comparisons.
+    repair: Budget,
+    /// Received in transfers.
+    taken: Budget,
+    /// Handed out in transfers.
+    given: Budget,
+    /// Read to compare copies while partitions move.
+    read: Budget,
+}
+
+impl Budgets {
+    /// With these rates, in bytes per second; 0 for no limit.
+    pub(super) fn new(repair_rate: u64, transfer_rate: u64) -> Self {
+        // Whoever asks for a tree waits for it only so long: a change reads no slower than comparisons do.
+        let read_least = match repair_rate {
+            0 => u64::MAX,
+            rate => rate.max(LEAST * READ_OF_MOVED),
+        };
+        Self {
+            repair: Budget::new(repair_rate),
+            taken: Budget::new(transfer_rate),
+            given: Budget::new(transfer_rate),
+            read: Budget::with_least(transfer_rate.saturating_mul(READ_OF_MOVED), read_least),
+        }
+    }
+
+    /// Sees how clients are served, and what that leaves for a transfer.
+    pub(super) fn keep_pace(&mut self, core: &mut Core) {
+        let now = core.now.mono;
+        core.foreground.set_moving(now, core.is_moving());
+        let share = core.foreground.share(now);
+        for budget in [&mut self.taken, &mut self.given, &mut self.read] {
+            budget.set_share(share);
+        }
+    }
+
+    /// For what this side of a session asks and sends.
+    pub(super) fn of(&mut self, purpose: Purpose) -> &mut Budget {
+        match purpose {
+            Purpose::Compare | Purpose::Floor(_) => &mut self.repair,
+            Purpose::Cover => &mut self.taken,
+        }
+    }
+
+    /// For what this node reads to compare copies.
+    pub(super) fn reading(&mut self, core: &Core) -> &mut Budget {
+        if core.is_moving() {
+            &mut self.read
+        } else {
+            &mut self.repair
+        }
+    }
+
+    /// For what this node answers others.
+    pub(super) fn handing_out(&mut self, core: &Core) -> &mut Budget {
+        if core.is_moving() {
+            &mut self.given
+        } else {
+            &mut self.repair
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Taking all records of another owner's copy, page by page: one is stored while the next one is on its way.
+
+use torc_ring::BucketId;
+
+use super::Cx;
+use super::session::{Flow, Session, Stage};
+use crate::types::hlc::Hlc;
+use crate::wire::message::Cursor;
+use crate::wire::sync::{SyncAsk, SyncEntry};
+
+#[derive(Debug)]
+pub(super) struct Bulk {
+    pub(super) bucket: BucketId,
+    /// Whether nobody else has taken records of this copy, so that each comes once and can be counted as it comes.
+    pub(super) counts: bool,
+    storing: bool,
+    held: Option<(Hlc, Vec<SyncEntry>)>,
+    /// Where the next page begins; `None` when there is none.
+    after: Option<Cursor>,
+}
+
+impl Session {
+    /// The bucket whose records are being counted as they come.
+    pub(super) fn fills(&self) -> Option<BucketId> {
+        match &self.stage {
+            Stage::Bulk(bulk) if bulk.counts => Some(bulk.bucket),
+            _ => None,
+        }
+    }
+
+    pub(super) fn take_all(&mut self, cx: &mut Cx<'_>, bucket: BucketId, counts: bool) -> Flow {
+        self.stage = Stage::Bulk(Bulk {
+            bucket,
+            counts,
+            storing: false,
+            held: None,
+            after: None,
+        });
+        let after = None;
+        self.ask(cx, SyncAsk::Page { bucket, after })
+    }
+
+    pub(super) fn on_page(
+        &mut self,
+        cx: &mut Cx<'_>,
+        floor: Hlc,
+        (entries, reached): (Vec<SyncEntry>, Option<Cursor>),
+    ) -> Flow {
+        let Stage::Bulk(bulk) = &mut self.stage else {
+            return Flow::Failed("peer");
+        };
+        // A page that does not get further would be asked for for ever. One that holds only what is dead is
+        // empty and gets further all the same.
+        if reached.is_some() && reached <= bulk.after {
+            return Flow::Failed("peer");
+        }
+        bulk.after = reached;
+        let tree = (bulk.bucket, self.partition);
+        cx.core.floors.hear(tree, self.peer, floor);
+        if bulk.storing {
+            bulk.held = Some((floor, entries));
+            return Flow::Going;
+        }
+        self.store_page(cx, floor, entries)
+    }
+
+    /// Stores a page, and asks for the next one.
+    fn store_page(&mut self, cx: &mut Cx<'_>, floor: Hlc, entries: Vec<SyncEntry>) -> Flow {
+        let Stage::Bulk(bulk) = &mut self.stage else {
+            return Flow::Failed("peer");
+        };
+        bulk.storing = true;
+        let (bucket, after) = (bulk.bucket, bulk.after.clone());
+        let stored = self.store(cx, floor, entries);
+        match after {
+            Some(_) if stored == Flow::Going => self.ask(cx, SyncAsk::Page { bucket, after }),
+            _ => stored,
+        }
+    }
+
+    pub(super) fn on_page_stored(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let Stage::Bulk(bulk) = &mut self.stage else {
+            return Flow::Failed("peer");
+        };
+        bulk.storing = false;
+        match bulk.held.take() {
+            Some((floor, entries)) => self.store_page(cx, floor, entries),
+            None if bulk.after.is_none() => {
+                // Whatever comes from now on may be here already.
+                let tree = (bulk.bucket, self.partition);
+                cx.core.trees.stop_counting(tree);
+                self.next_bucket(cx)
+            }
+            None => Flow::Going,
+        }
+    }
+}

@@ -1,0 +1,489 @@
+//! Comparing keys and digests of two owners, range by range, both sides page by page.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use torc_ring::{BucketId, Token};
+
+use super::{Cx, Reader};
+use crate::io::store::{DigestEntry, Query};
+use crate::shard::gc::{DOOMED_MAX, Doom, Doomed};
+use crate::types::hlc::Hlc;
+use crate::types::version::Digest;
+use crate::wire::Blob;
+use crate::wire::message::{Cursor, OpId, RecordKey};
+use crate::wire::sync::{DIGESTS_MAX, SYNC_BYTES_MAX, SyncAsk, SyncEntry};
+
+/// Keys that are pulled or pushed in one go.
+const BATCH: usize = 256;
+
+/// What is to be done next.
+#[derive(Debug)]
+pub(super) enum Next {
+    /// Something is under way.
+    Wait,
+    /// Ask the other side.
+    Ask(SyncAsk),
+    /// All ranges are equal.
+    Done,
+}
+
+#[derive(Debug)]
+pub(super) struct Diff {
+    pub(super) bucket: BucketId,
+    ranges: VecDeque<(Token, Token)>,
+    /// Where states differ, each side may hold a part of the merged one (siblings).
+    both: bool,
+    /// The other side gets what it lacks, too.
+    push_too: bool,
+    ours: Side,
+    theirs: Side,
+    /// What has to be equal in the end.
+    needed: Lacking,
+    /// Newer versions than a raise is about. It goes on without them where there is no room.
+    extra: Lacking,
+    /// The ways on which such a one was refused.
+    full: Vec<Way>,
+    moving: Moving,
+    floors: Floors,
+    /// In a rebuild: what the other side does not hold.
+    pub(super) doom: Doom,
+    /// There is more of that than can be remembered.
+    pub(super) overflowed: bool,
+}
+
+/// The floors of the two sides.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Floors {
+    /// Up to here this side takes versions only from owners that have such a floor.
+    pub(super) intake: Hlc,
+    pub(super) theirs: Hlc,
+    pub(super) ours: Hlc,
+    /// The floor that this side will have.
+    pub(super) rebuild: Option<Hlc>,
+    /// Newer versions go only to a side that holds an older one: what they have taken the place of there may have
+    /// been a deletion of that.
+    pub(super) upto: Hlc,
+}
+
+impl Floors {
+    /// Whether this side takes that version from the other one; `holds` if it has an older one.
+    fn takes(&self, version: Hlc, holds: bool) -> bool {
+        (version <= self.upto || holds) && (version > self.intake || self.theirs >= self.intake)
+    }
+
+    /// Whether the other side would take that version from this one; `holds` if it has an older one.
+    fn gives(&self, version: Hlc, holds: bool) -> bool {
+        (version <= self.upto || holds) && (version > self.theirs || self.ours >= self.theirs)
+    }
+
+    fn dooms(&self, version: Hlc) -> bool {
+        self.rebuild.is_some_and(|floor| version <= floor)
+    }
+}
+
+/// Keys that the other side has newer, and that this side has newer, in order.
+#[derive(Debug, Default)]
+struct Lacking {
+    pull: VecDeque<Cursor>,
+    push: VecDeque<Cursor>,
+}
+
+impl Lacking {
+    fn has_room(&self) -> bool {
+        self.pull.len() < BATCH && self.push.len() < BATCH
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Way {
+    /// From the other side.
+    Pull,
+    /// To it.
+    Push,
+}
+
+/// Records that are under way.
+#[derive(Debug)]
+enum Moving {
+    Nothing,
+    /// So many from the front of those keys were asked for, here or there; when they came, `done` of them are being
+    /// stored.
+    Keys {
+        way: Way,
+        extra: bool,
+        asked: usize,
+        done: usize,
+    },
+}
+
+/// One side's keys in the present range, as far as they were read and not yet compared.
+#[derive(Debug, Default)]
+struct Side {
+    /// With the floor at which each is dead, on this side.
+    entries: VecDeque<(Cursor, Digest, Option<Hlc>)>,
+    after: Option<Cursor>,
+    /// The range was read to its end.
+    ended: bool,
+    /// A page is being read.
+    reading: bool,
+}
+
+impl Side {
+    fn take(
+        &mut self,
+        entries: impl Iterator<Item = (Cursor, Digest, Option<Hlc>)>,
+        reached: Option<Cursor>,
+    ) {
+        self.entries.extend(entries);
+        self.ended = reached.is_none();
+        self.after = reached;
+        self.reading = false;
+    }
+}
+
+impl Diff {
+    pub(super) fn new(
+        bucket: BucketId,
+        ranges: VecDeque<(Token, Token)>,
+        (both, push_too): (bool, bool),
+        floors: Floors,
+    ) -> Self {
+        Self {
+            bucket,
+            ranges,
+            both,
+            push_too,
+            ours: Side::default(),
+            theirs: Side::default(),
+            needed: Lacking::default(),
+            extra: Lacking::default(),
+            full: Vec::new(),
+            moving: Moving::Nothing,
+            floors,
+            doom: Doom::new(),
+            overflowed: false,
+        }
+    }
+
+    /// Whether this side has that floor since the comparison began.
+    pub(super) fn is_at(&self, floor: Hlc) -> bool {
+        self.floors.ours == floor
+    }
+
+    /// The other side's floor, as it is now.
+    pub(super) fn hear(&mut self, theirs: Hlc) {
+        self.floors.theirs = self.floors.theirs.min(theirs);
+    }
+
+    pub(super) fn on_theirs(&mut self, entries: Vec<(Cursor, Digest)>, reached: Option<Cursor>) {
+        // A page that does not get further ends the range: another session will look again.
+        let reached = reached.filter(|at| Some(at) > self.theirs.after.as_ref());
+        let entries = entries.into_iter().map(|(at, digest)| (at, digest, None));
+        self.theirs.take(entries, reached);
+    }
+
+    pub(super) fn on_ours(&mut self, entries: Vec<DigestEntry>, reached: Option<(Token, Bytes)>) {
+        let entries = entries
+            .into_iter()
+            .map(|entry| (cursor(entry.token, entry.key), entry.digest, entry.dead_at));
+        let reached = reached.map(|(token, key)| cursor(token, key));
+        self.ours.take(entries, reached);
+    }
+
+    /// Compares as far as both sides are known.
+    fn compare(&mut self) {
+        while self.needed.has_room() && self.extra.has_room() {
+            let order = match (self.ours.entries.front(), self.theirs.entries.front()) {
+                (Some((ours, ..)), Some((theirs, ..))) => ours.cmp(theirs),
+                (Some(_), None) if self.theirs.ended => std::cmp::Ordering::Less,
+                (None, Some(_)) if self.ours.ended => std::cmp::Ordering::Greater,
+                _ => return,
+            };
+            let ours = order
+                .is_le()
+                .then(|| self.ours.entries.pop_front())
+                .flatten();
+            let theirs = order
+                .is_ge()
+                .then(|| self.theirs.entries.pop_front())
+                .flatten();
+            let (left, right) = (
+                ours.as_ref().map(|(_, digest, _)| *digest),
+                theirs.as_ref().map(|(_, digest, _)| *digest),
+            );
+            if left == right {
+                continue;
+            }
+            let merge = self.both && left.is_some() && right.is_some();
+            let floors = self.floors;
+            // A state that will be dead at the new floor need not be dropped by name.
+            let doomed = ours.as_ref().is_some_and(|(_, digest, dead_at)| {
+                let dies = dead_at.is_some_and(|at| floors.dooms(at)) && theirs.is_none();
+                left > right && floors.dooms(digest.version.hlc) && !dies
+            });
+            if let Some((at, digest, _)) = &theirs
+                && (right > left || merge || doomed)
+                && floors.takes(digest.version.hlc, left.is_some())
+            {
+                self.want(Way::Pull, digest.version.hlc, at.clone());
+            }
+            let Some((at, digest, _)) = ours else {
+                continue;
+            };
+            if doomed {
+                self.overflowed |= self.doom.len() >= DOOMED_MAX;
+                let instead = None;
+                if !self.overflowed {
+                    // Kept for long: it must not hold on to the page that it came with.
+                    let at = cursor(at.token, Bytes::copy_from_slice(&at.key.0));
+                    self.doom.insert(at, Doomed { digest, instead });
+                }
+            } else if (left > right || merge)
+                && self.push_too
+                && floors.gives(digest.version.hlc, right.is_some())
+            {
+                self.want(Way::Push, digest.version.hlc, at);
+            }
+        }
+    }
+
+    fn want(&mut self, way: Way, version: Hlc, at: Cursor) {
+        let extra = version > self.floors.upto;
+        if !extra || !self.full.contains(&way) {
+            self.keys(extra, way).push_back(at);
+        }
+    }
+
+    /// What comes next; asks this side's disk itself.
+    pub(super) fn next(&mut self, cx: &mut Cx<'_>, session: OpId) -> Next {
+        if !matches!(self.moving, Moving::Nothing) {
+            return Next::Wait;
+        }
+        loop {
+            self.compare();
+            let over = self.is_range_over();
+            if let Some((way, keys)) = self.take_up(over) {
+                if way == Way::Pull {
+                    let bucket = self.bucket;
+                    return Next::Ask(SyncAsk::Pull { bucket, keys });
+                }
+                self.read_for_push(cx, session, &keys);
+                return Next::Wait;
+            }
+            if !over {
+                return self.read_on(cx, session);
+            }
+            self.ranges.pop_front();
+            if self.ranges.is_empty() {
+                return Next::Done;
+            }
+            (self.ours, self.theirs) = (Side::default(), Side::default());
+        }
+    }
+
+    /// The next keys whose records are to be moved: as soon as there are enough for one go, or no more will come.
+    fn take_up(&mut self, over: bool) -> Option<(Way, Vec<Cursor>)> {
+        for extra in [false, true] {
+            for way in [Way::Pull, Way::Push] {
+                let keys = self.keys(extra, way);
+                let asked = keys.len().min(BATCH);
+                if asked == BATCH || (over && asked > 0) {
+                    let keys = keys.iter().take(asked).cloned().collect();
+                    self.moving = Moving::Keys {
+                        way,
+                        extra,
+                        asked,
+                        done: asked,
+                    };
+                    return Some((way, keys));
+                }
+            }
+        }
+        None
+    }
+
+    fn keys(&mut self, extra: bool, way: Way) -> &mut VecDeque<Cursor> {
+        let lacking = if extra {
+            &mut self.extra
+        } else {
+            &mut self.needed
+        };
+        match way {
+            Way::Pull => &mut lacking.pull,
+            Way::Push => &mut lacking.push,
+        }
+    }
+
+    fn is_range_over(&self) -> bool {
+        let side = |side: &Side| side.ended && side.entries.is_empty();
+        self.ranges.is_empty() || (side(&self.ours) && side(&self.theirs))
+    }
+
+    /// The next page of each side that has been used up.
+    fn read_on(&mut self, cx: &mut Cx<'_>, session: OpId) -> Next {
+        let Some(&(first, last)) = self.ranges.front() else {
+            return Next::Done;
+        };
+        let wanted = |side: &Side| side.entries.is_empty() && !side.ended && !side.reading;
+        if wanted(&self.ours) {
+            self.ours.reading = true;
+            let query = Query::Digests {
+                bucket: self.bucket,
+                first,
+                last,
+                after: self.ours.after.clone().map(|at| (at.token, at.key.0)),
+                limit: DIGESTS_MAX,
+            };
+            let read = cx.core.read(query);
+            cx.shared.reads.insert(read, Reader::Ours(session));
+        }
+        if wanted(&self.theirs) {
+            self.theirs.reading = true;
+            return Next::Ask(SyncAsk::Digests {
+                bucket: self.bucket,
+                range: (first, last),
+                after: self.theirs.after.clone(),
+            });
+        }
+        Next::Wait
+    }
+
+    fn read_for_push(&self, cx: &mut Cx<'_>, session: OpId, keys: &[Cursor]) {
+        let keys = keys.iter().map(|at| record_key(self.bucket, at));
+        let query = Query::Keys {
+            keys: keys.collect(),
+            bytes: SYNC_BYTES_MAX,
+        };
+        let read = cx.core.read(query);
+        cx.shared.reads.insert(read, Reader::Push(session));
+    }
+
+    /// The records of the keys up to `reached` came, or of all that were asked for.
+    pub(super) fn on_records(&mut self, reached: Option<&Cursor>) {
+        if let Moving::Keys {
+            way, extra, asked, ..
+        } = self.moving
+        {
+            let done = upto(self.keys(extra, way), asked, reached);
+            self.moving = Moving::Keys {
+                way,
+                extra,
+                asked,
+                done,
+            };
+        }
+    }
+
+    /// Keeps what will take the place of a greater state that is to be dropped, until that is dropped: a merge
+    /// would change nothing, and look as if somebody else had written to the key. Answers the rest.
+    pub(super) fn keep_replacements(&mut self, mut entries: Vec<SyncEntry>) -> Vec<SyncEntry> {
+        entries.retain(|entry| match self.doom.get_mut(&entry.at) {
+            Some(doomed) if entry.record.digest() <= doomed.digest => {
+                doomed.instead = Some(entry.record.clone());
+                false
+            }
+            _ => true,
+        });
+        entries
+    }
+
+    /// What was moved that way is stored, on the side that lacked it.
+    pub(super) fn on_stored(&mut self, that: Way) {
+        if let Moving::Keys {
+            way, extra, done, ..
+        } = self.moving
+            && way == that
+        {
+            let keys = self.keys(extra, way);
+            keys.drain(..done.min(keys.len()));
+            self.moving = Moving::Nothing;
+        }
+    }
+
+    /// What was moved could not be stored; answers whether it goes on without.
+    pub(super) fn on_refused(&mut self) -> bool {
+        let Moving::Keys {
+            way, extra: true, ..
+        } = self.moving
+        else {
+            return false;
+        };
+        self.keys(true, way).clear();
+        self.full.push(way);
+        self.moving = Moving::Nothing;
+        true
+    }
+}
+
+/// How many of the first `asked` keys are not behind `reached`: at least one, so that it goes on.
+fn upto(keys: &VecDeque<Cursor>, asked: usize, reached: Option<&Cursor>) -> usize {
+    match reached {
+        None => asked,
+        Some(reached) => keys
+            .iter()
+            .take(asked)
+            .take_while(|at| *at <= reached)
+            .count()
+            .max(1),
+    }
+}
+
+pub(super) fn cursor(token: Token, key: Bytes) -> Cursor {
+    Cursor {
+        token,
+        key: Blob(key),
+    }
+}
+
+pub(super) fn record_key(bucket: BucketId, at: &Cursor) -> RecordKey {
+    RecordKey {
+        bucket,
+        token: at.token,
+        key: at.key.0.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn floors(intake: u64, ours: u64, theirs: u64, upto: u64) -> Floors {
+        Floors {
+            intake: Hlc(intake),
+            theirs: Hlc(theirs),
+            ours: Hlc(ours),
+            rebuild: None,
+            upto: Hlc(upto),
+        }
+    }
+
+    #[test]
+    fn below_its_floor_a_side_takes_versions_only_from_one_with_such_a_floor() {
+        let takes = |theirs, version| floors(10, 0, theirs, 100).takes(Hlc(version), false);
+        assert_eq!([takes(9, 10), takes(9, 11)], [false, true]);
+        assert_eq!([takes(10, 10), takes(11, 1)], [true, true]);
+        let gives = |ours, version| floors(0, ours, 10, 100).gives(Hlc(version), false);
+        assert_eq!([gives(9, 10), gives(9, 11)], [false, true]);
+        assert_eq!([gives(10, 10), gives(11, 1)], [true, true]);
+    }
+
+    #[test]
+    fn a_newer_version_goes_only_where_an_older_one_is() {
+        let all = floors(0, 0, 0, 50);
+        for go in [Floors::takes, Floors::gives] {
+            assert!(go(&all, Hlc(50), false) && go(&all, Hlc(51), true));
+            assert!(!go(&all, Hlc(51), false));
+        }
+    }
+
+    #[test]
+    fn what_was_reached_of_a_batch_is_done_and_at_least_one_key() {
+        let at = |token| cursor(Token(token), Bytes::new());
+        let keys: VecDeque<_> = (1..=5).map(at).collect();
+        assert_eq!(upto(&keys, 3, None), 3);
+        assert_eq!(upto(&keys, 3, Some(&at(2))), 2);
+        assert_eq!(upto(&keys, 3, Some(&at(5))), 3);
+        assert_eq!(upto(&keys, 3, Some(&at(0))), 1);
+    }
+}

@@ -1,0 +1,713 @@
+//! The hash trees of a shard's partitions: marked by every write, read anew when they are next compared.
+//!
+//! Invariants: each commit of a record marks its leaf when it has ended, whatever way the record came; a
+//! refresh reads each leaf that was dirty when it was asked for at least once after that. A leaf that is
+//! written to while it is read keeps the sum of some moment of that reading and stays dirty.
+//! Bounds: a page of [`DIGESTS_MAX`] keys for each reading, [`READS_MAX`] readings at a time, and
+//! about `tree_bytes_max` for all trees: the more of them there are, the fewer leaves has each.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use torc_ring::{BucketId, PartitionId, Token};
+
+use crate::io::store::{Found, Query, ReadId, StoreError};
+use crate::mutant::Mutant;
+use crate::shard::budget::Budget;
+use crate::shard::core::Core;
+use crate::types::hlc::Hlc;
+use crate::types::merkle::{DEPTH_MAX, Span, Tree};
+use crate::types::version::Digest;
+use crate::wire::message::RecordKey;
+use crate::wire::sync::{DIGESTS_MAX, Root};
+
+/// Pages that may be read at a time where nothing limits the rate; one where something does.
+const READS_MAX: usize = 4;
+/// Least depth of trees where there is no room for more.
+const DEPTH_CRAMPED: u8 = 2;
+/// Depth of trees of partitions that are about to be filled: how many keys will come is not known.
+const DEPTH_BLANK: u8 = 5;
+
+/// Names a tree.
+pub(crate) type TreeId = (BucketId, PartitionId);
+
+/// The trees, as far as they are known.
+#[derive(Debug, Default)]
+pub(crate) struct Trees {
+    trees: BTreeMap<TreeId, Slot>,
+    weight: usize,
+}
+
+#[derive(Debug)]
+enum Slot {
+    /// Read, and no key was there.
+    Empty,
+    Full(Box<Tree>),
+}
+
+impl Slot {
+    fn weight(&self) -> usize {
+        match self {
+            Self::Empty => 0,
+            Self::Full(tree) => tree.weight(),
+        }
+    }
+}
+
+impl Trees {
+    /// A record of that key was, or may have been, stored.
+    pub(crate) fn mark(&mut self, key: &RecordKey, bits: u8) {
+        let partition = key.token.partition(bits);
+        match self.trees.get_mut(&(key.bucket, partition)) {
+            None => {}
+            Some(Slot::Full(tree)) => {
+                let span = Span { partition, bits };
+                tree.mark(span.leaf(key.token, tree.depth()));
+            }
+            Some(slot @ Slot::Empty) => {
+                let mut tree = Tree::empty();
+                tree.mark(0);
+                self.weight += tree.weight();
+                *slot = Slot::Full(Box::new(tree));
+            }
+        }
+    }
+
+    /// Whoever filled the copy was interrupted: the same records may come again.
+    pub(crate) fn stop_counting(&mut self, id: TreeId) {
+        if let Some(tree) = self.full(id) {
+            tree.stop_counting();
+        }
+    }
+
+    /// Makes the next reading of the leaf a reading from disk, whether or not it was written to.
+    pub(crate) fn distrust(&mut self, id: TreeId, leaf: usize) {
+        if let Some(Slot::Full(tree)) = self.trees.get_mut(&id) {
+            tree.mark(leaf);
+        }
+    }
+
+    /// Number of leaves; 0 where nothing is known or nothing is stored.
+    pub(crate) fn leaves(&self, id: TreeId) -> usize {
+        match self.trees.get(&id) {
+            Some(Slot::Full(tree)) => tree.leaves(),
+            Some(Slot::Empty) | None => 0,
+        }
+    }
+
+    /// The next tree in order that has leaves.
+    pub(crate) fn after(&self, id: TreeId) -> Option<TreeId> {
+        let next = (id.0, PartitionId(id.1.0.saturating_add(1)));
+        let mut behind = self.trees.range(next..);
+        let full = behind.find(|&(&at, slot)| at != id && matches!(slot, Slot::Full(_)));
+        full.map(|(&at, _)| at)
+    }
+
+    pub(crate) fn is_fresh(&self, id: TreeId) -> bool {
+        match self.trees.get(&id) {
+            None => false,
+            Some(Slot::Empty) => true,
+            Some(Slot::Full(tree)) => tree.dirty() == 0,
+        }
+    }
+
+    fn contains(&self, id: TreeId) -> bool {
+        self.trees.contains_key(&id)
+    }
+
+    /// As it was last read; `None` when it never was.
+    pub(crate) fn root(&self, id: TreeId) -> Option<Root> {
+        Some(match self.trees.get(&id)? {
+            Slot::Empty => Root {
+                sum: 0,
+                depth: 0,
+                keys: 0,
+                floor: Hlc(0),
+                whole: true,
+            },
+            Slot::Full(tree) => Root {
+                sum: tree.sum(0, 0)?,
+                depth: tree.depth(),
+                keys: tree.keys(),
+                floor: Hlc(0),
+                whole: true,
+            },
+        })
+    }
+
+    /// The sum of a node; `None` where there is none such.
+    pub(crate) fn sum(&self, id: TreeId, depth: u8, at: usize) -> Option<u128> {
+        match self.trees.get(&id)? {
+            Slot::Empty => (depth == 0 && at == 0).then_some(0),
+            Slot::Full(tree) => tree.sum(depth, at),
+        }
+    }
+
+    /// Drops what is not wanted any more.
+    pub(crate) fn retain(&mut self, keep: impl Fn(TreeId) -> bool) {
+        self.trees.retain(|&id, _| keep(id));
+        self.weight = self.trees.values().map(Slot::weight).sum();
+    }
+
+    /// All trees for the disk.
+    pub(crate) fn encode(&self) -> impl Iterator<Item = (TreeId, Bytes)> {
+        self.trees.iter().filter_map(|(&id, slot)| match slot {
+            Slot::Empty => Some((id, Bytes::new())),
+            Slot::Full(tree) => Some((id, tree.encode()?)),
+        })
+    }
+
+    /// Takes over a tree that an earlier life wrote down when it stopped; one that is malformed is not there.
+    pub(crate) fn restore(&mut self, id: TreeId, bytes: Bytes) {
+        if bytes.is_empty() {
+            self.put(id, Slot::Empty);
+        } else if let Some(tree) = Tree::decode(bytes) {
+            self.put(id, Slot::Full(Box::new(tree)));
+        }
+    }
+
+    fn put(&mut self, id: TreeId, slot: Slot) {
+        self.weight += slot.weight();
+        let old = self.trees.insert(id, slot);
+        self.weight -= old.map_or(0, |old| old.weight());
+    }
+
+    fn full(&mut self, id: TreeId) -> Option<&mut Tree> {
+        match self.trees.get_mut(&id) {
+            Some(Slot::Full(tree)) => Some(tree),
+            Some(Slot::Empty) | None => None,
+        }
+    }
+}
+
+/// Brings trees up to date.
+#[derive(Debug, Default)]
+pub(crate) struct Refresher {
+    jobs: BTreeMap<TreeId, Job>,
+    /// Jobs whose next page waits to be read.
+    queue: VecDeque<TreeId>,
+    /// Which tree each read is for, and in which round.
+    reads: BTreeMap<ReadId, (TreeId, u64)>,
+    rounds: u64,
+    ended: Vec<Ended>,
+}
+
+/// One round of bringing a tree up to date is over.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ended {
+    pub(crate) id: TreeId,
+    pub(crate) round: u64,
+    pub(crate) ok: bool,
+    /// Bytes that were read for it.
+    pub(crate) bytes: u64,
+}
+
+#[derive(Debug)]
+struct Job {
+    round: u64,
+    /// Somebody asked while it was running: another round follows.
+    next: Option<u64>,
+    started: bool,
+    /// The leaf that is being read, and the last one of its row.
+    leaf: usize,
+    last: Option<usize>,
+    sum: u128,
+    keys: u32,
+    after: Option<(Token, Bytes)>,
+    bytes: u64,
+}
+
+impl Job {
+    fn new(round: u64) -> Self {
+        Self {
+            round,
+            next: None,
+            started: false,
+            leaf: 0,
+            last: None,
+            sum: 0,
+            keys: 0,
+            after: None,
+            bytes: 0,
+        }
+    }
+
+    /// The leaf that is being read has come to its end; those between it and `end` are empty.
+    fn finish_until(&mut self, tree: &mut Tree, end: usize) {
+        if self.leaf < end {
+            tree.set(self.leaf, self.sum, self.keys);
+            tree.set_empty(self.leaf + 1, end);
+            (self.sum, self.keys, self.leaf) = (0, 0, end);
+        }
+    }
+}
+
+impl Refresher {
+    /// Asks for a tree without dirty leaves; `None` when it is so already, else the round to wait for.
+    pub(crate) fn refresh(&mut self, core: &mut Core, id: TreeId) -> Option<u64> {
+        if core.trees.is_fresh(id) && !self.jobs.contains_key(&id) {
+            return None;
+        }
+        if !core.trees.contains(id) {
+            let tree = Tree::unknown(depth_max(core));
+            core.trees.put(id, Slot::Full(Box::new(tree)));
+        }
+        if let Some(job) = self.jobs.get_mut(&id) {
+            if !job.started {
+                return Some(job.round);
+            }
+            if job.next.is_none() {
+                self.rounds += 1;
+                job.next = Some(self.rounds);
+            }
+            return job.next;
+        }
+        self.rounds += 1;
+        self.jobs.insert(id, Job::new(self.rounds));
+        self.queue.push_back(id);
+        Some(self.rounds)
+    }
+
+    /// Reads the next pages, as far as the budget allows; answers how long it has to wait otherwise.
+    pub(crate) fn pump(&mut self, core: &mut Core, budget: &Budget) -> Option<u64> {
+        let reads_max = if budget.is_limited() { 1 } else { READS_MAX };
+        while self.reads.len() < reads_max {
+            if self.queue.is_empty() {
+                return None;
+            }
+            // As pages of a transfer do, which would always be before it otherwise.
+            if !budget.is_free(core.now.mono) {
+                return Some(budget.wait(core.now.mono));
+            }
+            if let Some(id) = self.queue.pop_front() {
+                self.read(core, id);
+            }
+        }
+        None
+    }
+
+    /// Gives up what is being read for trees that are gone. The node may own the partition again before the disk
+    /// answers, and would take what it had once for what it has.
+    pub(crate) fn drop_others(&mut self, trees: &Trees) {
+        let gone = |id: &TreeId| !trees.contains(*id);
+        self.queue.retain(|id| !gone(id));
+        let ended = &mut self.ended;
+        self.jobs.retain(|&id, job| {
+            if !gone(&id) {
+                return true;
+            }
+            let (ok, bytes) = (false, job.bytes);
+            let rounds = [Some(job.round), job.next].into_iter().flatten();
+            ended.extend(rounds.map(|round| Ended {
+                id,
+                round,
+                ok,
+                bytes,
+            }));
+            false
+        });
+    }
+
+    /// What has come to an end since it was last asked.
+    pub(crate) fn take_ended(&mut self) -> Vec<Ended> {
+        std::mem::take(&mut self.ended)
+    }
+
+    fn read(&mut self, core: &mut Core, id: TreeId) {
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
+        job.started = true;
+        let span = span(core, id);
+        let Some(tree) = core.trees.full(id) else {
+            self.end(core, id, true);
+            return;
+        };
+        if job.last.is_none() {
+            let Some((first, last)) = tree.dirty_run(job.leaf) else {
+                self.complete(core, id);
+                return;
+            };
+            (job.leaf, job.last) = (first, Some(last));
+        }
+        let last = job.last.unwrap_or(job.leaf);
+        // A leaf of which a part has been read goes on being watched since its beginning.
+        let unread = job.leaf + usize::from(job.after.is_some());
+        tree.begin(unread, last);
+        let (first, last) = span.tokens(tree.depth(), job.leaf, last);
+        let query = Query::Digests {
+            bucket: id.0,
+            first,
+            last,
+            after: job.after.clone(),
+            limit: DIGESTS_MAX,
+        };
+        let (read, round) = (core.read(query), job.round);
+        self.reads.insert(read, (id, round));
+    }
+
+    /// The disk answered; answers how many bytes it read, or `None` when it was no question of ours.
+    pub(crate) fn on_read(
+        &mut self,
+        core: &mut Core,
+        read: ReadId,
+        result: &Result<Found, StoreError>,
+    ) -> Option<u64> {
+        let (id, round) = self.reads.remove(&read)?;
+        if self.jobs.get(&id).is_none_or(|job| job.round != round) {
+            // Of a copy that was dropped meanwhile.
+            return Some(0);
+        }
+        let Ok(Found::Digests {
+            entries,
+            reached,
+            bytes,
+        }) = result
+        else {
+            self.end(core, id, false);
+            return Some(0);
+        };
+        let span = span(core, id);
+        let key = core.tree_key.clone();
+        let (Some(job), Some(tree), Some(key)) = (self.jobs.get_mut(&id), core.trees.full(id), key)
+        else {
+            self.end(core, id, false);
+            return Some(*bytes);
+        };
+        job.bytes += *bytes;
+        let last = job.last.unwrap_or(job.leaf);
+        let floor = core.floors.floor(id);
+        for entry in entries {
+            if entry.dead_at.is_some_and(|at| at <= floor) {
+                continue;
+            }
+            let leaf = span.leaf(entry.token, tree.depth());
+            job.finish_until(tree, leaf.min(last));
+            job.sum = job.sum.wrapping_add(key.hash(&entry.key, &entry.digest));
+            job.keys = job.keys.saturating_add(1);
+        }
+        job.after.clone_from(reached);
+        if reached.is_none() {
+            job.finish_until(tree, last + 1);
+            job.last = None;
+        }
+        self.queue.push_back(id);
+        Some(*bytes)
+    }
+
+    /// All dirty leaves have been read: gives the tree the leaves that its keys need.
+    fn complete(&mut self, core: &mut Core, id: TreeId) {
+        let depth_max = depth_max(core);
+        let Some(tree) = core.trees.full(id) else {
+            self.end(core, id, true);
+            return;
+        };
+        if tree.is_outgrown(depth_max) {
+            core.trees
+                .put(id, Slot::Full(Box::new(Tree::unknown(depth_max))));
+            if let Some(job) = self.jobs.get_mut(&id) {
+                let (round, next, bytes) = (job.round, job.next, job.bytes);
+                *job = Job {
+                    next,
+                    started: true,
+                    bytes,
+                    ..Job::new(round)
+                };
+                self.queue.push_back(id);
+            }
+            return;
+        }
+        let keys = tree.keys();
+        let fitting = Tree::fitting(keys.saturating_mul(2), DEPTH_MAX);
+        if keys == 0 && tree.dirty() == 0 {
+            core.trees.put(id, Slot::Empty);
+        } else if fitting < tree.depth() {
+            let folded = tree.folded(fitting);
+            core.trees.put(id, Slot::Full(Box::new(folded)));
+        }
+        self.end(core, id, true);
+    }
+
+    fn end(&mut self, core: &mut Core, id: TreeId, ok: bool) {
+        let Some(job) = self.jobs.remove(&id) else {
+            return;
+        };
+        self.ended.push(Ended {
+            id,
+            round: job.round,
+            ok,
+            bytes: job.bytes,
+        });
+        if let Some(round) = job.next {
+            if core.trees.is_fresh(id) {
+                self.ended.push(Ended {
+                    id,
+                    round,
+                    ok: true,
+                    bytes: 0,
+                });
+            } else {
+                self.jobs.insert(id, Job::new(round));
+                self.queue.push_back(id);
+            }
+        }
+    }
+}
+
+fn span(core: &Core, id: TreeId) -> Span {
+    Span {
+        partition: id.1,
+        bits: core.partition_bits(),
+    }
+}
+
+/// Half of the memory is for those that come first, so that few large partitions have all the leaves that they need.
+/// All others have an equal share of the other half.
+fn depth_max(core: &Core) -> u8 {
+    let half = core.settings.tree_bytes_max / 2;
+    if core.trees.weight < half {
+        DEPTH_MAX
+    } else {
+        fair_depth(half, core.own_trees().len())
+    }
+}
+
+/// Greatest depth at which that many trees fit into `bytes`; at least [`DEPTH_CRAMPED`].
+fn fair_depth(bytes: usize, trees: usize) -> u8 {
+    let fits = |&depth: &u8| Tree::unknown(depth).weight().saturating_mul(trees) <= bytes;
+    (DEPTH_CRAMPED..=DEPTH_MAX)
+        .rev()
+        .find(fits)
+        .unwrap_or(DEPTH_CRAMPED)
+}
+
+/// This copy holds nothing, and is about to be filled.
+pub(crate) fn expect(core: &mut Core, id: TreeId) {
+    if !core.trees.contains(id) {
+        let blank = Tree::blank(DEPTH_BLANK.min(depth_max(core)));
+        core.trees.put(id, Slot::Full(Box::new(blank)));
+    }
+}
+
+/// A write has ended: every way of writing records comes by here, but for [`filled`].
+pub(crate) fn wrote(core: &mut Core, key: &RecordKey) {
+    if core.has(Mutant::LeafForgotten) {
+        return;
+    }
+    let bits = core.partition_bits();
+    core.trees.mark(key, bits);
+}
+
+/// A record has come with all others of its partition, each once, from the copy of another owner.
+pub(crate) fn filled(core: &mut Core, key: &RecordKey, digest: &Digest) {
+    let bits = core.partition_bits();
+    let partition = key.token.partition(bits);
+    if core.has(Mutant::LeafForgotten) {
+        return;
+    }
+    let Some(hash) = core
+        .tree_key
+        .as_ref()
+        .map(|tree| tree.hash(&key.key, digest))
+    else {
+        return wrote(core, key);
+    };
+    match core.trees.full((key.bucket, partition)) {
+        Some(tree) => {
+            let leaf = Span { partition, bits }.leaf(key.token, tree.depth());
+            tree.count(leaf, hash);
+        }
+        None => wrote(core, key),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_trees_share_the_memory_equally() {
+        // Three nodes of the usual ring, with one bucket and with eight.
+        let half = 32 << 20;
+        assert_eq!(fair_depth(half, 1), DEPTH_MAX);
+        assert_eq!(fair_depth(half, 1_024), 10);
+        assert_eq!(fair_depth(half, 8 * 1_024), 7);
+        assert_eq!(fair_depth(half, 10_000_000), DEPTH_CRAMPED);
+    }
+
+    #[test]
+    fn the_memory_of_all_trees_is_known() {
+        let id = |partition| (BucketId(1), PartitionId(partition));
+        let weight = |depth| Tree::unknown(depth).weight();
+        let mut trees = Trees::default();
+        trees.put(id(0), Slot::Full(Box::new(Tree::unknown(5))));
+        trees.put(id(1), Slot::Full(Box::new(Tree::unknown(7))));
+        trees.put(id(2), Slot::Empty);
+        assert_eq!(trees.weight, weight(5) + weight(7));
+        trees.put(id(1), Slot::Full(Box::new(Tree::unknown(3))));
+        assert_eq!(trees.weight, weight(5) + weight(3));
+        trees.retain(|at| at != id(0));
+        assert_eq!(trees.weight, weight(3));
+    }
+
+    #[test]
+    fn only_a_copy_that_is_filled_without_a_break_need_not_be_read() {
+        let id = (BucketId(1), PartitionId(0));
+        let mut trees = Trees::default();
+        trees.put(id, Slot::Full(Box::new(Tree::blank(1))));
+        trees.full(id).expect("it is there").count(0, 5);
+        assert!(trees.is_fresh(id));
+        trees.stop_counting(id);
+        trees.full(id).expect("it is there").count(0, 5);
+        assert!(!trees.is_fresh(id), "the same record may have come again");
+    }
+
+    use torc_ring::Secret;
+
+    use crate::fixture::{node_two, outputs, tombstone};
+    use crate::io::shard::Output;
+    use crate::types::merkle::TreeKey;
+
+    fn id(partition: u16) -> TreeId {
+        (BucketId(1), PartitionId(partition))
+    }
+
+    /// A node that can read trees, whose disk holds so many keys, one for each token, from the beginning of each
+    /// partition on.
+    fn reader() -> (Core, Refresher) {
+        let mut core = node_two(3);
+        core.tree_key = Some(TreeKey::new(&Secret([7; 32])));
+        (core, Refresher::default())
+    }
+
+    /// The disk finds these keys in the partition, of which some are dead at floor 5. Answers how many bytes were read.
+    fn answer(refresher: &mut Refresher, core: &mut Core, keys: u64) -> usize {
+        let mut answered = 0;
+        for output in outputs(core) {
+            let Output::Read(read, Query::Digests { first, last, .. }) = output else {
+                continue;
+            };
+            let entry = |at: u64| crate::io::store::DigestEntry {
+                token: Token(first.0 + at * ((last.0 - first.0) / keys.max(1))),
+                key: at.to_be_bytes().to_vec().into(),
+                digest: tombstone(9).digest(),
+                dead_at: (at % 2 == 1).then_some(Hlc(5)),
+            };
+            let found = Found::Digests {
+                entries: (0..keys).map(entry).collect(),
+                reached: None,
+                bytes: 100,
+            };
+            refresher.on_read(core, read, &Ok(found));
+            answered += 1;
+        }
+        answered
+    }
+
+    #[test]
+    fn a_tree_is_read_and_gets_the_leaves_that_it_needs() {
+        for (keys, depth) in [(0, 0), (10, 0), (400, 4)] {
+            let (mut core, mut refresher) = reader();
+            let free = Budget::new(0);
+            let round = refresher
+                .refresh(&mut core, id(0))
+                .expect("nothing is known");
+            assert_eq!(
+                refresher.refresh(&mut core, id(0)),
+                Some(round),
+                "it has not begun"
+            );
+            refresher.pump(&mut core, &free);
+            let next = refresher
+                .refresh(&mut core, id(0))
+                .expect("it may be out of date");
+            assert!(next > round);
+            assert_eq!(
+                refresher.refresh(&mut core, id(0)),
+                Some(next),
+                "one more is enough"
+            );
+            assert_eq!(answer(&mut refresher, &mut core, keys), 1);
+            refresher.pump(&mut core, &free);
+            let ended = refresher.take_ended();
+            let rounds: Vec<_> = ended.iter().map(|e| (e.round, e.ok, e.bytes)).collect();
+            assert_eq!(rounds, [(round, true, 100), (next, true, 0)]);
+            assert_eq!(
+                refresher.refresh(&mut core, id(0)),
+                None,
+                "it is up to date"
+            );
+            let root = core.trees.root(id(0)).expect("it is known");
+            assert_eq!((root.keys, root.depth), (keys, depth));
+            assert_eq!(
+                core.trees.leaves(id(0)),
+                if keys == 0 { 0 } else { 1 << depth }
+            );
+        }
+    }
+
+    #[test]
+    fn what_is_dead_by_the_floor_is_no_part_of_a_tree() {
+        let (mut core, mut refresher) = reader();
+        core.floors.restore(
+            id(0),
+            crate::shard::gc::Mark {
+                floor: Hlc(5),
+                ..Default::default()
+            },
+        );
+        refresher.refresh(&mut core, id(0));
+        refresher.pump(&mut core, &Budget::new(0));
+        answer(&mut refresher, &mut core, 10);
+        refresher.pump(&mut core, &Budget::new(0));
+        assert_eq!(core.trees.root(id(0)).map(|root| root.keys), Some(5));
+    }
+
+    #[test]
+    fn so_many_pages_are_read_at_a_time_and_one_where_the_rate_is_limited() {
+        for (rate, reads) in [(0, READS_MAX), (1 << 30, 1)] {
+            let (mut core, mut refresher) = reader();
+            for partition in 0..READS_MAX as u16 + 2 {
+                refresher.refresh(&mut core, id(partition));
+            }
+            refresher.pump(&mut core, &Budget::new(rate));
+            assert_eq!(refresher.reads.len(), reads);
+        }
+    }
+
+    #[test]
+    fn what_is_read_of_a_copy_that_goes_ends_without_success() {
+        let (mut core, mut refresher) = reader();
+        refresher.refresh(&mut core, id(0));
+        refresher.refresh(&mut core, id(1));
+        core.trees.retain(|tree| tree == id(1));
+        refresher.drop_others(&core.trees);
+        let ended = refresher.take_ended();
+        assert!(matches!(ended[..], [Ended { id: gone, ok: false, .. }] if gone == id(0)));
+        assert!(refresher.queue.iter().eq([&id(1)]) && refresher.jobs.len() == 1);
+    }
+
+    #[test]
+    fn the_first_trees_have_all_the_leaves_that_they_need_and_the_others_share_what_is_left() {
+        let mut core = node_two(3);
+        core.own = (0..4).map(id).collect();
+        core.settings.tree_bytes_max = 2 * 4 * Tree::unknown(5).weight();
+        assert_eq!(depth_max(&core), DEPTH_MAX);
+        core.trees.weight = core.settings.tree_bytes_max / 2;
+        assert_eq!(depth_max(&core), 5);
+    }
+
+    #[test]
+    fn trees_that_hold_nothing_have_one_sum_and_no_leaves() {
+        let mut trees = Trees::default();
+        trees.put(id(0), Slot::Full(Box::new(Tree::unknown(0))));
+        trees.put(id(1), Slot::Empty);
+        trees.put(id(2), Slot::Full(Box::new(Tree::unknown(0))));
+        assert_eq!(
+            [trees.after(id(0)), trees.after(id(2))],
+            [Some(id(2)), None]
+        );
+        let sums = [(0, 0), (0, 1), (1, 0)].map(|(depth, at)| trees.sum(id(1), depth, at));
+        assert_eq!(sums, [Some(0), None, None]);
+    }
+}

@@ -1,0 +1,12 @@
+//! Value types that every other module builds on.
+
+pub mod context;
+pub mod hlc;
+pub mod merkle;
+pub mod queued;
+pub mod quorum;
+pub mod record;
+pub mod rng;
+pub mod siblings;
+pub mod time;
+pub mod version;

@@ -1,0 +1,496 @@
+//! Sets of concurrent values (`siblings` buckets): dotted version vector sets, their encoding and merge.
+//!
+//! Each write is named by a [`Dot`]; a set holds the dots whose values nobody has replaced, and as its
+//! context all dots that it has ever seen, as one highest dot per (node, dot epoch). A dot that the context
+//! covers and that is not in the set was replaced: that is how a merge tells "not seen yet" from "gone".
+//! The context is exact because a key's dots of one (node, epoch) are minted one after the other on a state
+//! that holds the earlier ones.
+//!
+//! Layout behind the 26 bytes that all records share (see [`crate::types::record`]; big endian):
+//!
+//! ```text
+//! context entries u16   siblings u16
+//! context entry:  node u64, epoch u64, hlc u64                  rising by (node, epoch), at least one
+//! sibling:        node u64, epoch u64, hlc u64, write id u128,  rising by dot, each covered by the context
+//!                 expiry u64, flags u8 (1: tombstone), content type length u16, value length u32,
+//!                 content type, value
+//! ```
+//!
+//! The version in the shared header is the greatest of the context's dots, so it never falls. There is one
+//! encoding of each set, so equal sets have equal digests.
+//!
+//! A forwarder that tries again may make two dots of one write. **Both stay in the set, and a reader is
+//! shown one** (the greatest dot). To drop the lower dot in a merge would break associativity: with
+//! a = {d}, b = {d' of the same write} and c = a set that replaced d', (a ∪ b) ∪ c would lack d and
+//! a ∪ (b ∪ c) hold it. A client's context covers both dots, so its next write replaces both.
+//!
+//! Sources: Preguiça, Baquero et al., "Dotted Version Vectors" (2010); Almeida, Baquero et al., "Scalable
+//! and Accurate Causality Tracking for Eventually Consistent Stores" (2014), for sets.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use torc_ring::NodeId;
+
+use crate::types::hlc::Hlc;
+use crate::types::record::{CONTENT_TYPE_MAX, Kind, Record, RecordError, VALUE_LEN_MAX};
+use crate::types::version::Version;
+
+/// Bytes of the header that all records share.
+const SHARED_LEN: usize = 26;
+const COUNTS_LEN: usize = 4;
+const DOT_LEN: usize = 24;
+/// Bytes of a sibling before its content type.
+const SIBLING_LEN: usize = DOT_LEN + 16 + 8 + 1 + 2 + 4;
+const FLAG_TOMBSTONE: u8 = 1;
+
+/// Greatest number of context entries, and of siblings, that the encoding holds. (Writers stop far below.)
+pub const ENTRIES_MAX: usize = u16::MAX as usize;
+/// From this many siblings on a warning is due.
+pub const SIBLINGS_WARN: usize = 25;
+/// From this many siblings on blind writes are refused.
+pub const SIBLINGS_REFUSE: usize = 100;
+
+/// Names one write of one key.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
+)]
+pub struct Dot {
+    /// The owner that minted it.
+    #[bincode(with_serde)]
+    pub node: NodeId,
+    /// Changes when that owner may have lost what it had minted for the key.
+    pub epoch: u64,
+    /// When.
+    pub hlc: Hlc,
+}
+
+/// What a set, or a reader of it, has seen: the highest dot per (node, epoch).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Causal(BTreeMap<(NodeId, u64), Hlc>);
+
+impl Causal {
+    /// Has seen nothing: the context of a blind write.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Takes in a dot and all earlier ones of its node and epoch.
+    pub fn insert(&mut self, dot: Dot) {
+        let highest = self.0.entry((dot.node, dot.epoch)).or_insert(dot.hlc);
+        *highest = dot.hlc.max(*highest);
+    }
+
+    /// Takes in everything that another has seen.
+    pub fn extend(&mut self, other: &Self) {
+        other.dots().for_each(|dot| self.insert(dot));
+    }
+
+    /// Whether the dot has been seen.
+    #[must_use]
+    pub fn covers(&self, dot: Dot) -> bool {
+        self.0
+            .get(&(dot.node, dot.epoch))
+            .is_some_and(|highest| *highest >= dot.hlc)
+    }
+
+    /// The highest dots, rising by (node, epoch).
+    pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
+        self.0
+            .iter()
+            .map(|(&(node, epoch), &hlc)| Dot { node, epoch, hlc })
+    }
+
+    /// Number of entries.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether nothing was seen.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The greatest version among the dots.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.dots()
+            .map(|dot| Version {
+                hlc: dot.hlc,
+                node: dot.node,
+            })
+            .max()
+    }
+}
+
+/// A value among concurrent ones. Ordered by content, which decides between two of one dot (a fault).
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Sibling {
+    /// Identity of the client's write, drawn by the node that took it in and kept through its retries.
+    pub write: u128,
+    /// Microseconds since 1970; `None` for never. Never `Some(0)`.
+    pub expiry: Option<u64>,
+    /// Content type and value; `None` for a deletion.
+    pub content: Option<Content>,
+}
+
+/// What a sibling that is no deletion holds.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Content {
+    /// At most [`CONTENT_TYPE_MAX`] bytes; empty for none.
+    pub content_type: Bytes,
+    /// At most [`VALUE_LEN_MAX`] bytes.
+    pub value: Bytes,
+}
+
+impl Sibling {
+    fn is_visible(&self, micros: u64) -> bool {
+        self.content.is_some() && self.expiry.is_none_or(|at| at > micros)
+    }
+}
+
+/// A set of siblings, taken apart. Contents share the record's memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Siblings {
+    context: Causal,
+    dots: BTreeMap<Dot, Sibling>,
+}
+
+impl Siblings {
+    /// Takes a record apart.
+    ///
+    /// # Errors
+    /// When it is of another kind.
+    pub fn read(record: &Record) -> Result<Self, RecordError> {
+        match record.kind() {
+            Kind::Siblings => decode(record.as_bytes()),
+            Kind::Value | Kind::Tombstone => Err(RecordError::Incompatible),
+        }
+    }
+
+    /// Everything that this set has seen: what a reader is handed, and sends with its next write.
+    #[must_use]
+    pub fn context(&self) -> &Causal {
+        &self.context
+    }
+
+    /// One sibling per write, the one with the greatest dot, in order of their dots; deletions and expired
+    /// ones too.
+    pub fn siblings(&self) -> impl Iterator<Item = (Dot, &Sibling)> {
+        let mut last: BTreeMap<u128, Dot> = BTreeMap::new();
+        for (dot, sibling) in &self.dots {
+            last.insert(sibling.write, *dot);
+        }
+        let shown = move |(dot, sibling): &(&Dot, &Sibling)| last.get(&sibling.write) == Some(*dot);
+        self.dots
+            .iter()
+            .filter(shown)
+            .map(|(dot, sibling)| (*dot, sibling))
+    }
+
+    /// The siblings that a reader at `micros` since 1970 sees.
+    pub fn visible(&self, micros: u64) -> impl Iterator<Item = (Dot, &Sibling)> {
+        self.siblings()
+            .filter(move |(_, sibling)| sibling.is_visible(micros))
+    }
+
+    /// Whether this write is in the set: a retry of it changes nothing.
+    #[must_use]
+    pub fn holds(&self, write: u128) -> bool {
+        self.dots.values().any(|sibling| sibling.write == write)
+    }
+
+    /// A client's write: replaces exactly what its author had `seen`, and keeps what is concurrent to it.
+    /// `dot` was freshly minted by the owner of this state, above everything in `seen` and in the set.
+    pub fn write(&mut self, seen: &Causal, dot: Dot, sibling: Sibling) {
+        if self.holds(sibling.write) {
+            return;
+        }
+        self.dots.retain(|known, _| !seen.covers(*known));
+        self.context.extend(seen);
+        self.context.insert(dot);
+        self.dots.insert(dot, sibling);
+    }
+
+    /// Least upper bound: a sibling stays if both sides hold it, or if the side that does not hold it has
+    /// not seen it either.
+    pub fn merge(&mut self, other: Self) {
+        let (mine, theirs) = (&self.context, &other.context);
+        self.dots
+            .retain(|dot, _| other.dots.contains_key(dot) || !theirs.covers(*dot));
+        for (dot, sibling) in other.dots {
+            match self.dots.entry(dot) {
+                Entry::Occupied(mut held) => {
+                    if sibling > *held.get() {
+                        held.insert(sibling);
+                    }
+                }
+                Entry::Vacant(place) => {
+                    if !mine.covers(dot) {
+                        place.insert(sibling);
+                    }
+                }
+            }
+        }
+        self.context.extend(&other.context);
+    }
+
+    /// The record.
+    ///
+    /// # Errors
+    /// When nothing was ever written, or there is more of something than the encoding holds.
+    pub fn to_record(&self) -> Result<Record, RecordError> {
+        let version = self.context.version().ok_or(RecordError::Malformed)?;
+        if self.context.len() > ENTRIES_MAX || self.dots.len() > ENTRIES_MAX {
+            return Err(RecordError::Malformed);
+        }
+        let contents: usize = self
+            .dots
+            .values()
+            .map(|s| SIBLING_LEN + s.content_len())
+            .sum();
+        let fixed = SHARED_LEN + COUNTS_LEN + DOT_LEN * self.context.len();
+        let mut out = BytesMut::with_capacity(fixed + contents);
+        out.put_bytes(0, SHARED_LEN);
+        out.put_u16(self.context.len() as u16);
+        out.put_u16(self.dots.len() as u16);
+        for dot in self.context.dots() {
+            put_dot(&mut out, dot);
+        }
+        for (dot, sibling) in &self.dots {
+            put_dot(&mut out, *dot);
+            sibling.put(&mut out)?;
+        }
+        Ok(Record::from_siblings(out, version))
+    }
+}
+
+impl Sibling {
+    fn content_len(&self) -> usize {
+        self.content.as_ref().map_or(0, |content| {
+            content.content_type.len() + content.value.len()
+        })
+    }
+
+    fn put(&self, out: &mut BytesMut) -> Result<(), RecordError> {
+        let (content_type, value) = match &self.content {
+            Some(content) => (&content.content_type[..], &content.value[..]),
+            None => (&[][..], &[][..]),
+        };
+        if content_type.len() > CONTENT_TYPE_MAX || value.len() > VALUE_LEN_MAX {
+            return Err(RecordError::Malformed);
+        }
+        out.put_u128(self.write);
+        out.put_u64(self.expiry.unwrap_or(0));
+        out.put_u8(if self.content.is_none() {
+            FLAG_TOMBSTONE
+        } else {
+            0
+        });
+        out.put_u16(content_type.len() as u16);
+        out.put_u32(value.len() as u32);
+        out.put_slice(content_type);
+        out.put_slice(value);
+        Ok(())
+    }
+}
+
+fn put_dot(out: &mut BytesMut, dot: Dot) {
+    out.put_u64(dot.node.0);
+    out.put_u64(dot.epoch);
+    out.put_u64(dot.hlc.0);
+}
+
+/// A place in an encoded set; every step checks that what it takes is there.
+struct Reader<'a> {
+    rest: &'a [u8],
+    at: usize,
+}
+
+/// A sibling's fixed part, and where its content lies.
+struct Framed {
+    dot: Dot,
+    write: u128,
+    expiry: u64,
+    tombstone: bool,
+    content_type: std::ops::Range<usize>,
+    value: std::ops::Range<usize>,
+}
+
+impl<'a> Reader<'a> {
+    fn new(bytes: &'a [u8]) -> Result<Self, RecordError> {
+        let rest = bytes
+            .get(SHARED_LEN..)
+            .ok_or(RecordError::Truncated { len: bytes.len() })?;
+        Ok(Self {
+            rest,
+            at: SHARED_LEN,
+        })
+    }
+
+    fn take(&mut self, len: usize) -> Result<&'a [u8], RecordError> {
+        let (taken, rest) = self
+            .rest
+            .split_at_checked(len)
+            .ok_or(RecordError::Malformed)?;
+        self.rest = rest;
+        self.at += len;
+        Ok(taken)
+    }
+
+    fn counts(&mut self) -> Result<(u16, u16), RecordError> {
+        let mut bytes = self.take(COUNTS_LEN)?;
+        Ok((bytes.get_u16(), bytes.get_u16()))
+    }
+
+    fn dot(&mut self) -> Result<Dot, RecordError> {
+        let mut bytes = self.take(DOT_LEN)?;
+        Ok(Dot {
+            node: NodeId(bytes.get_u64()),
+            epoch: bytes.get_u64(),
+            hlc: Hlc(bytes.get_u64()),
+        })
+    }
+
+    fn sibling(&mut self) -> Result<Framed, RecordError> {
+        let dot = self.dot()?;
+        let mut bytes = self.take(SIBLING_LEN - DOT_LEN)?;
+        let (write, expiry, flags) = (bytes.get_u128(), bytes.get_u64(), bytes.get_u8());
+        let (type_len, value_len) = (usize::from(bytes.get_u16()), bytes.get_u32() as usize);
+        let tombstone = flags == FLAG_TOMBSTONE;
+        let is_bare = type_len == 0 && value_len == 0;
+        if flags > FLAG_TOMBSTONE || (tombstone && !is_bare) {
+            return Err(RecordError::Malformed);
+        }
+        if type_len > CONTENT_TYPE_MAX || value_len > VALUE_LEN_MAX {
+            return Err(RecordError::Malformed);
+        }
+        let start = self.at;
+        self.take(type_len)?;
+        let middle = self.at;
+        self.take(value_len)?;
+        let (content_type, value) = (start..middle, middle..self.at);
+        Ok(Framed {
+            dot,
+            write,
+            expiry,
+            tombstone,
+            content_type,
+            value,
+        })
+    }
+}
+
+/// Goes through an encoded set, checks that it is the one encoding of a set, and hands each part on.
+fn walk(
+    bytes: &[u8],
+    mut on_seen: impl FnMut(Dot),
+    mut on_sibling: impl FnMut(Framed),
+) -> Result<(), RecordError> {
+    let mut reader = Reader::new(bytes)?;
+    let (seen, siblings) = reader.counts()?;
+    let context_start = reader.at;
+    let mut last: Option<Dot> = None;
+    let mut version: Option<Version> = None;
+    for _ in 0..seen {
+        let dot = reader.dot()?;
+        if last.is_some_and(|last| (last.node, last.epoch) >= (dot.node, dot.epoch)) {
+            return Err(RecordError::Malformed);
+        }
+        last = Some(dot);
+        version = version.max(Some(Version {
+            hlc: dot.hlc,
+            node: dot.node,
+        }));
+        on_seen(dot);
+    }
+    let stated = crate::types::record::digest_of(bytes).map(|digest| digest.version);
+    if version.is_none() || version != stated {
+        return Err(RecordError::Malformed);
+    }
+    let context = &bytes[context_start..reader.at];
+    let mut last: Option<Dot> = None;
+    for _ in 0..siblings {
+        let sibling = reader.sibling()?;
+        if last.is_some_and(|last| last >= sibling.dot) || !is_covered(context, sibling.dot) {
+            return Err(RecordError::Malformed);
+        }
+        last = Some(sibling.dot);
+        on_sibling(sibling);
+    }
+    if reader.rest.is_empty() {
+        Ok(())
+    } else {
+        Err(RecordError::Malformed)
+    }
+}
+
+/// Whether an encoded context, whose order was checked, covers the dot.
+fn is_covered(context: &[u8], dot: Dot) -> bool {
+    let entry = |at: usize| {
+        let mut bytes = &context[at * DOT_LEN..(at + 1) * DOT_LEN];
+        (
+            (NodeId(bytes.get_u64()), bytes.get_u64()),
+            Hlc(bytes.get_u64()),
+        )
+    };
+    let (mut low, mut high) = (0, context.len() / DOT_LEN);
+    while low < high {
+        let middle = usize::midpoint(low, high);
+        let (name, highest) = entry(middle);
+        match name.cmp(&(dot.node, dot.epoch)) {
+            std::cmp::Ordering::Less => low = middle + 1,
+            std::cmp::Ordering::Greater => high = middle,
+            std::cmp::Ordering::Equal => return highest >= dot.hlc,
+        }
+    }
+    false
+}
+
+fn decode(bytes: &Bytes) -> Result<Siblings, RecordError> {
+    let mut set = Siblings::default();
+    let (context, dots) = (&mut set.context, &mut set.dots);
+    walk(
+        bytes,
+        |dot| context.insert(dot),
+        |framed| {
+            let content = (!framed.tombstone).then(|| Content {
+                content_type: bytes.slice(framed.content_type),
+                value: bytes.slice(framed.value),
+            });
+            let expiry = (framed.expiry > 0).then_some(framed.expiry);
+            dots.insert(
+                framed.dot,
+                Sibling {
+                    write: framed.write,
+                    expiry,
+                    content,
+                },
+            );
+        },
+    )?;
+    Ok(set)
+}
+
+pub(crate) fn check(bytes: &[u8]) -> Result<(), RecordError> {
+    walk(bytes, |_| {}, |_| {})
+}
+
+/// Whether a reader at `micros` since 1970 sees any of the siblings: of several dots of one write only
+/// the greatest counts, as in [`Siblings::visible`].
+pub(crate) fn is_visible(bytes: &Bytes, micros: u64) -> bool {
+    decode(bytes).is_ok_and(|set| set.visible(micros).next().is_some())
+}
+
+pub(crate) fn merge(a: &Bytes, b: &Bytes) -> Result<Record, RecordError> {
+    let mut merged = decode(a)?;
+    merged.merge(decode(b)?);
+    merged.to_record()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,7 @@
+//! The HTTP API, the console and the peer port of running nodes.
+
+mod bad_input;
+mod console;
+mod logs;
+mod older_clients;
+mod peers;

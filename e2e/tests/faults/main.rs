@@ -1,0 +1,7 @@
+//! Crashes, partitions, full disks and power cuts, with checked histories.
+
+mod chaos;
+mod disk_full;
+mod failures;
+mod linearizable;
+mod power_loss;

@@ -1,0 +1,7 @@
+//! Operator tools and deployment files.
+
+mod bench;
+mod cloud;
+mod compose;
+mod demo;
+mod kubernetes;

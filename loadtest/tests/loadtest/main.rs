@@ -1,0 +1,7 @@
+//! The load generator against servers with known behaviour.
+
+mod common;
+mod instrument;
+mod nodes;
+mod others;
+mod staleness;

@@ -1,0 +1,6 @@
+//! Placement and balance of the ring.
+
+mod history;
+mod placement;
+mod support;
+mod targets;

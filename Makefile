@@ -13,7 +13,7 @@ PREFIX ?= $(HOME)/.local
 # What `make up` starts: core (three nodes behind Nginx) or full (also all side services). Without it: what runs
 # already, else core.
 PROFILE ?=
-# Arguments of `cargo test`, for example TEST_ARGS="-p torc-ring".
+# Arguments of `cargo nextest run`, for example TEST_ARGS="-p torc-ring".
 TEST_ARGS ?= --workspace
 # How long, or how many executions, `make fuzz` spends on each target.
 FUZZ_SECONDS ?=
@@ -21,21 +21,24 @@ FUZZ_RUNS ?=
 export FUZZ_SECONDS FUZZ_RUNS
 # For how long `make chaos` injects faults, and the seed that decides which (without one, a new one).
 CHAOS_SECONDS ?= 120
-CHAOS_SEED ?=
+CHAOS_SEED ?= $(shell date +%s)
 # For how long `make soak` watches a cluster under load.
 SOAK_SECONDS ?= 86400
+
+# The cargo command of checks and tests.
+CARGO ?= cargo
 
 # In CI the lock file is an input: a build that would change it fails.
 LOCKED := $(if $(CI),--locked)
 ENV := . scripts/env.sh &&
 PHASE := $(ENV) scripts/phase.sh
 RELEASE = scripts/release.sh $(LOCKED) -p torc && scripts/large-pieces.sh "$$CARGO_TARGET_DIR/release/torc"
-PARTS := fmt-check length purity deny clippy doc-check
+PARTS := fmt-check length purity script-lint deny clippy doc-check
 
-.PHONY: help deps services build install demo up down test lint $(PARTS) fmt doc bench fuzz chaos soak clean
+.PHONY: help deps services build install demo up down check test test-long mutant-seeds lint $(PARTS) fmt doc bench fuzz chaos soak clean
 
 help: ## list these targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 deps: ## install what the build needs and this machine lacks (asks for sudo only then)
 	@scripts/deps.sh
@@ -60,10 +63,19 @@ up: ## start the platform in containers, healthy when this returns (PROFILE=core
 down: ## end the platform in containers (DATA=1 removes its data too)
 	@docker/down.sh $(if $(DATA),--data)
 
-test: deps services lint ## all checks: lint, then every test of the workspace
-	@$(PHASE) "tests" scripts/test.sh $(LOCKED) $(TEST_ARGS)
+check: deps ## the quick loop: format, clippy, unit tests, transcripts, a short simulation
+	@$(ENV) scripts/test.sh check $(LOCKED) $(TEST_ARGS)
 
-lint: deps $(PARTS) ## format, sizes, purity of the core, licences and advisories, clippy, docs
+test: deps services ## what CI runs: lint and every test, then a list of what was skipped
+	@$(ENV) scripts/test.sh full $(LOCKED) $(TEST_ARGS)
+
+test-long: deps services ## every test in its long form, with fresh seeds (hours)
+	@$(ENV) scripts/test.sh long $(LOCKED) $(TEST_ARGS)
+
+mutant-seeds: deps ## rewrite the table of seeds that expose the simulator's mutants
+	@$(ENV) UPDATE_MUTANT_SEEDS=1 $(CARGO) test $(LOCKED) -p torc-sim --test sim every_deliberate_bug -- --nocapture
+
+lint: deps $(PARTS) ## format, sizes, purity of the core, scripts, licences and advisories, clippy, docs
 
 # The parts of lint in this order, also under `make -j`: what is quick to fail comes first.
 .NOTPARALLEL:
@@ -77,20 +89,23 @@ length:
 purity: deps
 	@$(PHASE) "lint: purity of the core" scripts/check-purity.sh
 
+script-lint: deps
+	@$(PHASE) "lint: Python and shell" scripts/lint-scripts.sh
+
 deny: deps
 	@$(PHASE) "lint: licences, sources, advisories" scripts/deny.sh
 
 clippy: deps
-	@$(PHASE) "lint: clippy" cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
+	@$(PHASE) "lint: clippy" $(CARGO) clippy $(LOCKED) --workspace --all-targets -- -D warnings
 
 doc-check: deps
-	@$(PHASE) "lint: documentation" env RUSTDOCFLAGS="-D warnings" cargo doc $(LOCKED) --no-deps --workspace
+	@$(PHASE) "lint: documentation" env RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --no-deps --workspace
 
 fmt: ## format the code
 	@$(ENV) cargo fmt --all
 
 doc: deps ## build the API documentation
-	@$(ENV) RUSTDOCFLAGS="-D warnings" cargo doc $(LOCKED) --no-deps --workspace && \
+	@$(ENV) RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --no-deps --workspace && \
 	  echo "open $$CARGO_TARGET_DIR/doc/torc_protocol/index.html"
 
 bench: deps ## measure torc beside its limits, and write the ratios to target/bench.json (docs/performance.md)
@@ -100,11 +115,12 @@ fuzz: deps ## fuzz everything that parses bytes from outside (FUZZ_SECONDS=... o
 	@$(ENV) scripts/fuzz.sh
 
 chaos: deps ## faults of every kind on a cluster of processes under load (CHAOS_SECONDS=120, CHAOS_SEED=...)
-	@$(ENV) CHAOS_SECONDS=$(CHAOS_SECONDS) $(if $(CHAOS_SEED),CHAOS_SEED=$(CHAOS_SEED)) \
-	  cargo test $(LOCKED) -p torc-e2e --test chaos -- --nocapture --test-threads=1
+	@$(ENV) $(CARGO) build $(LOCKED) -p torc && CHAOS_SECONDS=$(CHAOS_SECONDS) $(if $(CHAOS_SEED),CHAOS_SEED=$(CHAOS_SEED)) \
+	  $(CARGO) test $(LOCKED) -p torc-e2e --test faults chaos:: -- --nocapture --test-threads=1
 
 soak: deps ## a cluster under a steady load must not grow (SOAK_SECONDS=86400)
-	@$(ENV) SOAK_SECONDS=$(SOAK_SECONDS) cargo test $(LOCKED) -p torc-e2e --test soak -- --nocapture
+	@$(ENV) $(CARGO) build $(LOCKED) -p torc && SOAK_SECONDS=$(SOAK_SECONDS) \
+	  $(CARGO) test $(LOCKED) -p torc-e2e --test cluster soak:: -- --nocapture
 
 clean: ## remove build output; compiled RocksDB objects stay in the compiler cache
 	@$(ENV) cargo clean && echo "kept $$CCACHE_DIR and $$TORC_CACHE_DIR/tools; remove $$TORC_CACHE_DIR to start from nothing"

@@ -37,6 +37,6 @@ trap 'rm -f "$log"' EXIT
 if GIT_TERMINAL_PROMPT=0 timeout "$FETCH_SECONDS_MAX" "$deny" --color never fetch db >"$log" 2>&1; then
   "$deny" --log-level error --offline check --hide-inclusion-graph advisories
 else
-  echo "deny: ADVISORIES WERE NOT CHECKED: the advisory database could not be fetched (we wait $FETCH_SECONDS_MAX s at most):"
+  echo "SKIPPED: the advisory database could not be fetched, so advisories were not checked"
   grep -v '^[[:space:]]*$' "$log" | tail -n 3 | cut -c1-300 | sed 's/^/deny:   /'
 fi

@@ -35,6 +35,9 @@ look() {
   need prometheus prometheus prometheus.service
   need promtool prometheus
   need debootstrap debootstrap
+  need ip iproute2
+  need shellcheck shellcheck
+  python3 -c 'import ensurepip' 2>/dev/null || packages="$packages python3-venv"
   have chromium-browser || have google-chrome || need chromium "chromium fonts-dejavu-core"
   # Only a machine that runs containers anyway has use for it. Version 1: see also compose.sh.
   if have docker; then
@@ -105,7 +108,7 @@ else
 fi
 look
 if [ -n "$packages" ]; then
-  say "MISSING:$packages. Tests of side services will fail without them. As root: apt-get install$packages" >&2
+  say "MISSING:$packages. Tests of side services are skipped without them. As root: apt-get install$packages" >&2
   [ -z "${CI:-}" ] || exit 1
 else
   say "all there"

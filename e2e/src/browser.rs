@@ -48,26 +48,29 @@ pub fn result_says(text: &str) -> String {
     )
 }
 
-fn program() -> PathBuf {
-    if let Some(path) = env::var_os("TORC_CHROMIUM") {
-        return path.into();
-    }
-    let path = env::var_os("PATH").unwrap_or_default();
-    let found = env::split_paths(&path).find_map(|folder| {
-        let mut candidates = NAMES.iter().map(|name| folder.join(name));
-        candidates.find(|candidate| candidate.is_file())
-    });
-    found.unwrap_or_else(|| {
-        panic!("no Chromium on the path: scripts/services.sh installs it, TORC_CHROMIUM names one")
-    })
+const MISSING: &str = "Chromium is not installed (make services, or set TORC_CHROMIUM)";
+
+fn program() -> Option<PathBuf> {
+    env::var_os("TORC_CHROMIUM")
+        .map(PathBuf::from)
+        .or_else(|| NAMES.into_iter().find_map(crate::services::find))
 }
 
 impl Browser {
+    /// Returns true, after reporting a [`crate::skip`], if no browser is installed.
+    pub fn is_missing() -> bool {
+        let missing = program().is_none();
+        if missing {
+            crate::skip(MISSING);
+        }
+        missing
+    }
+
     /// Starts it with an empty page.
     pub fn start() -> Self {
         let profile = TempDir::with_prefix("torc-browser-")
             .unwrap_or_else(|error| panic!("make a folder for the browser: {error}"));
-        let mut command = process::bound(&program());
+        let mut command = process::bound(&program().expect(MISSING));
         // A group of its own, so that its helpers end with it.
         command.process_group(0);
         command

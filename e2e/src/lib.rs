@@ -24,12 +24,23 @@ pub mod usage;
 pub mod wait;
 pub mod workload;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+/// Reports that a test, or a part of it, cannot run on this machine. `make test` lists these reports
+/// at its end. With `CI` set, a skip is a failure.
+#[track_caller]
+pub fn skip(reason: &str) {
+    assert!(
+        std::env::var_os("CI").is_none(),
+        "CI may not skip: {reason}"
+    );
+    eprintln!("SKIPPED: {reason}");
+}
 
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-
-/// Lets the tests of one file run one after the other: several clusters at a time on two cores would
-/// only measure each other. Hold the guard for the whole test.
-pub fn alone() -> MutexGuard<'static, ()> {
-    ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
+/// Returns true, after reporting a [`skip`], if one of these programs is not installed.
+#[track_caller]
+pub fn lacks(programs: &[&str]) -> bool {
+    let missing = programs.iter().find(|name| services::find(name).is_none());
+    if let Some(name) = missing {
+        skip(&format!("{name} is not installed (make services)"));
+    }
+    missing.is_some()
 }

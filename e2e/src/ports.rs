@@ -10,7 +10,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
 const FIRST: u16 = 12_000;
-const BLOCKS: u16 = 100;
+/// The blocks end at 20,000: the demos of `cli/tests` use fixed ports above that.
+const BLOCKS: u16 = 40;
 const BLOCK: u16 = 200;
 
 struct Block {
@@ -28,7 +29,8 @@ pub fn free() -> SocketAddr {
     loop {
         let block = held.get_or_insert_with(reserve);
         if block.next == block.end {
-            *held = Some(reserve());
+            // Leaks the lock: the ports of the exhausted block are still in use.
+            std::mem::forget(held.take());
             continue;
         }
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, block.next));

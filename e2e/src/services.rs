@@ -155,13 +155,16 @@ fn under_watch(command: &Command) -> Command {
 /// When it is not installed: `scripts/services.sh` does that, and `make test` runs it.
 #[track_caller]
 pub fn program(name: &str) -> PathBuf {
+    find(name).unwrap_or_else(|| panic!("{name} is not installed: run scripts/services.sh"))
+}
+
+pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let more = ["/usr/local/sbin", "/usr/sbin", "/sbin"].map(PathBuf::from);
     std::env::split_paths(&path)
         .chain(more)
         .map(|folder| folder.join(name))
         .find(|path| path.is_file())
-        .unwrap_or_else(|| panic!("{name} is not installed: run scripts/services.sh"))
 }
 
 /// The folder of the platform's configuration files.

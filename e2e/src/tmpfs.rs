@@ -18,17 +18,14 @@ pub struct Tmpfs {
 }
 
 impl Tmpfs {
-    /// Mounts a tmpfs of `mebibytes` on a new temporary folder. Fails the test when that is not
-    /// allowed: a disk that cannot be filled must not look like a test that passed.
-    pub fn mount(mebibytes: u32) -> Self {
-        Self::try_mount(mebibytes).unwrap_or_else(|error| panic!("{error}"))
+    /// Mounts a tmpfs of `mebibytes` on a new temporary directory, or reports a [`crate::skip`].
+    pub fn mount_or_skip(mebibytes: u32) -> Option<Self> {
+        Self::try_mount(mebibytes)
+            .inspect_err(|reason| crate::skip(reason))
+            .ok()
     }
 
-    /// Like [`Self::mount`], for tests of which the full disk is a part only.
-    ///
-    /// # Errors
-    /// When mounting is not allowed, as a sentence.
-    pub fn try_mount(mebibytes: u32) -> Result<Self, String> {
+    fn try_mount(mebibytes: u32) -> Result<Self, String> {
         let folder = TempDir::with_prefix("torc-e2e-disk-")
             .unwrap_or_else(|error| panic!("make a folder to mount on: {error}"));
         let output = Command::new("mount")
@@ -40,9 +37,7 @@ impl Tmpfs {
             return Ok(Self { folder });
         }
         Err(format!(
-            "cannot mount a tmpfs on {}: {}. The full-disk test needs root (CAP_SYS_ADMIN): run it \
-             as root or in a privileged container.",
-            folder.path().display(),
+            "a full disk needs root to mount a tmpfs: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         ))
     }

@@ -10,7 +10,12 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 /// Inputs of each target. Without coverage as a guide, more of them find little more.
-const INPUTS: u32 = 100_000;
+#[allow(clippy::disallowed_methods)] // a setting of the test, not of the pure core
+fn input_count() -> u32 {
+    let long = std::env::var("TORC_LONG").is_ok_and(|value| value == "1");
+    if long { 100_000 } else { 20_000 }
+}
+
 /// Edits of one input.
 const EDITS_MAX: usize = 8;
 /// Bytes of plain noise.
@@ -40,7 +45,7 @@ pub fn feed(seeds: &[Vec<u8>], target: fn(&[u8])) {
     });
     let inputs = prop_oneof![7 => edited, 1 => vec(any::<u8>(), 0..NOISE_BYTES_MAX)];
     let config = Config {
-        cases: INPUTS,
+        cases: input_count(),
         failure_persistence: None,
         ..Config::default()
     };

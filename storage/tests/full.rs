@@ -45,6 +45,15 @@ fn small_disk(test: &str, mebibytes: u32) -> Option<PathBuf> {
     if fs::metadata("/proc/self").unwrap().uid() != 0 {
         inside.args(["--user", "--map-root-user"]);
     }
+    let probe = Command::new("unshare")
+        .args(inside.get_args())
+        .args(["mount", "-t", "tmpfs", "tmpfs"])
+        .arg(place.path())
+        .output();
+    if !probe.is_ok_and(|output| output.status.success()) && std::env::var_os("CI").is_none() {
+        eprintln!("SKIPPED: a full disk needs root or user namespaces to mount a tmpfs");
+        return None;
+    }
     let output = inside
         .arg(std::env::current_exe().unwrap())
         .args([test, "--exact", "--nocapture"])

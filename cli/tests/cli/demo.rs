@@ -176,7 +176,7 @@ fn a_second_terminal_kills_pauses_and_restarts_nodes_and_ctrl_c_leaves_nothing()
 
 #[test]
 fn a_partition_leaves_the_majority_at_work_and_the_minority_without_a_quorum() {
-    let demo = Demo::start("27081", &["--nodes", "3"]);
+    let demo = Demo::start("22181", &["--nodes", "3"]);
     let http = |at: usize| demo.nodes()[at]["http"].as_str().map(str::to_owned);
     let (one, three) = (http(0).expect("an address"), http(2).expect("an address"));
     assert_eq!(demo.ask(&["demo", "partition", "1,2"]).0, Some(2));
@@ -202,7 +202,7 @@ fn a_partition_leaves_the_majority_at_work_and_the_minority_without_a_quorum() {
 
 #[test]
 fn a_node_that_joined_can_leave_at_once_and_is_not_waited_for_afterwards() {
-    let demo = Demo::start("33081", &["--nodes", "1"]);
+    let demo = Demo::start("22281", &["--nodes", "1"]);
     let (code, text) = demo.ask(&["demo", "add"]);
     assert_eq!(code, Some(0), "{text}");
     let (code, text) = demo.ask(&["demo", "leave", "node-2"]);
@@ -226,7 +226,7 @@ fn a_node_that_joined_can_leave_at_once_and_is_not_waited_for_afterwards() {
 
 #[test]
 fn nodes_do_not_outlive_a_demo_that_was_killed_and_the_next_one_tidies_up() {
-    let mut demo = Demo::start("25081", &["--nodes", "2"]);
+    let mut demo = Demo::start("22381", &["--nodes", "2"]);
     assert_eq!(demo.ask(&["demo", "pause", "2"]).0, Some(0));
     let pids = demo.pids();
     demo.signal(Signal::SIGKILL);
@@ -236,7 +236,7 @@ fn nodes_do_not_outlive_a_demo_that_was_killed_and_the_next_one_tidies_up() {
 
     demo.child = launch(
         demo.home.path(),
-        &["demo", "--nodes", "1", "--base-port", "25081"],
+        &["demo", "--nodes", "1", "--base-port", "22381"],
     );
     demo.until("demo that is ready", |demo| {
         demo.output().contains("Ctrl-C stops")
@@ -249,7 +249,7 @@ fn nodes_do_not_outlive_a_demo_that_was_killed_and_the_next_one_tidies_up() {
 
 #[test]
 fn kept_data_is_there_the_next_time() {
-    let mut demo = Demo::start("28081", &["--nodes", "2", "--keep", "mine"]);
+    let mut demo = Demo::start("22481", &["--nodes", "2", "--keep", "mine"]);
     let http = demo.nodes()[0]["http"]
         .as_str()
         .expect("an address")
@@ -274,7 +274,7 @@ fn kept_data_is_there_the_next_time() {
 
 #[test]
 fn a_kept_cluster_starts_again_without_the_node_that_has_left() {
-    let mut demo = Demo::start("36081", &["--nodes", "2", "--keep", "mine"]);
+    let mut demo = Demo::start("22581", &["--nodes", "2", "--keep", "mine"]);
     for change in [&["demo", "leave", "2"][..], &["demo", "add"]] {
         let (code, text) = demo.ask(change);
         assert_eq!(code, Some(0), "{text}");
@@ -312,7 +312,7 @@ fn a_node_joins_one_dies_and_one_leaves_under_load_and_nothing_is_lost() {
         "--durability",
         "os",
         "--base-port",
-        "31081",
+        "22681",
         "--output",
         "json",
     ];

@@ -342,8 +342,7 @@ fn make_stale(rng: &mut StdRng, operations: &mut [Operation]) -> bool {
 
 #[test]
 fn twenty_clients_with_five_thousand_operations_each_are_judged_in_seconds() {
-    let seed = rand::rng().random();
-    eprintln!("seed {seed}");
+    let seed = crate::workload::seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let mut operations = random_execution(&mut rng, 20, 5_000, 0.02);
     let began = Instant::now();

@@ -19,7 +19,9 @@ fn pictures() -> PathBuf {
 
 #[test]
 fn a_person_puts_gets_and_deletes_and_watches_the_cluster() {
-    let _guard = torc_e2e::alone();
+    if Browser::is_missing() {
+        return;
+    }
     let mut cluster = Cluster::start(3, Options::default());
     let mut browser = Browser::start();
     browser.keep_pictures_in(pictures());
@@ -196,7 +198,9 @@ fn delete(browser: &mut Browser, cluster: &Cluster) {
 
 #[test]
 fn the_document_can_be_browsed_and_tried() {
-    let _guard = torc_e2e::alone();
+    if Browser::is_missing() {
+        return;
+    }
     let cluster = Cluster::start(1, Options::default());
     let mut browser = Browser::start();
     browser.keep_pictures_in(pictures());

@@ -3,13 +3,12 @@
 use serde_json::Value;
 use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX, shown};
 use torc_e2e::http::{Request, Response};
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 const TARGET: &str = "/kv/default/followed";
 
 #[test]
 fn a_request_id_stands_in_every_line_that_a_request_causes_on_every_node() {
-    let _alone = alone();
     let cluster = talkative();
     let before: Vec<_> = cluster.nodes.iter().map(|node| node.log().len()).collect();
 
@@ -34,7 +33,6 @@ fn a_request_id_stands_in_every_line_that_a_request_causes_on_every_node() {
 
 #[test]
 fn a_trace_id_is_taken_for_the_request_id_and_a_refusal_has_one_too() {
-    let _alone = alone();
     let cluster = talkative();
     let before: Vec<_> = cluster.nodes.iter().map(|node| node.log().len()).collect();
 

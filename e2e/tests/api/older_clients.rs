@@ -2,7 +2,6 @@
 //! it, each request at another node than the one before.
 
 use serde_json::{Value, json};
-use torc_e2e::alone;
 use torc_e2e::cluster::{Cluster, Options};
 use torc_e2e::http::{Request, Response};
 
@@ -74,7 +73,6 @@ fn escaped(key: &str) -> String {
 
 #[test]
 fn a_value_is_put_read_and_deleted_through_any_node() {
-    let _alone = alone();
     let mut client = Client::new();
     assert_eq!(client.says(&Request::get("/kv?key=k")), not_found());
     assert_eq!(client.says(&Request::delete("/kv?key=k")), not_found());
@@ -144,7 +142,6 @@ fn a_value_is_put_read_and_deleted_through_any_node() {
 
 #[test]
 fn what_is_refused_is_refused_in_the_older_service_s_form() {
-    let _alone = alone();
     let mut client = Client::new();
     for body in [
         "",
@@ -201,7 +198,6 @@ fn what_is_refused_is_refused_in_the_older_service_s_form() {
 
 #[test]
 fn health_and_numbers_are_told_and_a_lost_quorum_is_said_to_be_one() {
-    let _alone = alone();
     let mut client = Client::new();
     assert_eq!(
         client.says(&Request::get("/health/live")),

@@ -2,7 +2,7 @@
 
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 const KEYS: usize = 120;
 
@@ -29,7 +29,6 @@ fn wait_for_own_copies(node: &Node, expected: impl Fn(usize) -> Option<Vec<u8>>)
 
 #[test]
 fn a_node_that_was_away_while_its_hints_were_dropped_catches_up_without_a_read() {
-    let _alone = alone();
     let config = "[hints]\nbytes_per_target = \"0B\"\n\n[antientropy]\nage_target = \"5s\"\n";
     let mut cluster = Cluster::start(
         3,

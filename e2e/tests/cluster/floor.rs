@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::json;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 /// Tombstones may be dropped after 1 s + 2 × 2 s; everybody looks about every second, at few partitions.
 const CONFIG: &str = "partition_bits = 4\ndeadline = \"1s\"\ndeadline_max = \"1s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n\
@@ -94,7 +94,6 @@ fn refusal(node: &mut Node) -> String {
 
 #[test]
 fn what_was_deleted_leaves_the_disks_and_never_comes_back() {
-    let _alone = alone();
     let mut cluster = Cluster::start(
         3,
         Options {

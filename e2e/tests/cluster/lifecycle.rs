@@ -7,7 +7,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, REQUEST_MAX, shown};
 use torc_e2e::http::{Connection, Request};
-use torc_e2e::{alone, binary, wait};
+use torc_e2e::{binary, wait};
 
 /// Longer than a node that cannot join may take to say so.
 const REFUSED_MAX: Duration = Duration::from_secs(30);
@@ -28,7 +28,6 @@ fn every_key_is_on_every_node(cluster: &Cluster) {
 
 #[test]
 fn three_nodes_by_hand_serve_every_key_and_come_back_without_being_told_how() {
-    let _alone = alone();
     let mut cluster = Cluster::start(3, Options::default());
     for (writer, node) in cluster.nodes.iter().enumerate() {
         node.put(&key(writer), format!("value of {writer}"));
@@ -120,7 +119,6 @@ fn refusal(cluster: &mut Cluster, node: usize, formation: &Formation) -> String 
 
 #[test]
 fn a_node_that_cannot_listen_has_founded_no_cluster() {
-    let _alone = alone();
     let mut cluster = Cluster::empty(Options::default());
     cluster.add();
     let taken = TcpListener::bind(cluster.nodes[0].admin).expect("a free port");
@@ -132,7 +130,6 @@ fn a_node_that_cannot_listen_has_founded_no_cluster() {
 
 #[test]
 fn a_node_is_stopped_in_order_while_a_request_is_under_way() {
-    let _alone = alone();
     let mut cluster = Cluster::start(3, Options::default());
     let node = &cluster.nodes[2];
     let mut slow = Connection::open(node.http, REQUEST_MAX).expect("connect");
@@ -164,7 +161,6 @@ fn a_node_is_stopped_in_order_while_a_request_is_under_way() {
 
 #[test]
 fn a_node_that_joins_a_cluster_with_keys_has_them_before_the_other_may_die() {
-    let _alone = alone();
     let mut cluster = Cluster::start(1, Options::default());
     let keys = (0..50).map(|n| format!("/kv/default/k{n}"));
     let keys: Vec<String> = keys.collect();
@@ -215,7 +211,6 @@ fn says(node: &Node, before: usize, why: &str) {
 
 #[test]
 fn a_node_of_another_cluster_is_refused_on_both_sides() {
-    let _alone = alone();
     let mut cluster = Cluster::start(1, Options::default());
     let address = cluster.nodes[0].peer;
 
@@ -246,7 +241,6 @@ fn a_node_of_another_cluster_is_refused_on_both_sides() {
 
 #[test]
 fn a_node_that_is_asked_to_leave_itself_ends_and_the_command_says_so() {
-    let _alone = alone();
     let mut cluster = Cluster::start(4, Options::default());
     cluster.nodes[0].put(&key(0), "value");
     let admin = cluster.nodes[0].admin.to_string();

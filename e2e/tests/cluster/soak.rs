@@ -12,7 +12,7 @@ use serde_json::Value;
 use torc_e2e::cluster::{Cluster, Options, READY_MAX};
 use torc_e2e::process::{spawn, torc};
 use torc_e2e::usage::Usage;
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 /// Caches that are full soon, so that what grows afterwards grows for another reason.
 const CONFIG: &str =
@@ -130,7 +130,6 @@ fn slope(points: &[(f64, f64)]) -> f64 {
 
 #[test]
 fn a_cluster_under_a_steady_load_does_not_grow() {
-    let _alone = alone();
     let length = length();
     let cluster = Cluster::start(
         3,

@@ -8,7 +8,7 @@ use std::time::Instant;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::tmpfs::Tmpfs;
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 const DISK_MEBIBYTES: u32 = 192;
 const BALLAST_BYTES: u64 = 64 * 1024 * 1024;
@@ -78,8 +78,9 @@ fn refuses_small(node: &Node) -> Result<(), String> {
 
 #[test]
 fn a_full_disk_refuses_writes_serves_reads_and_recovers_when_there_is_room() {
-    let _alone = alone();
-    let disk = Tmpfs::mount(DISK_MEBIBYTES);
+    let Some(disk) = Tmpfs::mount_or_skip(DISK_MEBIBYTES) else {
+        return;
+    };
     let ballast = disk.ballast(BALLAST_BYTES);
     let options = Options {
         config: Some(CONFIG.to_owned()),

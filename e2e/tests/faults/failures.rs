@@ -6,7 +6,7 @@ use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::linearize::check;
 use torc_e2e::workload::{Load, Mix, Seen, is_long, seed};
-use torc_e2e::{alone, history, wait};
+use torc_e2e::{history, wait};
 
 /// After this long, a dead node must not make any request fail.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -67,7 +67,6 @@ fn a_node_paused_under_load_fails_no_request_after_the_patience_and_catches_up()
 }
 
 fn away_under_load(away: Away) {
-    let _alone = alone();
     let mut cluster = Cluster::start(3, Options::default());
     let survivors = cluster.addresses()[..2].to_vec();
     let mix = Mix {
@@ -151,7 +150,6 @@ fn the_books_balance(node: &Node) {
 
 #[test]
 fn hints_survive_the_death_of_those_that_keep_them() {
-    let _alone = alone();
     let mut cluster = Cluster::start(3, Options::default());
     let target = |number: usize| format!("/kv/default/hinted-{number}");
     for number in 0..50 {
@@ -242,7 +240,6 @@ fn the_third_has_the_newest(cluster: &Cluster, mix: &Mix) {
 
 #[test]
 fn every_acknowledged_write_survives_the_death_of_all_nodes() {
-    let _alone = alone();
     let rounds = if is_long() { 100 } else { 10 };
     let mut cluster = Cluster::start(
         3,

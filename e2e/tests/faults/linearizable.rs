@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX};
 use torc_e2e::linearize::check;
 use torc_e2e::workload::{Load, Mix, Random, is_long, seed};
-use torc_e2e::{alone, history, wait};
+use torc_e2e::{history, wait};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
@@ -83,13 +83,11 @@ fn duration(short: u64) -> Duration {
 
 #[test]
 fn three_nodes_are_linearizable_while_they_are_killed_and_paused() {
-    let _alone = alone();
     run(3, "os", duration(25));
 }
 
 #[test]
 fn five_nodes_are_linearizable_while_they_are_killed_and_paused() {
-    let _alone = alone();
     // Here most requests reach a node that does not own the key.
     run(5, "fsync", duration(15));
 }

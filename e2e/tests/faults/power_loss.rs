@@ -16,7 +16,7 @@ use torc_e2e::http::Request;
 use torc_e2e::linearize::check;
 use torc_e2e::powercut::{self, Disk, Lost};
 use torc_e2e::workload::{Load, Mix, Random, is_long, seed};
-use torc_e2e::{alone, history, shim, wait};
+use torc_e2e::{history, shim, wait};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A small memtable, so that tables are written, logs recycled and files removed between two cuts.
@@ -73,7 +73,6 @@ fn wait_succeeded(load: &Load, more: usize, cut: u32) {
 
 #[test]
 fn every_acknowledged_write_survives_a_power_cut() {
-    let _alone = alone();
     let seed = seed();
     let mut random = Random(seed);
     let cuts = if is_long() { 300 } else { 20 };
@@ -163,7 +162,6 @@ fn standing_of_the_third(node: &Node) -> Result<String, String> {
 
 #[test]
 fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
-    let _alone = alone();
     let seed = seed();
     let mut random = Random(seed);
     let cuts = if is_long() { 30 } else { 3 };
@@ -379,7 +377,6 @@ enum Reaction {
 
 #[test]
 fn a_flipped_bit_in_any_file_is_noticed_or_harmless_and_never_served() {
-    let _alone = alone();
     let seed = seed();
     let mut random = Random(seed);
     let flips_each = if is_long() { 40 } else { 2 };

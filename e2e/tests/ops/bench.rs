@@ -9,7 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use torc_e2e::cluster::{Cluster, Options};
 use torc_e2e::process::{spawn, torc};
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 /// Unoptimised nodes on a busy machine, started, loaded, killed and started again.
 const DONE_MAX: Duration = Duration::from_secs(240);
@@ -74,7 +74,6 @@ fn number(value: &Value, path: &str) -> f64 {
 
 #[test]
 fn a_run_with_a_killed_node_ends_in_a_report() {
-    let _alone = alone();
     let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
     let arguments = "run --start 3 --records 200 --connections 8 --warm-up 200ms --duration 6s --kill-after 1s \
                      --return-after 1s --output json --html report.html --json result.json";
@@ -101,7 +100,6 @@ fn a_run_with_a_killed_node_ends_in_a_report() {
 
 #[test]
 fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
-    let _alone = alone();
     let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
     let arguments = "sweep --start 3 --n 2,3 --r 1,2 --w 2 --records 100 --connections 8 --warm-up 100ms --duration 1s --probes 400 \
                      --kill-after 1s --return-after 1s --after-return 2s --output json --html sweep.html";
@@ -139,7 +137,6 @@ fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
 
 #[test]
 fn staleness_is_measured_through_all_nodes_though_one_is_named() {
-    let _alone = alone();
     let cluster = Cluster::start(3, Options::default());
     let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
     let node = cluster.nodes[0].http.to_string();

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 use torc_e2e::process::{spawn, torc, torc_at};
-use torc_e2e::{alone, binary, wait};
+use torc_e2e::{binary, wait};
 
 /// Three unoptimised nodes on two cores, from nothing.
 const STARTED_MAX: Duration = Duration::from_secs(60);
@@ -100,7 +100,6 @@ fn shell(command: &str, folder: &Path) -> Result<String, String> {
 
 #[test]
 fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
-    let _alone = alone();
     let home = TempDir::with_prefix("torc-e2e-demo-").expect("a folder");
     let temporary = home.path().join("tmp");
     fs::create_dir(&temporary).expect("a folder for temporary files");

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, REQUEST_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::services::redis::{Redis, Sentinels};
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -53,7 +53,9 @@ fn compatible(node: &Node, key: &str) -> Option<(String, String)> {
 
 #[test]
 fn the_cache_answers_what_may_be_cached_and_nothing_else() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["redis-server"]) {
+        return;
+    }
     let folder = folder();
     let redis = Redis::start(folder.path(), None);
     let address = redis.address;
@@ -144,7 +146,9 @@ const TTL: Duration = Duration::from_secs(2);
 
 #[test]
 fn nothing_is_older_than_the_cache_may_be() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["redis-server"]) {
+        return;
+    }
     let folder = folder();
     let redis = Redis::start(folder.path(), None);
     let config = format!(
@@ -191,7 +195,9 @@ fn nothing_is_older_than_the_cache_may_be() {
 
 #[test]
 fn a_redis_that_is_down_or_stands_still_is_not_noticed() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["redis-server"]) {
+        return;
+    }
     let folder = folder();
     let mut redis = Redis::start(folder.path(), None);
     let address = redis.address;
@@ -255,7 +261,9 @@ impl Drop for StopAtEnd<'_> {
 
 #[test]
 fn a_failover_of_the_master_under_load_fails_no_request() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["redis-sentinel"]) {
+        return;
+    }
     let folder = folder();
     let mut redis = Sentinels::start(folder.path());
     let config = format!("{}ttl = \"5s\"", redis.config());

@@ -31,6 +31,16 @@ impl Drop for Server {
     }
 }
 
+/// Returns true, after reporting a skip, if the program is not installed. CI may not skip.
+fn lacks(program: &str) -> bool {
+    let missing = Command::new(program).arg("--version").output().is_err();
+    if missing {
+        assert!(std::env::var_os("CI").is_none(), "CI needs {program}");
+        eprintln!("SKIPPED: {program} is not installed (make services)");
+    }
+    missing
+}
+
 fn free_port() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     listener.local_addr().expect("an address")
@@ -176,12 +186,18 @@ fn check(result: &RunResult) {
 
 #[test]
 fn redis_is_driven() {
+    if lacks("redis-server") {
+        return;
+    }
     let server = redis(false);
     check(&drive(&format!("redis={}", server.address)));
 }
 
 #[test]
 fn a_redis_cluster_is_driven() {
+    if lacks("redis-server") {
+        return;
+    }
     let server = redis(true);
     let slots = redis_cli(server.address, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     assert!(slots.status.success(), "{slots:?}");
@@ -190,6 +206,9 @@ fn a_redis_cluster_is_driven() {
 
 #[test]
 fn etcd_is_driven() {
+    if lacks("etcd") {
+        return;
+    }
     let server = etcd();
     check(&drive(&format!("etcd={}", server.address)));
 }

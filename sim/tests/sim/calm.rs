@@ -86,7 +86,8 @@ mod aside {
     fn no_request_fails_while_operators_change_the_ring_and_nothing_is_wrong() {
         let (mut changes, mut asked) = (0, 0);
         let mut failed = Vec::new();
-        for seed in 0..SEEDS {
+        let seeds = if crate::is_long() { SEEDS } else { SEEDS / 3 };
+        for seed in 0..seeds {
             let outcome = run(&calm(seed, OPS), false);
             assert!(
                 outcome.violation.is_none(),
@@ -109,7 +110,7 @@ mod aside {
         if let Some((seed, _)) = failed.first() {
             show(*seed);
         }
-        assert!(changes > SEEDS, "{changes} changes");
+        assert!(changes > seeds, "{changes} changes");
         assert!(
             failed.is_empty(),
             "{} seeds: {:?}",

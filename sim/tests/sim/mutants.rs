@@ -1,7 +1,12 @@
 //! Every deliberate bug is found, and by the invariant that it breaks.
+//!
+//! Each mutant replays its seed from `mutant_seeds.txt`. Protocol changes shift what a seed does, so a
+//! miss falls back to a search. The long run always searches, and checks how many seeds that takes.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use torc_protocol::mutant::Mutant;
-use torc_sim::check::Violation;
 use torc_sim::mutants::broken;
 use torc_sim::{Plan, run};
 
@@ -9,6 +14,8 @@ use torc_sim::{Plan, run};
 const SEEDS_MAX: u64 = 1_000;
 const MEDIAN_MAX: u64 = 50;
 const OPS: u64 = 500;
+/// One line for each mutant: its name and a seed that exposes it.
+const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/mutant_seeds.txt");
 
 /// Whether a world has what the bug needs to do harm. For those that take more than that, others would only be counted
 /// in vain.
@@ -20,17 +27,67 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
     }
 }
 
-/// Seeds that it took to find a mutant, and by what; `None` when it survives.
-fn found(mutant: Mutant) -> Option<(u64, Violation)> {
-    let plans = (0..).map(|seed| Plan {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Found {
+    seed: u64,
+    /// Seeds that the search ran; 0 if the known seed hit.
+    searched: u64,
+}
+
+fn known_seed(table: &str, mutant: Mutant) -> Option<u64> {
+    let prefix = format!("{mutant:?} ");
+    table
+        .lines()
+        .find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
+}
+
+fn find(mutant: Mutant, known: Option<u64>) -> Result<Found, String> {
+    let plan = |seed| Plan {
         mutant: Some(mutant),
         ..Plan::draw(seed, OPS)
+    };
+    if let Some(seed) = known
+        && let Some((_, violation)) = run(&plan(seed), false).violation
+        && broken(mutant).contains(&violation.invariant)
+    {
+        return Ok(Found { seed, searched: 0 });
+    }
+    let plans = (0..).map(plan).filter(|plan| may_show(mutant, plan));
+    for (plan, searched) in plans.zip(1..=SEEDS_MAX) {
+        if let Some((_, violation)) = run(&plan, false).violation {
+            let seed = plan.seed;
+            eprintln!("{mutant:?}: seed {seed}, after {searched} seeds: {violation}");
+            return if broken(mutant).contains(&violation.invariant) {
+                Ok(Found { seed, searched })
+            } else {
+                Err(format!("seed {seed} broke another invariant: {violation}"))
+            };
+        }
+    }
+    Err(format!("not found within {SEEDS_MAX} seeds"))
+}
+
+/// Returns the results in the order of `Mutant::ALL`.
+#[allow(clippy::disallowed_methods)] // each thread runs whole worlds of its own
+fn find_all(table: &str) -> Vec<Result<Found, String>> {
+    let results: Vec<_> = Mutant::ALL.iter().map(|_| OnceLock::new()).collect();
+    let next = AtomicUsize::new(0);
+    let work = || loop {
+        let index = next.fetch_add(1, Ordering::Relaxed);
+        let Some(&mutant) = Mutant::ALL.get(index) else {
+            return;
+        };
+        results[index].get_or_init(|| find(mutant, known_seed(table, mutant)));
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..crate::threads() {
+            scope.spawn(work);
+        }
     });
-    let plans = plans.filter(|plan| may_show(mutant, plan));
-    plans.zip(1..=SEEDS_MAX).find_map(|(plan, number)| {
-        let (_, violation) = run(&plan, false).violation?;
-        Some((number, violation))
-    })
+    results
+        .into_iter()
+        .map(|result| result.into_inner().expect("every mutant ran"))
+        .collect()
 }
 
 /// Run beside the other tests: see scripts/test.sh.
@@ -38,53 +95,42 @@ mod aside {
     use super::*;
 
     #[test]
+    #[allow(clippy::disallowed_methods)] // the table is the test's file; no world sees it
     fn every_deliberate_bug_is_found() {
-        let (first, second) = Mutant::ALL.split_at(Mutant::ALL.len() / 2);
-        let search = |mutants: &[Mutant]| -> Vec<(Mutant, Option<(u64, Violation)>)> {
-            mutants
-                .iter()
-                .map(|&mutant| (mutant, found(mutant)))
-                .collect()
-        };
-        // Each thread runs whole worlds of its own.
-        #[allow(clippy::disallowed_methods)]
-        let results: Vec<_> = std::thread::scope(|scope| {
-            let other = scope.spawn(|| search(second));
-            let mut results = search(first);
-            results.extend(other.join().expect("the other half"));
-            results
-        });
-        let mut needed = Vec::new();
-        let mut survivors = Vec::new();
-        let mut mistaken = Vec::new();
-        for (mutant, found) in results {
-            let number = mutant as u8;
-            match found {
-                Some((seeds, violation)) => {
-                    println!("{number:>2} {mutant:?}: {seeds} seeds: {violation}");
-                    needed.push(seeds);
-                    if !broken(mutant).contains(&violation.invariant) {
-                        mistaken.push((mutant, violation));
-                    }
+        let table = std::fs::read_to_string(TABLE).expect("the seed table");
+        let results = find_all(if crate::is_long() { "" } else { &table });
+        let (mut rows, mut searches, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+        for (mutant, result) in Mutant::ALL.iter().zip(results) {
+            match result {
+                Ok(found) => {
+                    rows.push(format!("{mutant:?} {}\n", found.seed));
+                    searches.push(found.searched);
                 }
-                None => survivors.push(mutant),
+                Err(reason) => failures.push(format!("{mutant:?}: {reason}")),
             }
         }
-        assert!(
-            survivors.is_empty(),
-            "not found within {SEEDS_MAX} seeds: {survivors:?}"
-        );
-        assert!(
-            mistaken.is_empty(),
-            "found by another invariant than the one they break: {mistaken:?}"
-        );
-        needed.sort_unstable();
-        let median = needed[needed.len() / 2];
-        println!(
-            "{} mutants, median {median} seeds, worst {:?}",
-            needed.len(),
-            needed.last()
-        );
-        assert!(median <= MEDIAN_MAX, "half of them need {median} seeds");
+        let misses = searches.iter().filter(|&&seeds| seeds > 0).count();
+        if crate::setting("UPDATE_MUTANT_SEEDS") == Some(1) {
+            std::fs::write(TABLE, rows.concat()).expect("a writable seed table");
+        } else if misses > 0 && !crate::is_long() {
+            println!("NOTE: {misses} mutants needed a search; run `make mutant-seeds`");
+        }
+        assert!(failures.is_empty(), "{failures:#?}");
+        if crate::is_long() {
+            searches.sort_unstable();
+            let median = searches[searches.len() / 2];
+            assert!(median <= MEDIAN_MAX, "half of them need {median} seeds");
+        }
+    }
+
+    #[test]
+    fn a_known_seed_is_replayed_and_a_stale_one_starts_a_search() {
+        let mutant = Mutant::SupersededUntold;
+        let first = find(mutant, None).unwrap();
+        let table = format!("{mutant:?}Twice 9999\n{mutant:?} {}\n", first.seed);
+        let replayed = find(mutant, known_seed(&table, mutant)).unwrap();
+        assert_eq!((replayed.seed, replayed.searched), (first.seed, 0));
+        let mut results = (0..100).map(|seed| find(mutant, Some(seed)).unwrap());
+        assert_eq!(results.find(|found| found.searched > 0), Some(first));
     }
 }

@@ -1,10 +1,14 @@
 //! The short form of the simulation: what `make test` can afford. The long form is
 //! `cargo run --release -p torc-sim -- --seeds 0..100000 --ops 5000`.
 
-use torc_sim::swarm::swarm;
+use std::ops::Range;
+
+use torc_sim::swarm::{Summary, swarm};
 use torc_sim::{Plan, run};
 
-const SEEDS: std::ops::Range<u64> = 0..2_000;
+const SEEDS_MIN: u64 = 300;
+const SEEDS_MAX: u64 = 2_000;
+const BATCH: u64 = 100;
 const OPS: u64 = 2_000;
 
 /// States that few runs reach; a swarm that no longer reaches them would prove nothing.
@@ -47,49 +51,84 @@ const RARE: [&str; 36] = [
     "rare: write from a queue",
 ];
 
+/// Runs the seeds and asserts that none violates an invariant.
+fn run_seeds(seeds: Range<u64>, ops: u64) -> Summary {
+    let plan = |seed| Plan::draw(seed, ops);
+    let summary = swarm(seeds, plan, (crate::threads(), 5), |_, _, _| {});
+    for (seed, what) in &summary.failures {
+        eprintln!("cargo run --release -p torc-sim -- --seed {seed} --ops {ops}\n  {what}");
+    }
+    assert!(
+        summary.failures.is_empty(),
+        "{} of {} seeds failed",
+        summary.failures.len(),
+        summary.runs
+    );
+    summary
+}
+
+/// Describes the states that too few seeds reached.
+fn coverage_gaps(summary: &Summary) -> Vec<String> {
+    let common = [
+        ("ring change switched", 30.0),
+        ("liveness checked", 20.0),
+        ("fault: clock jump", 10.0),
+    ];
+    let goals = common.into_iter().chain(RARE.map(|name| (name, 1.0)));
+    goals
+        .filter_map(|(name, goal)| {
+            let reached = summary.percent(name);
+            (reached < goal).then(|| format!("`{name}`: {reached:.1} % of seeds, not {goal} %"))
+        })
+        .collect()
+}
+
+/// The simulator run of `make check`, and the fresh seeds of `make test-long`.
+#[test]
+fn seeds_from_torc_seed_on_keep_every_invariant() {
+    let first = crate::setting("TORC_SEED").unwrap_or(0);
+    let (count, ops) = if crate::is_long() {
+        (SEEDS_MAX, OPS)
+    } else {
+        (40, 500)
+    };
+    assert_eq!(run_seeds(first..first + count, ops).runs, count);
+}
+
 /// Run beside the other tests: see scripts/test.sh.
 mod aside {
     use super::*;
 
+    /// Stops early once the coverage goals are met, except in the long run.
     #[test]
     fn no_seed_breaks_a_promise() {
-        let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
-        let plan = |seed| Plan::draw(seed, OPS);
-        let summary = swarm(SEEDS, plan, (threads, 5), |_, _, _| {});
-        for (seed, what) in &summary.failures {
-            println!("cargo run --release -p torc-sim -- --seed {seed} --ops {OPS}\n  {what}");
+        let seeds_min = if crate::is_long() {
+            SEEDS_MAX
+        } else {
+            SEEDS_MIN
+        };
+        let mut total = Summary::default();
+        let (mut operations, mut faults) = (0, 0);
+        while total.runs < seeds_min
+            || (total.runs < SEEDS_MAX && !coverage_gaps(&total).is_empty())
+        {
+            let batch = run_seeds(total.runs..total.runs + BATCH, OPS);
+            total.runs += batch.runs;
+            operations += batch.operations();
+            faults += batch.faults();
+            for (name, seeds) in batch.reached {
+                *total.reached.entry(name).or_default() += seeds;
+            }
+            println!(
+                "{} seeds, {operations} operations, {faults} faults",
+                total.runs
+            );
         }
         assert!(
-            summary.failures.is_empty(),
-            "{} of {} seeds failed",
-            summary.failures.len(),
-            summary.runs
-        );
-        println!(
-            "{} seeds, {} operations, {} faults, {} s of virtual time",
-            summary.runs,
-            summary.operations(),
-            summary.faults(),
-            summary.micros / 1_000_000
-        );
-        assert!(
-            summary.faults() * 20 > summary.operations(),
+            faults * 20 > operations,
             "at least one fault for each 20 operations"
         );
-        let at_least = |name, percent: f64| {
-            let reached = summary.percent(name);
-            println!("{reached:>6.1} % of seeds: {name}");
-            assert!(
-                reached >= percent,
-                "`{name}` was reached by {reached:.1} % of seeds, not by {percent} %"
-            );
-        };
-        at_least("ring change switched", 30.0);
-        at_least("liveness checked", 20.0);
-        at_least("fault: clock jump", 10.0);
-        for name in RARE {
-            at_least(name, 1.0);
-        }
+        assert_eq!(coverage_gaps(&total), [""; 0]);
     }
 
     #[test]

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
-use torc_e2e::alone;
 use torc_e2e::http::{Connection, HttpError, Request};
 use torc_e2e::workload::{Random, is_long, seed};
 
@@ -153,7 +152,6 @@ fn poke(address: SocketAddr, bytes: &[u8], is_polite: bool) -> Result<(), HttpEr
 
 #[test]
 fn a_hundred_thousand_random_requests_neither_end_nor_hang_the_node() {
-    let _alone = alone();
     let each = if is_long() { 250_000 } else { 25_000 };
     let cluster = one_node();
     let node = &cluster.nodes[0];

@@ -11,7 +11,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tables::{Case, Shape};
-use torc_e2e::alone;
 use torc_e2e::cluster::{Cluster, Node, Options};
 use torc_e2e::http::{Connection, HttpError, Request, Response};
 
@@ -101,7 +100,6 @@ fn judge(case: &Case, answer: Result<Option<Response>, HttpError>) -> Result<(),
 
 #[test]
 fn every_tabled_request_is_refused_as_documented() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use torc_e2e::alone;
 use torc_e2e::cluster::{Cluster, Node, Options, REQUEST_MAX};
 use torc_e2e::http::{Client, Connection, Request};
 use torc_e2e::wait;
@@ -33,7 +32,6 @@ fn start() -> Cluster {
 
 #[test]
 fn slow_senders_are_cut_off_and_delay_nobody() {
-    let _alone = alone();
     let cluster = start();
     let node = &cluster.nodes[0];
     let pid = node.pid();
@@ -111,7 +109,6 @@ fn drip(connections: &mut [Option<Connection>], byte: [u8; 1], answers: &mut Vec
 
 #[test]
 fn more_connections_than_allowed_do_not_lock_out_those_that_work() {
-    let _alone = alone();
     let cluster = start();
     let node = &cluster.nodes[0];
     let pid = node.pid();
@@ -196,7 +193,6 @@ fn keep_dripping(connections: &mut [Connection], is_over: &AtomicBool) {
 /// The long form needs leave to open 20,000 files (`ulimit -n`): each node gives connections a quarter of them.
 #[test]
 fn a_crowd_of_slow_senders_is_served_beside_the_healthy() {
-    let _alone = alone();
     let crowd = if is_long() { 10_000 } else { 500 };
     // They may take their time here: all of them are there for as long as the others are timed.
     let config = format!(

@@ -2,7 +2,6 @@
 
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use torc_e2e::alone;
 use torc_e2e::cluster::{REQUEST_MAX, shown};
 use torc_e2e::http::{Connection, Request};
 
@@ -10,7 +9,6 @@ use super::{ANSWER_MAX, assert_still_serves, one_node};
 
 #[test]
 fn binary_keys_and_empty_values_are_kept_byte_for_byte() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let mut keys: Vec<String> = (0..=255_u8).map(|byte| format!("%{byte:02X}")).collect();
@@ -64,7 +62,6 @@ fn binary_keys_and_empty_values_are_kept_byte_for_byte() {
 
 #[test]
 fn pipelined_requests_are_answered_in_order() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let mut connection = Connection::open(node.http, REQUEST_MAX).expect("connect");
@@ -94,7 +91,6 @@ fn pipelined_requests_are_answered_in_order() {
 
 #[test]
 fn a_body_that_ends_too_early_writes_nothing() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
@@ -129,7 +125,6 @@ fn a_body_that_ends_too_early_writes_nothing() {
 
 #[test]
 fn a_client_that_asks_first_is_answered_before_it_sends() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let head = |target: &str, length: usize| {
@@ -175,7 +170,6 @@ fn a_client_that_asks_first_is_answered_before_it_sends() {
 
 #[test]
 fn a_batch_answers_each_line_on_its_own() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let lines = [
@@ -215,7 +209,6 @@ fn a_batch_answers_each_line_on_its_own() {
 
 #[test]
 fn http_2_by_prior_knowledge_serves_keys_and_problems() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -10,8 +10,8 @@ use stranger::{
     send_first,
 };
 use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
+use torc_e2e::wait;
 use torc_e2e::workload::{Random, seed};
-use torc_e2e::{alone, wait};
 use torc_protocol::wire::WIRE_VERSION;
 
 const REFUSED: &str = "torc_peer_refused_total";
@@ -130,7 +130,6 @@ fn first_bytes_fail(node: &Node, credentials: &Credentials, bytes: &[u8]) -> Res
 
 #[test]
 fn certificates_and_versions_that_do_not_belong_are_refused_at_the_handshake() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
@@ -166,7 +165,6 @@ fn certificates_and_versions_that_do_not_belong_are_refused_at_the_handshake() {
 
 #[test]
 fn greetings_and_frames_that_do_not_belong_are_refused_after_it() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
@@ -282,7 +280,6 @@ fn greetings_and_frames_that_do_not_belong_are_refused_after_it() {
 
 #[test]
 fn random_frames_and_datagrams_neither_end_nor_hang_the_node() {
-    let _alone = alone();
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
@@ -323,7 +320,6 @@ fn random_frames_and_datagrams_neither_end_nor_hang_the_node() {
 
 #[test]
 fn silent_and_too_many_connections_end_and_leave_room() {
-    let _alone = alone();
     let mut cluster = Cluster::start(2, Options::default());
     cluster.nodes[0].put("/kv/default/k?w=all", "v");
     let credentials = certificate(&authority(cluster.pki()), Some("node-9"), LATER);

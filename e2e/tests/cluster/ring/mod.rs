@@ -17,7 +17,7 @@ use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::linearize::check;
 use torc_e2e::workload::{Extras, Load, Mix, Seen, is_long, seed};
-use torc_e2e::{alone, history, wait};
+use torc_e2e::{history, wait};
 
 use speed::copy_rate;
 use watch::{Change, Watch, look};
@@ -289,7 +289,6 @@ fn unexcused(seen: &Seen, killed: &[Killed]) -> Vec<String> {
 
 #[test]
 fn nodes_join_leave_die_and_are_replaced_under_load_and_nothing_fails_or_is_lost() {
-    let _alone = alone();
     let long = is_long();
     let mut world = World::start(long);
     let calm = Duration::from_secs(if long { 15 } else { 3 });
@@ -417,7 +416,6 @@ fn judge(world: World) {
 
 #[test]
 fn a_node_joins_a_cluster_with_keys_by_itself_and_the_operator_sees_it() {
-    let _alone = alone();
     let mut cluster = Cluster::start(3, Options::default());
     let target = |number: usize| format!("/kv/default/kept-{number}");
     for number in 0..200 {

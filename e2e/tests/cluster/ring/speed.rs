@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use torc_e2e::cluster::{Cluster, Formation, Node, Options};
+use torc_e2e::wait;
 use torc_e2e::workload::{Mix, is_long};
-use torc_e2e::{alone, wait};
 
 use super::watch::{Change, Watch};
 use super::{MIB, RECORD_BYTES, fill};
@@ -45,7 +45,6 @@ fn walk(folder: &Path) -> u64 {
 
 #[test]
 fn partitions_move_fast_where_nobody_waits_for_a_request() {
-    let _alone = alone();
     let long = is_long();
     let options = Options {
         config: Some("transfer_rate = \"0B\"\n".to_owned()),

@@ -19,7 +19,7 @@ use torc_e2e::proxy::Network;
 use torc_e2e::shim::Clock;
 use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::workload::{Load, Mix, Random, Seen};
-use torc_e2e::{alone, history, netns, wait};
+use torc_e2e::{history, netns, wait};
 
 use self::faults::{Fault, ORDINARY, inject};
 use self::net::{Net, place_behind_proxies, place_in_namespaces};
@@ -65,13 +65,8 @@ impl World {
 
 #[test]
 fn a_cluster_in_network_namespaces_keeps_its_promises_through_chaos() {
-    let _alone = alone();
     if let Err(why) = netns::available() {
-        assert!(
-            std::env::var("CI").is_err(),
-            "the chaos test with kernel-level cuts cannot run: {why}"
-        );
-        eprintln!("SKIPPED, {why}. Only the proxies on loopback cut links in this run.");
+        torc_e2e::skip(why);
         return;
     }
     let (seed, time) = settings();
@@ -81,12 +76,11 @@ fn a_cluster_in_network_namespaces_keeps_its_promises_through_chaos() {
 
 #[test]
 fn a_cluster_behind_bad_links_keeps_its_promises_through_chaos() {
-    let _alone = alone();
     let (seed, time) = settings();
     run("proxies", Net::Proxies(None), "os", seed, time);
 }
 
-/// The seed (`CHAOS_SEED`, else a new one), and for how long each network has its faults.
+/// The seed (`CHAOS_SEED`, else `TORC_SEED`), and for how long each network has its faults.
 fn settings() -> (u64, Duration) {
     let number = |name: &str| -> Option<u64> { std::env::var(name).ok()?.parse().ok() };
     let seed = number("CHAOS_SEED").unwrap_or_else(torc_e2e::workload::seed);
@@ -100,7 +94,7 @@ fn start(net: Net, durability: &'static str, seed: u64) -> World {
         config: Some(CONFIG.to_owned()),
         ..Options::default()
     });
-    let disk = mounted();
+    let disk = Tmpfs::mount_or_skip(DISK_MEBIBYTES);
     for number in 0..3 {
         let name = format!("node-{}", number + 1);
         match &disk {
@@ -130,18 +124,6 @@ fn start(net: Net, durability: &'static str, seed: u64) -> World {
         disk,
         load: None,
         random: Random(seed),
-    }
-}
-
-/// A small disk for one node, if this process may mount one.
-fn mounted() -> Option<Tmpfs> {
-    match Tmpfs::try_mount(DISK_MEBIBYTES) {
-        Ok(disk) => Some(disk),
-        Err(why) => {
-            assert!(std::env::var("CI").is_err(), "{why}");
-            eprintln!("SKIPPED, the full disk: {why}");
-            None
-        }
     }
 }
 

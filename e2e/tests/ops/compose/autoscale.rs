@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use torc_e2e::http::{self, Client, HttpError, Request, Response};
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 use super::stack::{Compose, Stack, docker, has_engine};
 
@@ -274,7 +274,6 @@ fn nodes_follow_the_load_and_workers_the_queue_and_nothing_is_lost() {
     if !has_engine() {
         return;
     }
-    let _alone = alone();
     let mut stack = Stack::new(Compose::One.or_other());
     stack.variables = [&VARIABLES[..], &[("TORC_AUTOSCALE_INTERVAL", "2s")]].concat();
     stack.up("full");

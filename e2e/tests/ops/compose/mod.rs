@@ -16,7 +16,7 @@ use std::time::Duration;
 use serde_json::Value;
 use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::{self, Client, Request};
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 use stack::{Compose, Stack, docker, docker_folder, has_engine, succeed};
 
@@ -426,7 +426,6 @@ fn the_platform_gets_healthy_survives_a_node_and_leaves_nothing() {
     if !has_engine() {
         return;
     }
-    let _alone = alone();
     let mut stack = Stack::new(Compose::Two.or_other());
     let busy = load_per_core();
     let said = stack.up("full");

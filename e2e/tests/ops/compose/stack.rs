@@ -28,13 +28,20 @@ impl Compose {
         all
     }
 
-    /// This one if the machine has it, else the other one.
-    pub(crate) fn or_other(self) -> Self {
+    /// This version if it is installed, else the other one. The long run swaps the versions, so that
+    /// each scenario is tested with both.
+    pub(crate) fn or_other(mut self) -> Self {
+        if torc_e2e::workload::is_long() {
+            self = match self {
+                Self::One => Self::Two,
+                Self::Two => Self::One,
+            };
+        }
         let all = Self::all();
         if all.contains(&self) {
             return self;
         }
-        eprintln!("NOT TESTED: with {self:?}, which this machine lacks");
+        eprintln!("SKIPPED: Compose version {self:?} is not installed; using the other");
         all[0]
     }
 
@@ -98,19 +105,16 @@ pub(crate) fn docker_folder() -> PathBuf {
 /// Whether there is a Docker engine. Without one these tests cannot say anything: a failure where that must
 /// not pass unnoticed (`CI=true`), unless `TORC_WITHOUT_DOCKER=1` says that it is known.
 pub(crate) fn has_engine() -> bool {
-    let answer = Command::new("docker").arg("info").output();
-    let reason = match answer {
+    if env::var("TORC_WITHOUT_DOCKER").is_ok_and(|value| value == "1") {
+        eprintln!("SKIPPED: TORC_WITHOUT_DOCKER=1 is set");
+        return false;
+    }
+    let reason = match Command::new("docker").arg("info").output() {
         Ok(output) if output.status.success() => return true,
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
     };
-    let given_up = env::var("TORC_WITHOUT_DOCKER").is_ok_and(|value| value == "1");
-    let message = format!("NOT TESTED: Compose. No Docker engine answers ({reason}).");
-    assert!(
-        given_up || env::var_os("CI").is_none(),
-        "{message} TORC_WITHOUT_DOCKER=1 lets this pass."
-    );
-    eprintln!("{message}");
+    torc_e2e::skip(&format!("no Docker engine: {reason}"));
     false
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use torc_e2e::http::{self, Request};
 use torc_e2e::process::{bound, spawn, torc};
-use torc_e2e::{alone, binary, ports, wait};
+use torc_e2e::{binary, ports, wait};
 
 use super::agree::{self, script};
 use super::manifests::folder;
@@ -355,7 +355,6 @@ impl Pods {
 
 #[test]
 fn pods_form_a_cluster_that_grows_and_shrinks_without_losing_a_key() {
-    let _alone = alone();
     let mut pods = Pods::new();
     pods.kubectl();
     pods.bring_up();
@@ -453,7 +452,6 @@ fn pods_form_a_cluster_that_grows_and_shrinks_without_losing_a_key() {
 
 #[test]
 fn a_pod_without_its_volume_makes_no_second_cluster() {
-    let _alone = alone();
     let mut pods = Pods::new();
     pods.start(0, "torc-0");
     pods.wait_ready(0);

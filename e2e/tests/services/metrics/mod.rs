@@ -19,7 +19,7 @@ use torc_e2e::services::beside::{Autoscaler, Worker};
 use torc_e2e::services::program;
 use torc_e2e::services::prometheus::{Prometheus, Scraped, files};
 use torc_e2e::workload::{Load, Mix, seed};
-use torc_e2e::{alone, ports, wait};
+use torc_e2e::{ports, wait};
 
 use queries::{Query, docker, of_dashboards, selectors};
 use side::Side;
@@ -44,6 +44,9 @@ fn run(mut command: Command) {
 
 #[test]
 fn promtool_accepts_configuration_and_rules_and_their_tests_pass() {
+    if torc_e2e::lacks(&["promtool"]) {
+        return;
+    }
     let mut check = Command::new(program("promtool"));
     check
         .args(["check", "config"])
@@ -130,7 +133,9 @@ fn too_many_watches(node: SocketAddr, count: usize) -> Vec<Connection> {
 
 #[test]
 fn every_query_of_dashboards_and_rules_finds_something_in_a_live_cluster() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["prometheus", "redis-server", "rabbitmq-server"]) {
+        return;
+    }
     let side = Side::start();
     let mut cluster = Cluster::start(
         3,
@@ -220,7 +225,9 @@ fn every_query_of_dashboards_and_rules_finds_something_in_a_live_cluster() {
 
 #[test]
 fn a_node_that_is_away_raises_its_alert() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["prometheus"]) {
+        return;
+    }
     let mut cluster = Cluster::start(1, Options::default());
     let prometheus = Prometheus::start(&Scraped {
         nodes: vec![cluster.nodes[0].admin],

@@ -19,7 +19,7 @@ use torc_e2e::linearize::check;
 use torc_e2e::services::nginx::{BOTH, Proxy};
 use torc_e2e::services::{docker, program};
 use torc_e2e::workload::{Load, Mix, seed};
-use torc_e2e::{alone, ports, wait};
+use torc_e2e::{ports, wait};
 
 use fake::{Fake, Manner};
 
@@ -34,7 +34,9 @@ fn wait_operations(load: &Load, more: usize) {
 
 #[test]
 fn no_get_fails_while_a_node_is_killed_and_comes_back_behind_nginx() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
     let mut cluster = Cluster::start(3, Options::default());
     for config in BOTH {
         let proxy = Proxy::start(config, &cluster.addresses());
@@ -87,7 +89,9 @@ fn no_get_fails_while_a_node_is_killed_and_comes_back_behind_nginx() {
 
 #[test]
 fn keys_pass_nginx_unchanged() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
     let cluster = Cluster::start(1, Options::default());
     let node = &cluster.nodes[0];
     for config in BOTH {
@@ -144,7 +148,9 @@ fn keys_pass_nginx_unchanged() {
 
 #[test]
 fn only_reads_are_sent_twice() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
     for config in BOTH {
         for (method, sent) in [
             ("GET", 3),
@@ -185,7 +191,9 @@ fn only_reads_are_sent_twice() {
 
 #[test]
 fn a_write_that_no_node_has_seen_is_handed_to_another() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
     for config in BOTH {
         let good = Fake::start(Manner::Answers);
         // Nobody listens at the first two.
@@ -208,7 +216,9 @@ fn a_write_that_no_node_has_seen_is_handed_to_another() {
 
 #[test]
 fn a_read_that_one_node_cannot_serve_is_asked_of_the_others_and_a_write_is_not() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
     for config in BOTH {
         let refusing = [Fake::start(Manner::Refuses), Fake::start(Manner::Refuses)];
         let good = Fake::start(Manner::Answers);
@@ -255,7 +265,9 @@ fn a_read_that_one_node_cannot_serve_is_asked_of_the_others_and_a_write_is_not()
 
 #[test]
 fn with_hashing_a_keys_requests_reach_one_node_and_keys_spread() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
     let nodes = [(); 3].map(|()| Fake::start(Manner::Answers));
     let proxy = Proxy::start(
         "nginx-hash.conf",
@@ -334,6 +346,9 @@ fn documented_edits(folder: &str) -> String {
 
 #[test]
 fn nginx_starts_as_a_service_after_the_documented_edits() {
+    if torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
     for config in BOTH {
         let folder = TempDir::with_prefix("torc-e2e-nginx-").expect("a folder");
         let path = folder.path().to_str().expect("a plain path");

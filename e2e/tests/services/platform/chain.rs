@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use torc_e2e::browser::{Browser, result_says};
 use torc_e2e::http::{Request, Response};
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 use super::support::{Platform, SOON, Wish};
 
@@ -39,7 +39,9 @@ fn compatible(platform: &Platform, key: &str) -> Option<(String, String)> {
 
 #[test]
 fn a_write_goes_from_nginx_through_queue_and_worker_into_nodes_and_cache_and_its_deletion_too() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx", "redis-sentinel", "rabbitmq-server"]) {
+        return;
+    }
     let mut platform = Platform::start(&PATIENT);
 
     let put = Request::put("/kv/default/chain", "first").header("prefer", "respond-async");
@@ -121,7 +123,9 @@ fn pictures() -> PathBuf {
 
 #[test]
 fn a_person_does_the_same_in_a_browser_through_nginx() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx", "redis-sentinel", "rabbitmq-server"]) || Browser::is_missing() {
+        return;
+    }
     let mut platform = Platform::start(&PATIENT);
     let mut browser = Browser::start();
     browser.keep_pictures_in(pictures());

@@ -10,7 +10,7 @@ use torc_e2e::services::beside::Autoscaler;
 use torc_e2e::services::prometheus::{Prometheus, Scraped};
 use torc_e2e::services::redis::Redis;
 use torc_e2e::workload::{Load, Mix, seed};
-use torc_e2e::{alone, ports, wait};
+use torc_e2e::{ports, wait};
 
 use super::support::{Platform, SOON, Wish};
 
@@ -268,7 +268,9 @@ fn autoscaler(platform: &Platform, watch: &mut Watch, clients: &Clients) {
 
 #[test]
 fn any_side_service_is_killed_and_no_operation_fails_and_all_catches_up() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["nginx", "redis-sentinel", "rabbitmq-server", "prometheus"]) {
+        return;
+    }
     let mut platform = Platform::start(&Wish {
         cache: "ttl = \"2s\"",
         brokers: 3,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use torc_e2e::cluster::{Cluster, Formation};
 use torc_e2e::http::Request;
 use torc_e2e::services::rabbit::Rabbit;
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 use super::support::{Heard, SOON, config, listen, options, wait_connected};
 
@@ -21,7 +21,9 @@ fn followed() -> (Rabbit, Cluster, Heard) {
 
 #[test]
 fn every_applied_change_is_told_though_broker_and_nodes_are_away_meanwhile() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
     let (mut rabbit, mut cluster, heard) = followed();
 
     // What is told, and under which name.
@@ -84,7 +86,9 @@ fn every_applied_change_is_told_though_broker_and_nodes_are_away_meanwhile() {
 
 #[test]
 fn changes_beyond_the_bound_are_counted_and_told_as_a_gap() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
     let mut rabbit = Rabbit::start(1);
     let config = config(&rabbit, "changes = true\nchanges_max = 10");
     let cluster = Cluster::start(1, options(&config));
@@ -120,7 +124,9 @@ fn changes_beyond_the_bound_are_counted_and_told_as_a_gap() {
 
 #[test]
 fn a_node_that_leaves_tells_of_its_last_changes_first() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
     let (mut rabbit, mut cluster, heard) = followed();
     rabbit.stop(0);
     for number in 0..60 {

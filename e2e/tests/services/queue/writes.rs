@@ -9,7 +9,7 @@ use torc_e2e::cluster::{Cluster, Formation, Node, REQUEST_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::services::beside::Worker;
 use torc_e2e::services::rabbit::Rabbit;
-use torc_e2e::{alone, wait};
+use torc_e2e::wait;
 
 use super::support::{
     SOON, config, location, options, publish, put_async, state, wait_connected, wait_drained,
@@ -18,7 +18,9 @@ use super::support::{
 
 #[test]
 fn a_queued_write_is_applied_by_a_worker_and_every_node_says_so() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
     let mut rabbit = Rabbit::start(1);
     let config = config(&rabbit, "");
     let mut cluster = Cluster::start(3, options(&config));
@@ -214,7 +216,9 @@ fn worker_stops_in_order(mut worker: Worker) {
 
 #[test]
 fn a_write_that_waited_too_long_is_reported_as_failed_and_goes_to_the_dead_letters() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
     let rabbit = Rabbit::start(1);
     let config = config(&rabbit, "lifetime = \"15s\"");
     let cluster = Cluster::start(1, options(&config));
@@ -252,7 +256,9 @@ fn a_write_that_waited_too_long_is_reported_as_failed_and_goes_to_the_dead_lette
 
 #[test]
 fn whoever_is_given_another_length_uses_the_queue_as_it_is() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
     let rabbit = Rabbit::start(1);
     let cluster = Cluster::start(1, options(&config(&rabbit, "")));
     let node = &cluster.nodes[0];
@@ -332,7 +338,9 @@ const WRITERS: usize = 16;
 
 #[test]
 fn every_accepted_write_is_applied_once_in_effect_whatever_happens_to_worker_and_broker() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
     let each = count() / WRITERS as u32;
     let mut rabbit = Rabbit::start(1);
     let config = config(&rabbit, "");
@@ -425,7 +433,9 @@ fn every_accepted_write_is_applied_once_in_effect_whatever_happens_to_worker_and
 
 #[test]
 fn a_queue_of_three_brokers_goes_on_when_one_is_killed() {
-    let _alone = alone();
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
     let mut rabbit = Rabbit::start(3);
     let config = config(&rabbit, "");
     let cluster = Cluster::start(1, options(&config));

@@ -252,6 +252,8 @@ impl Routes {
             tables: tables?,
             target_tables: Vec::new(),
             recovering: Vec::new(),
+            cluster_version: torc_ring::ClusterVersion::LATEST,
+            extensions: torc_ring::Extensions::default(),
         };
         config.validate()?;
         let ring = Ring::compute(&config);

@@ -20,9 +20,11 @@ pub fn wire_decode(data: &[u8]) {
     frame.extend_from_slice(&[WIRE_VERSION]);
     frame.extend_from_slice(data);
     let frame: Bytes = frame.freeze();
-    if let Ok(config) = wire::decode_config(&frame) {
-        let again = wire::encode_config(&config).expect("what was decoded is within the limit");
-        assert_eq!(again, frame);
+    for bytes in [&frame[..], data] {
+        if let Ok(config) = wire::decode_config(bytes) {
+            let again = wire::encode_config(&config).expect("what was decoded is within the limit");
+            assert_eq!(again, bytes);
+        }
     }
     if let Ok(message) = wire::decode(&frame) {
         let mut again = BytesMut::new();

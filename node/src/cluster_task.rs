@@ -127,6 +127,19 @@ pub(crate) async fn run(
     }
 }
 
+/// Raises the data directory's format mark if needed. Returns whether data of `format` may be written.
+async fn raise_format(store: &Store, format: torc_ring::ClusterVersion) -> bool {
+    if store.format() < format {
+        let store = store.clone();
+        let raise = move || match store.raise_format(format) {
+            Ok(()) => info!(%format, "raised the data format"),
+            Err(error) => warn!(%format, %error, "failed to raise the data format"),
+        };
+        let _ = tokio::task::spawn_blocking(raise).await;
+    }
+    store.format() >= format
+}
+
 async fn changed(view: &mut Option<watch::Receiver<GossipView>>) {
     if let Some(view) = view
         && view.changed().await.is_ok()
@@ -254,7 +267,9 @@ impl ClusterTask {
         match output {
             ClusterOutput::Send(to, message) => self.tools.transport.send(to, message),
             ClusterOutput::Commit(id, batch) => {
-                if let Err((id, _)) =
+                if !raise_format(&self.tools.store, self.cluster.data_format()).await {
+                    self.input(ClusterInput::Committed(id, Err(StoreError::Failed)));
+                } else if let Err((id, _)) =
                     self.tools
                         .committer
                         .submit(self.tools.commit_index, id, batch)

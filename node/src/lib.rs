@@ -5,6 +5,7 @@
 
 mod cluster_task;
 pub mod config;
+pub mod config_update;
 pub mod gossip;
 pub mod handle;
 pub mod http;

@@ -24,13 +24,14 @@ mod peers;
 mod probe;
 mod recovery;
 mod start;
+mod upgrade;
 mod vote;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use torc_ring::{Config, ConfigVersion, Member, NodeId};
+use torc_ring::{ClusterVersion, Config, ConfigVersion, Member, NodeId};
 
 use crate::io::cluster::{
     BootstrapRefusal, CLUSTER_BOUND, CLUSTER_CLOCK_SHARD, ClusterEvent, ClusterInput,
@@ -72,6 +73,7 @@ pub struct Cluster {
     probes: probe::Probes,
     commits: BTreeMap<CommitId, After>,
     next_commit: u64,
+    data_format: ClusterVersion,
     local: VecDeque<ClusterMessage>,
     out: VecDeque<ClusterOutput>,
 }
@@ -153,6 +155,9 @@ impl Cluster {
             rng,
             commits: BTreeMap::new(),
             next_commit: 0,
+            data_format: latest
+                .as_ref()
+                .map_or(ClusterVersion::BASE, |c| c.cluster_version),
             local: VecDeque::new(),
             out: VecDeque::new(),
         };
@@ -191,8 +196,9 @@ impl Cluster {
                 secret,
                 partition_bits,
             } => {
-                let config =
+                let mut config =
                     Config::bootstrap(cluster, (seed, secret), partition_bits, self.member.clone());
+                config.cluster_version = self.settings.bootstrap_version;
                 self.bootstrap(config);
             }
             ClusterInput::Contacts(contacts) => self.on_contacts(contacts, now),

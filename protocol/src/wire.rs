@@ -9,7 +9,7 @@ use bincode::de::{BorrowDecode, BorrowDecoder, Decode};
 use bincode::enc::{Encode, Encoder};
 use bincode::error::{DecodeError, EncodeError};
 use bytes::{BufMut, Bytes, BytesMut};
-use torc_ring::{BucketId, Config, Token};
+use torc_ring::{BucketId, ClusterVersion, Config, ConfigError, Token};
 
 use crate::types::record::{KEY_LEN_MAX, Record, VALUE_LEN_MAX};
 use crate::wire::message::{PeerMessage, RecordKey};
@@ -58,7 +58,7 @@ pub enum WireError {
     Encode(#[from] EncodeError),
     /// A configuration that breaks its own rules.
     #[error("received configuration is invalid: {0}")]
-    Config(#[from] torc_ring::ConfigError),
+    Config(#[from] ConfigError),
 }
 
 /// The frame that a message is being decoded from; lets [`Blob`] share its memory.
@@ -126,6 +126,8 @@ const CONFIG_PLAIN: u8 = 1;
 const CONFIG_TABLES: u8 = 2;
 /// A configuration in which members recover.
 const CONFIG_RECOVERING: u8 = 3;
+/// A configuration above the base cluster version: that version, all base fields, the extension sections.
+const CONFIG_VERSIONED: u8 = 4;
 /// What [`CONFIG_PLAIN`] leaves out at the end: two empty lists of tables and one of members that recover.
 const NOTHING: [u8; 24] = [0; 24];
 
@@ -147,6 +149,15 @@ fn form(value: &Config) -> (u8, usize) {
 /// # Errors
 /// When it is over the limit.
 pub fn encode_config(value: &Config) -> Result<Bytes, WireError> {
+    if value.cluster_version > ClusterVersion::BASE {
+        let parts = (
+            CONFIG_VERSIONED,
+            value.cluster_version,
+            value,
+            &value.extensions,
+        );
+        return Ok(bincode::serde::encode_to_vec(parts, config())?.into());
+    }
     let (version, left_out) = form(value);
     let mut out = vec![version];
     out.extend(bincode::serde::encode_to_vec(value, config())?);
@@ -164,6 +175,7 @@ pub fn decode_config(bytes: &[u8]) -> Result<Config, WireError> {
         CONFIG_PLAIN => NOTHING.len(),
         CONFIG_TABLES => 8,
         CONFIG_RECOVERING => 0,
+        CONFIG_VERSIONED => return decode_versioned_config(body),
         theirs => return Err(WireError::Version { theirs }),
     };
     let body = [body, &NOTHING[..left_out]].concat();
@@ -176,6 +188,25 @@ pub fn decode_config(bytes: &[u8]) -> Result<Config, WireError> {
     if form(&value).0 != version {
         let error = DecodeError::Other("a configuration is encoded in another form than its own");
         return Err(error.into());
+    }
+    value.validate()?;
+    Ok(value)
+}
+
+fn decode_versioned_config(body: &[u8]) -> Result<Config, WireError> {
+    let (version, used): (ClusterVersion, _) = bincode::serde::decode_from_slice(body, config())?;
+    if !version.is_supported() {
+        return Err(ConfigError::UnsupportedVersion { version }.into());
+    }
+    let ((base, extensions), _) = bincode::serde::decode_from_slice(&body[used..], config())?;
+    let value = Config {
+        cluster_version: version,
+        extensions,
+        ..base
+    };
+    // Rules out trailing bytes, and sections that are repeated, out of order or empty.
+    if encode_config(&value)?.split_first() != Some((&CONFIG_VERSIONED, body)) {
+        return Err(DecodeError::Other("a configuration is not encoded canonically").into());
     }
     value.validate()?;
     Ok(value)

@@ -370,6 +370,7 @@ impl Config {
             next_bucket,
             ..self.clone()
         };
+        next.extensions.retain_buckets(&next.buckets);
         next.tables = used(&self.tables, next.buckets.iter().map(|bucket| bucket.n));
         let target = next.buckets.iter().map(|b| next.target_replicas(b));
         next.target_tables = used(&self.target_tables, target);
@@ -401,8 +402,22 @@ pub fn follows(decided: &Config, next: &Config) -> bool {
         && next.seed == decided.seed
         && next.secret == decided.secret
         && next.partition_bits == decided.partition_bits;
-    let allowed = [is_plain, is_joint, is_end, is_recovery];
-    fixed && allowed.iter().any(|is_such| is_such(decided, next))
+    if !fixed || decided.extensions.check_change(&next.extensions).is_err() {
+        return false;
+    }
+    // Extensions may change along with any step.
+    let decided = Config {
+        extensions: next.extensions.clone(),
+        ..decided.clone()
+    };
+    let allowed = [is_plain, is_joint, is_end, is_recovery, is_upgrade];
+    allowed.iter().any(|is_such| is_such(&decided, next))
+}
+
+fn is_upgrade(decided: &Config, next: &Config) -> bool {
+    decided.target.is_none()
+        && next.cluster_version > decided.cluster_version
+        && decided.finalized(next.cluster_version) == *next
 }
 
 /// Buckets come, go, or change what moves nothing.

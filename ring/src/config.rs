@@ -8,8 +8,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::change::LastChange;
+use crate::extensions::Extensions;
 use crate::owner_table::{OWNERS_MAX, OwnerTable};
 use crate::token::PARTITION_BITS_MAX;
+use crate::version::{ClusterVersion, NotFinalized};
 
 /// Identity of a node: drawn at random when its data directory is made, and never used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -285,6 +287,13 @@ pub struct Config {
     pub target_tables: Vec<OwnerTable>,
     /// Members that may have lost records which they had stored, and have not got them back yet. Ordered.
     pub recovering: Vec<NodeId>,
+    /// The formats that members may use. The config codec encodes it and the extensions separately, so
+    /// that a config at the base version keeps its bytes.
+    #[serde(skip)]
+    pub cluster_version: ClusterVersion,
+    /// State of features that are newer than the base version.
+    #[serde(skip)]
+    pub extensions: Extensions,
 }
 
 /// Why a configuration, or a part of one, is not valid.
@@ -333,6 +342,12 @@ pub enum ConfigError {
     BadRecovering,
     #[error("the ring version {ring} is above the config version {version}")]
     RingAheadOfConfig { ring: u64, version: u64 },
+    #[error("cluster version {version} is not supported by this binary: install a newer one")]
+    UnsupportedVersion { version: ClusterVersion },
+    #[error(transparent)]
+    NotFinalized(#[from] NotFinalized),
+    #[error("invalid `{name}` in the configuration: {reason}")]
+    BadSection { name: &'static str, reason: String },
 }
 
 impl Config {
@@ -362,6 +377,8 @@ impl Config {
             tables: Vec::new(),
             target_tables: Vec::new(),
             recovering: Vec::new(),
+            cluster_version: ClusterVersion::BASE,
+            extensions: Extensions::default(),
         }
     }
 
@@ -468,6 +485,7 @@ impl Config {
             }
         }
         self.buckets.iter().try_for_each(validate_bucket)?;
+        self.extensions.validate(self)?;
         self.validate_tables()
     }
 

@@ -4,13 +4,16 @@
 mod assign;
 pub mod change;
 pub mod config;
+pub mod extensions;
 mod fair;
 mod next_tables;
 pub mod owner_table;
 pub mod placement;
 pub mod plan;
 mod rebalance;
+pub mod recovery;
 pub mod token;
+pub mod version;
 mod walk;
 
 pub use change::{ChangeEnd, LastChange, RingChange, StageError};
@@ -18,7 +21,9 @@ pub use config::{
     Bucket, BucketId, ClusterId, Config, ConfigError, ConfigVersion, ConflictMode, Member, NodeId,
     Quorum, ReadRepair, RingVersion, Secret,
 };
+pub use extensions::{Extensions, Section};
 pub use owner_table::OwnerTable;
 pub use placement::{NodeLoad, Owners, Ring};
 pub use plan::Plan;
 pub use token::{PartitionId, Token};
+pub use version::{ClusterVersion, Feature, NotFinalized};

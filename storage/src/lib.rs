@@ -17,6 +17,7 @@ mod background;
 mod backlog;
 mod commit;
 mod error;
+mod format;
 mod keeper;
 mod manifest;
 mod mark;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! LOCK      held with flock(2) as long as the store is open
-//! FORMAT    "torc data, format 1\n"; written last when a directory is made
+//! FORMAT    "torc data, format 1\n"; written last when a directory is made, raised with the cluster version
 //! MARK      see mark.rs
 //! db/       RocksDB
 //! ```
@@ -12,9 +12,11 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
+use torc_ring::ClusterVersion;
+
 use crate::error::StorageError;
 use crate::mark;
-use crate::schema;
 
 const LOCK: &str = "LOCK";
 const FORMAT: &str = "FORMAT";
@@ -26,6 +28,7 @@ pub(crate) struct Place {
     path: PathBuf,
     /// Whether it was made by an earlier run.
     pub(crate) used: bool,
+    format: Mutex<ClusterVersion>,
     // Dropped last among the store's parts: only then may another process begin.
     _lock: File,
 }
@@ -45,17 +48,15 @@ impl Place {
             return Err(StorageError::Foreign { path: path.into() });
         }
         let lock = lock(path)?;
-        let used = match fs::read_to_string(path.join(FORMAT)) {
-            Ok(text) => {
-                check_format(path, &text)?;
-                true
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        let format = match fs::read_to_string(path.join(FORMAT)) {
+            Ok(text) => Some(check_format(path, &text)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(StorageError::io("read", path.join(FORMAT))(error)),
         };
         Ok(Self {
             path: path.into(),
-            used,
+            used: format.is_some(),
+            format: Mutex::new(format.unwrap_or(ClusterVersion::BASE)),
             _lock: lock,
         })
     }
@@ -75,10 +76,27 @@ impl Place {
 
     /// Marks the directory as complete; everything in it must be durable before.
     pub(crate) fn complete(&self) -> Result<(), StorageError> {
+        self.write_format(self.format())
+    }
+
+    pub(crate) fn format(&self) -> ClusterVersion {
+        *self.format.lock()
+    }
+
+    pub(crate) fn raise_format(&self, to: ClusterVersion) -> Result<(), StorageError> {
+        let mut format = self.format.lock();
+        if *format < to {
+            self.write_format(to)?;
+            *format = to;
+        }
+        Ok(())
+    }
+
+    fn write_format(&self, format: ClusterVersion) -> Result<(), StorageError> {
         let (path, draft) = (self.path.join(FORMAT), self.path.join("FORMAT.new"));
         let write = || -> io::Result<()> {
             let mut file = File::create(&draft)?;
-            writeln!(file, "{PREFIX}{}", schema::FORMAT)?;
+            writeln!(file, "{PREFIX}{format}")?;
             file.sync_all()?;
             fs::rename(&draft, &path)?;
             File::open(&self.path)?.sync_all()?;
@@ -122,17 +140,17 @@ fn holds_anything(path: &Path) -> Result<bool, StorageError> {
         .any(|entry| entry.file_name() != "lost+found"))
 }
 
-fn check_format(path: &Path, text: &str) -> Result<(), StorageError> {
+fn check_format(path: &Path, text: &str) -> Result<ClusterVersion, StorageError> {
     let found = text
         .trim_end()
         .strip_prefix(PREFIX)
         .and_then(|number| number.parse().ok());
     match found {
-        Some(schema::FORMAT) => Ok(()),
+        Some(found) if ClusterVersion(found).is_supported() => Ok(ClusterVersion(found)),
         Some(found) => Err(StorageError::Format {
             path: path.into(),
             found,
-            known: schema::FORMAT,
+            known: ClusterVersion::LATEST.0,
         }),
         None => Err(StorageError::Damaged {
             path: path.join(FORMAT),

@@ -77,7 +77,7 @@ pub(crate) struct Inner {
     /// Set by a [`Fatal`] that did not end the process: nothing is written any more.
     pub(crate) broken: AtomicBool,
     pub(crate) corrupt: AtomicBool,
-    place: Place,
+    pub(crate) place: Place,
 }
 
 /// The threads that work for a store. None may outlive it: a process that ends meanwhile takes down what
@@ -176,7 +176,6 @@ impl Store {
         Ok((Self { threads, inner }, opened))
     }
 
-    #[cfg(test)]
     pub(crate) fn inner(&self) -> &Inner {
         &self.inner
     }

@@ -1,5 +1,5 @@
 //! Bytes on disk: keys and values of every column family. Drawn in `docs/format.md`; a change here is a
-//! change of [`FORMAT`].
+//! new [`torc_ring::Feature`].
 //!
 //! All numbers are big endian, so that RocksDB's byte order is the order of the numbers.
 
@@ -10,9 +10,6 @@ use torc_protocol::record::{KEY_LEN_MAX, Record};
 use torc_protocol::store::{Hint, HintKey, StateKey, StoreError};
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-/// Version of everything in this file; stands in the data directory's `FORMAT` file.
-pub(crate) const FORMAT: u32 = 1;
 
 pub(crate) const RECORDS: &str = "records";
 pub(crate) const HINTS: &str = "hints";

@@ -357,9 +357,9 @@ fn a_directory_of_another_format_or_another_program_is_refused_and_left_alone() 
         image.open(&path),
         Err(StorageError::Format {
             found: 99,
-            known: 1,
+            known,
             ..
-        })
+        }) if known == torc_ring::ClusterVersion::LATEST.0
     ));
     fs::write(path.join("FORMAT"), "what?").unwrap();
     assert!(matches!(

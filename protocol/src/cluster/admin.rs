@@ -107,6 +107,19 @@ impl Cluster {
                 self.withdraw_all();
                 self.commit_wish(id, (latest, back), now)
             }
+            AdminRequest::SetExtensions {
+                version,
+                extensions,
+            } => {
+                is_still(Some(version), &latest)?;
+                latest.extensions.check_change(&extensions)?;
+                let next = latest.with_extensions(*extensions);
+                self.commit_wish(id, (latest, next), now)
+            }
+            AdminRequest::Finalize { supported } => {
+                let next = self.finalized(&latest, &supported, now)?;
+                self.commit_wish(id, (latest, next), now)
+            }
             AdminRequest::Bucket(change) => {
                 let next = self.with_bucket(&latest, change, now)?;
                 self.commit_wish(id, (latest, next), now)

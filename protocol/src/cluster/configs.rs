@@ -159,6 +159,7 @@ impl Cluster {
             key: StateKey::Decided(config.version),
             value,
         };
+        self.will_store(&config);
         self.commit(vec![put], After::Base(config));
     }
 
@@ -337,6 +338,7 @@ impl Cluster {
         writes.extend(outdated.map(|(&version, _)| Write::StateDelete {
             key: StateKey::Decided(version),
         }));
+        self.will_store(&next);
         self.commit(writes, After::Decided(next));
     }
 
@@ -351,6 +353,8 @@ impl Cluster {
         let tables = next.tables.iter().chain(&next.target_tables);
         let tables: usize = tables.map(|table| table.as_bytes().len()).sum();
         let each = (next.current.len() + next.buckets.len() + 1) * ENTRY_BYTES + tables;
+        // Extension sections can outweigh the rest.
+        let each = each.max(wire::encode_config(next).map_or(0, |bytes| bytes.len()));
         let longest = (HISTORY_BYTES / each) as u64;
         let longest = longest.clamp(HISTORY_MAX, HISTORY_LONGEST);
         let kept_always = (next.version.0 + 1).saturating_sub(HISTORY_MAX);

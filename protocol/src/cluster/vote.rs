@@ -127,8 +127,10 @@ impl Cluster {
             self.event(ClusterEvent::BadConfig { peer: from });
             return;
         }
-        match self.votes.acceptor.accept(ballot, Arc::new(config)) {
+        let config = Arc::new(config);
+        match self.votes.acceptor.accept(ballot, Arc::clone(&config)) {
             Ok(()) => {
+                self.will_store(&config);
                 self.store_vote(from, version, ClusterMessage::Accepted { version, ballot });
                 self.drive_later(now);
             }

@@ -4,12 +4,13 @@
 //! [`crate::io::cluster::ClusterOutput::AdminReply`] for each, within about ten seconds. Any member can be
 //! asked, at any time.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use torc_ring::change::StageError;
 use torc_ring::{
-    Bucket, Config, ConfigError, ConfigVersion, ConflictMode, LastChange, Member, NodeId, Quorum,
-    ReadRepair, RingChange, RingVersion,
+    Bucket, ClusterVersion, Config, ConfigError, ConfigVersion, ConflictMode, Extensions,
+    LastChange, Member, NodeId, NotFinalized, Quorum, ReadRepair, RingChange, RingVersion,
 };
 
 /// Names a request for the shell that made it.
@@ -35,6 +36,18 @@ pub enum AdminRequest {
     Bucket(BucketChange),
     /// Where does the cluster stand? Answered by [`AdminReply::Status`].
     Status,
+    /// Replace the config's extension sections. Answered by [`AdminReply::Committed`].
+    SetExtensions {
+        /// The config version that they were read from; refused when there is a newer one.
+        version: ConfigVersion,
+        /// All sections.
+        extensions: Box<Extensions>,
+    },
+    /// Raise the cluster version to this build's newest. Answered by [`AdminReply::Committed`].
+    Finalize {
+        /// The newest version that each reachable peer supports.
+        supported: BTreeMap<NodeId, ClusterVersion>,
+    },
 }
 
 /// A change of one bucket.
@@ -285,6 +298,15 @@ pub enum AdminError {
     /// Too many operators at a time.
     #[error("too many requests are waiting: try again")]
     TooMany,
+    /// The request needs a higher cluster version.
+    #[error(transparent)]
+    NotFinalized(#[from] NotFinalized),
+    /// Some members are old or unreachable.
+    #[error("cannot finalize the upgrade: {}", .reasons.join("; "))]
+    UpgradeBlocked {
+        /// One reason for each such member.
+        reasons: Vec<String>,
+    },
 }
 
 #[cfg(test)]

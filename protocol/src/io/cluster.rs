@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use torc_ring::config::Secret;
-use torc_ring::{ClusterId, Config, ConfigVersion, Member, NodeId, RingVersion};
+use torc_ring::{ClusterId, ClusterVersion, Config, ConfigVersion, Member, NodeId, RingVersion};
 
 use crate::cluster::agree::{Acceptor, AcceptorError};
 use crate::io::admin::{AdminError, AdminId, AdminReply, AdminRequest, Progress};
@@ -61,6 +61,8 @@ pub struct ClusterSettings {
     /// Records that this node had stored may be gone, as its storage has found out. Stays so in each life until
     /// [`ClusterOutput::Recovered`].
     pub lost: bool,
+    /// The version of a cluster that this node bootstraps.
+    pub bootstrap_version: ClusterVersion,
     /// A deliberate bug.
     #[cfg(feature = "mutants")]
     pub mutant: Option<crate::mutant::Mutant>,
@@ -77,6 +79,7 @@ impl ClusterSettings {
             drift_warn: SECOND,
             replaces: None,
             lost: false,
+            bootstrap_version: ClusterVersion::LATEST,
             #[cfg(feature = "mutants")]
             mutant: None,
         }

@@ -1,7 +1,8 @@
 //! Configurations on the wire and on disk: their two forms, and what is refused of what a peer or a disk says.
 
 use torc_protocol::wire::{self, WireError};
-use torc_ring::{Config, Member, NodeId, OwnerTable};
+use torc_ring::recovery::Recovery;
+use torc_ring::{ClusterVersion, Config, Member, NodeId, OwnerTable};
 
 use super::hex;
 use super::samples::{config, member};
@@ -112,4 +113,36 @@ fn an_invalid_config_is_refused() {
     for len in 0..good.len() {
         assert!(wire::decode_config(&good[..len]).is_err(), "cut at {len}");
     }
+}
+
+/// A config of cluster version 2 with one extension section.
+pub(super) fn versioned_config() -> Config {
+    let mut config = config().finalized(ClusterVersion(2));
+    config.extensions.recoveries.0.push(Recovery {
+        version: config.version,
+        at_micros: 5,
+        excluded: vec![(NodeId(9), "x".into())],
+    });
+    config
+}
+
+#[test]
+fn a_versioned_config_has_one_encoding_with_tagged_sections() {
+    let config = versioned_config();
+    let bytes = wire::encode_config(&config).unwrap();
+    assert_eq!(bytes[..5], [4, 2, 0, 0, 0]);
+    assert_eq!(wire::decode_config(&bytes).unwrap(), config);
+    for len in 0..bytes.len() {
+        assert!(wire::decode_config(&bytes[..len]).is_err(), "cut at {len}");
+    }
+    assert!(wire::decode_config(&[&bytes[..], &[0]].concat()).is_err());
+    let refusal = |at: usize, byte: u8| {
+        let mut bytes = bytes.to_vec();
+        bytes[at] = byte;
+        wire::decode_config(&bytes).unwrap_err().to_string()
+    };
+    let tag = bytes.windows(10).position(|w| w == b"recoveries").unwrap();
+    assert!(refusal(tag, b'x').contains("unknown config section"));
+    assert!(refusal(1, 200).contains("cluster version 200 is not supported"));
+    assert!(refusal(1, 1).contains("canonically"));
 }

@@ -54,8 +54,10 @@ mod aside {
 
     #[test]
     fn any_frame_is_a_message_or_refused() {
-        let seeds = frames();
+        let mut seeds = frames();
         assert!(seeds.len() >= 40, "{} golden frames", seeds.len());
+        let config = torc_protocol::wire::encode_config(&crate::config::versioned_config());
+        seeds.push(config.unwrap().to_vec());
         edits::feed(&seeds, targets::wire_decode);
     }
 

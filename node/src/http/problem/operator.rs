@@ -2,6 +2,7 @@
 
 use http::StatusCode;
 use torc_protocol::cluster_admin::AdminError;
+use torc_ring::ConfigError;
 use torc_ring::change::StageError;
 
 use super::{Problem, Refused, shorten};
@@ -45,6 +46,16 @@ impl Problem {
             AdminError::Overtaken { version } => {
                 conflict("overtaken", "Another change was decided first", text)
                     .with("config_version", version.0)
+            }
+            AdminError::NotFinalized(_) | AdminError::Config(ConfigError::NotFinalized(_)) => {
+                conflict(
+                    "upgrade-not-finalized",
+                    "The upgrade is not finalized",
+                    text,
+                )
+            }
+            AdminError::UpgradeBlocked { .. } => {
+                conflict("upgrade-blocked", "The upgrade cannot be finalized", text)
             }
             AdminError::Alive { .. } => conflict("node-alive", "The node is alive", text),
             AdminError::ConflictMode { .. } => {

@@ -9,6 +9,7 @@ mod leaving;
 mod plans;
 mod recovery;
 mod storms;
+mod upgrade;
 
 use crate::world::{Flags, Weather, World};
 use torc_protocol::cluster_admin::{

@@ -149,6 +149,7 @@ pub(crate) struct World {
     next_admin: u64,
     /// How long it takes to cover what a node gains, at most, in microseconds.
     pub(crate) cover_delay: u64,
+    pub(crate) bootstrap_version: torc_ring::ClusterVersion,
     #[cfg(feature = "mutants")]
     pub(crate) mutant: Option<torc_protocol::mutant::Mutant>,
 }
@@ -180,6 +181,7 @@ impl World {
             replies: BTreeMap::new(),
             next_admin: 0,
             cover_delay: 300 * MS,
+            bootstrap_version: torc_ring::ClusterVersion::LATEST,
             #[cfg(feature = "mutants")]
             mutant: None,
         }
@@ -292,6 +294,7 @@ impl World {
         let mut settings = ClusterSettings::new(seed);
         settings.replaces.clone_from(&node.replaces);
         settings.lost = node.lost;
+        settings.bootstrap_version = self.bootstrap_version;
         #[cfg(feature = "mutants")]
         {
             settings.mutant = self.mutant;

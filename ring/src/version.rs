@@ -1,0 +1,119 @@
+//! Cluster versions: which message and data formats the members have agreed to use.
+//!
+//! Invariant: a node sends and stores only what its cluster's version allows, so until an upgrade is
+//! finalized any node can go back to the previous binary. The version never decreases.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::Config;
+
+/// The version of a cluster's formats. It is also the format number of its data directories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClusterVersion(pub u32);
+
+impl ClusterVersion {
+    /// The first release, whose configs carry no version.
+    pub const BASE: Self = Self(1);
+    /// The newest version that this build supports.
+    pub const LATEST: Self = Self(Self::BASE.0 + Feature::ALL.len() as u32);
+
+    /// Returns whether this build can run in a cluster of this version.
+    #[must_use]
+    pub fn is_supported(self) -> bool {
+        (Self::BASE..=Self::LATEST).contains(&self)
+    }
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::BASE
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+macro_rules! features {
+    ($($name:ident => $description:literal,)+) => {
+        /// A format change. Each has its own cluster version.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Feature {
+            $(#[doc = $description] $name,)+
+        }
+
+        impl Feature {
+            /// All features, oldest first.
+            pub const ALL: &[Self] = &[$(Self::$name),+];
+
+            /// Returns the feature's name in messages.
+            #[must_use]
+            pub const fn description(self) -> &'static str {
+                match self {
+                    $(Self::$name => $description,)+
+                }
+            }
+        }
+    };
+}
+
+// Append only: a feature's position is its cluster version.
+features! {
+    MembershipRepair => "recording address changes and forced recoveries",
+}
+
+impl Feature {
+    /// Returns the first cluster version that has this feature.
+    #[must_use]
+    pub const fn version(self) -> ClusterVersion {
+        ClusterVersion(ClusterVersion::BASE.0 + 1 + self as u32)
+    }
+}
+
+/// A feature was used before the upgrade that brings it was finalized.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cluster version {} is required for {}, and this cluster is at version {active}: upgrade every node, then finalize the upgrade with `torc upgrade finalize --yes`",
+    .feature.version(),
+    .feature.description()
+)]
+pub struct NotFinalized {
+    /// The feature.
+    pub feature: Feature,
+    /// The cluster's version.
+    pub active: ClusterVersion,
+}
+
+impl Config {
+    /// Returns whether the cluster may use `feature`.
+    #[must_use]
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.cluster_version >= feature.version()
+    }
+
+    /// Checks that the cluster may use `feature`.
+    ///
+    /// # Errors
+    /// When the upgrade has to be finalized first.
+    pub fn require(&self, feature: Feature) -> Result<(), NotFinalized> {
+        if self.supports(feature) {
+            return Ok(());
+        }
+        let active = self.cluster_version;
+        Err(NotFinalized { feature, active })
+    }
+
+    /// Returns the next config, at `cluster_version`. It has a new ring version, so that no replica accepts
+    /// a record in a new format before it has applied this config.
+    #[must_use]
+    pub fn finalized(&self, cluster_version: ClusterVersion) -> Self {
+        Self {
+            cluster_version,
+            ..self.reissued()
+        }
+    }
+}

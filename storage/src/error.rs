@@ -51,14 +51,14 @@ pub enum StorageError {
     },
     /// The store came back with less than it had made durable.
     #[error(
-        "{path} came back without its last writes (recovered up to sequence {found}, but {expected} was durable): a disk or file lost data; move the directory away and join as a replacement"
+        "{path} came back without its last writes or with a gap before them ({found} of {expected} durable writes recovered): a disk or file lost data; move the directory away and join as a replacement"
     )]
     Amnesia {
         /// The data directory.
         path: PathBuf,
         /// Last sequence number that was durable.
         expected: u64,
-        /// Last sequence number that was recovered.
+        /// How many sequence numbers can be recovered.
         found: u64,
     },
     /// RocksDB found a file that contradicts its checksum or its place.

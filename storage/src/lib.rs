@@ -13,6 +13,7 @@
 //! Bytes on disk are drawn in `docs/format.md` and written by `schema.rs` and `mark.rs` alone. Not here:
 //! networking, protocol decisions, and any knowledge of what a state value means.
 
+mod audit;
 mod background;
 mod backlog;
 mod commit;

@@ -3,7 +3,7 @@
 //! A manifest is a log that is never recycled. Where one bit makes a record's type that of a recycled log, RocksDB
 //! 11.8 reads that record again and again, and opening never ends. Source: `Reader::ReadPhysicalRecord` in
 //! db/log_reader.cc (`first_record_read_ && !recycled_` answers `kBadRecord` and stays where it is), and
-//! db/log_format.h. All other damage is found by RocksDB itself, which has the checksums.
+//! db/log_format.h. Other damage is found by RocksDB's checksums, and lost edits by `audit.rs`.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -14,7 +14,7 @@ use crate::error::StorageError;
 /// Records do not cross these, in bytes.
 const BLOCK: usize = 32 << 10;
 /// Checksum, length and type of a record, in bytes.
-const HEADER: usize = 7;
+pub(crate) const HEADER: usize = 7;
 /// Types of records in recycled logs.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 

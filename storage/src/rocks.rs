@@ -15,6 +15,7 @@ use torc_protocol::changes::Lane;
 use torc_protocol::store::{Found, HintCounter, HintTotal, Leftover, Query, StateKey, StoreError};
 use torc_ring::{BucketId, PartitionId};
 
+use crate::audit;
 use crate::backlog;
 use crate::commit::{self, Committer, Deliver, Limits, Observe};
 use crate::error::{Fatal, FatalStep, StorageError};
@@ -125,21 +126,14 @@ impl Store {
         let names = FAMILIES.into_iter().chain([DEFAULT_COLUMN_FAMILY_NAME]);
         let families = names.map(|name| (name, tune::family(name, &options, &cache)));
         manifest::check(&place.db())?;
-        let db = DB::open_cf_with_opts(&rocks, place.db(), families)
-            .map_err(StorageError::rocks("open the database", place.path()))?;
-        let found = db.latest_sequence_number();
         if let Some(prior) = prior {
-            let expected = prior.expected(boot);
-            if found < expected {
-                return Err(StorageError::Amnesia {
-                    path: options.path,
-                    expected,
-                    found,
-                });
-            }
+            audit::check(&place, &options, prior, boot)?;
             start.counter = prior.counter;
             start.suspect = prior.is_dirty(boot);
         }
+        let db = DB::open_cf_with_opts(&rocks, place.db(), families)
+            .map_err(StorageError::rocks("open the database", place.path()))?;
+        let found = db.latest_sequence_number();
         // Opening has written what it replayed from the log into tables, and synced those.
         (start.written, start.synced) = (found, found);
         let mark = Mark::begin(place.path(), start)?;

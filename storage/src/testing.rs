@@ -54,12 +54,14 @@ impl Writer {
     }
 
     pub(crate) fn write(&mut self, version: u64) -> Result<(), StoreError> {
-        let (key, record) = (key(), record(version));
-        let writes = vec![Write::merge(key, record)];
+        self.commit(vec![Write::merge(key(), record(version))])
+    }
+
+    pub(crate) fn commit(&mut self, writes: Vec<Write>) -> Result<(), StoreError> {
         let sync = Sync::Policy;
         let batch = Batch { writes, sync };
         self.committer
-            .submit(0, CommitId(version), batch)
+            .submit(0, CommitId(0), batch)
             .expect("room in the queue");
         let outcomes = self.outcomes.recv_timeout(Duration::from_secs(30));
         outcomes.expect("an outcome in time")[0].1

@@ -4,5 +4,6 @@ pub mod admin;
 pub mod changes;
 pub mod client;
 pub mod cluster;
+pub mod memory_store;
 pub mod shard;
 pub mod store;

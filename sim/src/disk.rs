@@ -1,36 +1,45 @@
 //! A disk: what is visible, what would survive a crash, and the group of commits that is being written.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Deref, DerefMut};
 
 use bytes::Bytes;
 use torc_protocol::cluster_io::CLUSTER_BOUND;
 use torc_protocol::floor::Mark;
 use torc_protocol::hlc::Hlc;
+use torc_protocol::io::memory_store::{PageLimits, Tables};
 use torc_protocol::message::RecordKey;
 use torc_protocol::mutant::Mutant;
 use torc_protocol::record::{Kind, Record};
 use torc_protocol::store::{
     Batch, CommitId, Found, Hint, HintCounter, HintKey, HintTotal, Query, StateKey, StoreError,
-    Sync, Write, page,
+    Sync, Write,
 };
 use torc_protocol::version::Version;
 use torc_ring::{BucketId, ConfigVersion, PartitionId, Token};
 
 use crate::rng::Rng;
 
-/// Entries of a page at most, so that lists need several.
-const PAGE_MAX: usize = 7;
-/// Keys of a page of digests at most.
-const SCAN_MAX: usize = 20;
-
 /// What is stored.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
-    pub(crate) records: BTreeMap<RecordKey, Record>,
-    pub(crate) hints: BTreeMap<HintKey, Hint>,
-    pub(crate) states: BTreeMap<StateKey, Bytes>,
+    tables: Tables,
     /// Values that were deleted: an old file may still hold them.
     graves: BTreeMap<RecordKey, Record>,
+}
+
+impl Deref for Store {
+    type Target = Tables;
+
+    fn deref(&self) -> &Tables {
+        &self.tables
+    }
+}
+
+impl DerefMut for Store {
+    fn deref_mut(&mut self) -> &mut Tables {
+        &mut self.tables
+    }
 }
 
 /// One shard's commit on its way.
@@ -360,157 +369,30 @@ fn needs_room(write: &Write) -> bool {
 }
 
 impl Store {
-    pub(crate) fn apply(&mut self, write: Write, mutant: Option<Mutant>) {
-        match write {
+    pub(crate) fn apply(&mut self, mut write: Write, mutant: Option<Mutant>) {
+        match &mut write {
             Write::Merge {
                 key,
                 record,
                 newest,
-            } => {
-                let Some(old) = self.records.get_mut(&key) else {
-                    self.records.insert(key, record);
-                    return;
-                };
-                if keeps_wrongly(mutant, old, &record) || keeps_by_expiry(mutant, old, &record) {
-                    return;
-                }
-                // Where the core says so wrongly, something is lost.
-                if newest || takes_wrongly(mutant, old, &record) {
-                    *old = record;
-                } else if let Ok(merged) = old.clone().merge(record) {
-                    *old = merged;
+            } if mutant.is_some() => {
+                if let Some(old) = self.records.get(key) {
+                    if keeps_wrongly(mutant, old, record) || keeps_by_expiry(mutant, old, record) {
+                        return;
+                    }
+                    *newest |= takes_wrongly(mutant, old, record);
                 }
             }
-            Write::Drop(range) => {
-                let stays = |key: &RecordKey| {
-                    key.bucket != range.bucket || !(range.first..=range.last).contains(&key.token)
-                };
-                self.records.retain(|key, _| stays(key));
-                self.graves.retain(|key, _| stays(key));
-            }
-            Write::Remove { key } => {
-                self.records.remove(&key);
-            }
-            Write::HintPut { at, hint } => {
-                self.hints.insert(at, hint);
-            }
-            Write::HintDelete { at } => {
-                self.hints.remove(&at);
-            }
-            Write::StatePut { key, value } => {
-                self.states.insert(key, value);
-            }
-            Write::StateDelete { key } => {
-                self.states.remove(&key);
-            }
+            Write::Drop(range) => self.graves.retain(|key, _| {
+                key.bucket != range.bucket || !(range.first..=range.last).contains(&key.token)
+            }),
+            _ => {}
         }
+        self.tables.apply(write);
     }
 
-    /// Records of a bucket between two tokens, both of them included.
-    pub(crate) fn between(
-        &self,
-        bucket: BucketId,
-        first: Token,
-        last: Token,
-    ) -> impl Iterator<Item = (&RecordKey, &Record)> {
-        let start = RecordKey {
-            bucket,
-            token: first,
-            key: Bytes::new(),
-        };
-        let from_there = self.records.range(start..);
-        from_there.take_while(move |(key, _)| key.bucket == bucket && key.token <= last)
-    }
-
-    pub(crate) fn find(&self, query: &Query) -> Found {
-        match query {
-            Query::Record(key) => Found::Record(self.records.get(key).cloned()),
-            Query::List {
-                bucket,
-                first,
-                last,
-                after,
-                prefix,
-                limit,
-            } => {
-                let all = self.between(*bucket, *first, *last).filter(|(key, _)| {
-                    after
-                        .as_ref()
-                        .is_none_or(|(token, after)| (key.token, &key.key) > (*token, after))
-                        && key.key.starts_with(prefix)
-                });
-                let limit = (*limit).min(PAGE_MAX);
-                let mut entries: Vec<_> = all
-                    .take(limit + 1)
-                    .map(|(key, record)| (key.clone(), record.outline()))
-                    .collect();
-                let more = entries.len() > limit;
-                entries.truncate(limit);
-                let end = entries.last().map(|(key, _)| (key.token, key.key.clone()));
-                Found::List {
-                    entries,
-                    reached: end.filter(|_| more),
-                }
-            }
-            Query::Digests {
-                bucket,
-                first,
-                last,
-                after,
-                limit,
-            } => {
-                let limit = (*limit).min(SCAN_MAX);
-                let (found, reached) = page(
-                    &self.records,
-                    (*bucket, *first, *last),
-                    after.as_ref(),
-                    limit,
-                    usize::MAX,
-                );
-                Found::digests(found, reached)
-            }
-            Query::Page {
-                bucket,
-                first,
-                last,
-                after,
-                bytes,
-            } => {
-                let range = (*bucket, *first, *last);
-                let (entries, reached) =
-                    page(&self.records, range, after.as_ref(), PAGE_MAX, *bytes);
-                Found::Records { entries, reached }
-            }
-            Query::Keys { keys, .. } => {
-                let some = &keys[..keys.len().min(PAGE_MAX)];
-                let entries = some
-                    .iter()
-                    .filter_map(|key| Some((key.clone(), self.records.get(key)?.clone())))
-                    .collect();
-                let last = some.last().filter(|_| some.len() < keys.len());
-                let reached = last.map(|key| (key.token, key.key.clone()));
-                Found::Records { entries, reached }
-            }
-            Query::Hints {
-                target,
-                slot,
-                after,
-                limit,
-            } => {
-                let from = HintKey {
-                    target: *target,
-                    slot: *slot,
-                    seq: after + 1,
-                };
-                let to = HintKey {
-                    target: *target,
-                    slot: *slot,
-                    seq: u64::MAX,
-                };
-                let found = self.hints.range(from..=to).take(*limit);
-                Found::Hints(found.map(|(at, hint)| (*at, Some(hint.clone()))).collect())
-            }
-        }
+    pub(crate) fn find(&self, query: &Query) -> Result<Found, StoreError> {
+        self.query(query, PageLimits::SIMULATED)
     }
 
     /// A tombstone takes the place of a value.

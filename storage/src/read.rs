@@ -4,6 +4,7 @@ use bytes::Bytes;
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
 use torc_protocol::changes::Lane;
 use torc_protocol::hlc::Hlc;
+use torc_protocol::io::memory_store::{QUERY_BYTES_MAX, QUERY_KEYS_MAX};
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::{self, Record, RecordError};
 use torc_protocol::store::{
@@ -17,55 +18,45 @@ use crate::recent::Look;
 use crate::rocks::{ChangeTotal, Inner};
 use crate::schema::{self, CHANGES, Copies, HINTS, RECORDS, States};
 
-/// Keys that one listing looks at before it says how far it came.
-pub(crate) const LIST_KEYS_MAX: usize = 2_000;
-/// Bytes of records that one listing, or one reading of hints, looks at; one more record may go over it.
-pub(crate) const LIST_BYTES_MAX: usize = 4 << 20;
-
 /// Allocations that keys, and records with their keys, are copied into.
 const KEYS_PIECE: usize = 4 << 10;
 const RECORDS_PIECE: usize = 64 << 10;
 
 /// The parameters of [`Query::List`] and [`Query::Page`].
-pub(crate) struct Listing<'a> {
-    pub(crate) bucket: BucketId,
-    pub(crate) first: Token,
-    pub(crate) last: Token,
-    pub(crate) after: Option<&'a (Token, Bytes)>,
-    pub(crate) prefix: &'a [u8],
-    pub(crate) limit: usize,
-    pub(crate) bytes: usize,
+struct Listing<'a> {
+    bucket: BucketId,
+    first: Token,
+    last: Token,
+    after: Option<&'a (Token, Bytes)>,
+    prefix: &'a [u8],
+    limit: usize,
+    bytes: usize,
 }
 
 /// The parameters of [`Query::Digests`].
 #[derive(Clone, Copy)]
-pub(crate) struct Scan<'a> {
-    pub(crate) bucket: BucketId,
-    pub(crate) first: Token,
-    pub(crate) last: Token,
-    pub(crate) after: Option<&'a (Token, Bytes)>,
-    pub(crate) limit: usize,
+struct Scan<'a> {
+    bucket: BucketId,
+    first: Token,
+    last: Token,
+    after: Option<&'a (Token, Bytes)>,
+    limit: usize,
 }
 
 /// What a scan for digests has come to.
 #[derive(Default)]
-pub(crate) struct Digests {
+struct Digests {
     entries: Vec<DigestEntry>,
     bytes: u64,
 }
 
 impl Digests {
-    pub(crate) fn goes_on(&self, limit: usize) -> bool {
-        self.entries.len() < limit.clamp(1, LIST_KEYS_MAX) && self.bytes < LIST_BYTES_MAX as u64
+    fn goes_on(&self, limit: usize) -> bool {
+        self.entries.len() < limit.clamp(1, QUERY_KEYS_MAX) && self.bytes < QUERY_BYTES_MAX as u64
     }
 
     /// Takes a record's digest and when it is dead.
-    pub(crate) fn look_at(
-        &mut self,
-        key: RecordKey,
-        len: usize,
-        (digest, dead_at): (Digest, Option<Hlc>),
-    ) {
+    fn look_at(&mut self, key: RecordKey, len: usize, (digest, dead_at): (Digest, Option<Hlc>)) {
         self.bytes += (key.key.len() + len) as u64;
         self.entries.push(DigestEntry {
             token: key.token,
@@ -75,7 +66,7 @@ impl Digests {
         });
     }
 
-    pub(crate) fn finish(self, at_end: bool) -> Found {
+    fn finish(self, at_end: bool) -> Found {
         let last = self.entries.last();
         let reached = last
             .filter(|_| !at_end)
@@ -89,7 +80,7 @@ impl Digests {
 }
 
 /// Reads keys one by one until they are that many bytes.
-pub(crate) fn keys(
+fn keys(
     keys: &[RecordKey],
     bytes: usize,
     read: impl Fn(&RecordKey) -> Result<Option<Record>, StoreError>,
@@ -110,10 +101,10 @@ pub(crate) fn keys(
 }
 
 /// Entries, and where the disk stopped; `None` at the end of the range.
-pub(crate) type Paged<T> = (Vec<(RecordKey, T)>, Option<(Token, Bytes)>);
+type Paged<T> = (Vec<(RecordKey, T)>, Option<(Token, Bytes)>);
 
 /// What a listing has come to: of each key what is asked of its record.
-pub(crate) struct Page<T> {
+struct Page<T> {
     entries: Vec<(RecordKey, T)>,
     reached: Option<(Token, Bytes)>,
     looked_at: usize,
@@ -133,13 +124,13 @@ impl<T> Default for Page<T> {
 
 impl<T> Page<T> {
     /// Whether another key may be looked at.
-    pub(crate) fn goes_on(&self, listing: &Listing<'_>) -> bool {
+    fn goes_on(&self, listing: &Listing<'_>) -> bool {
         self.entries.len() < listing.limit.max(1)
-            && self.looked_at < LIST_KEYS_MAX
+            && self.looked_at < QUERY_KEYS_MAX
             && (self.bytes < listing.bytes || self.looked_at == 0)
     }
 
-    pub(crate) fn look_at(
+    fn look_at(
         &mut self,
         key: RecordKey,
         len: usize,
@@ -155,7 +146,7 @@ impl<T> Page<T> {
         Ok(())
     }
 
-    pub(crate) fn finish(self, at_end: bool) -> Paged<T> {
+    fn finish(self, at_end: bool) -> Paged<T> {
         (self.entries, self.reached.filter(|_| !at_end))
     }
 }
@@ -182,7 +173,7 @@ impl Inner {
                     after: after.as_ref(),
                     prefix,
                     limit: *limit,
-                    bytes: LIST_BYTES_MAX,
+                    bytes: QUERY_BYTES_MAX,
                 };
                 let keys = (ReadOptions::default(), KEYS_PIECE);
                 let (entries, reached) =
@@ -202,8 +193,8 @@ impl Inner {
                     last: *last,
                     after: after.as_ref(),
                     prefix: &[],
-                    limit: LIST_KEYS_MAX,
-                    bytes: (*bytes).min(LIST_BYTES_MAX),
+                    limit: QUERY_KEYS_MAX,
+                    bytes: (*bytes).min(QUERY_BYTES_MAX),
                 };
                 let whole = (past_the_cache(), RECORDS_PIECE);
                 let (entries, reached) = self.page(&listing, whole, |copies, value| {
@@ -398,7 +389,7 @@ impl Inner {
             seq: first,
         }));
         let mut bytes = 0;
-        while found.len() < limit.max(1) && bytes < LIST_BYTES_MAX {
+        while found.len() < limit.max(1) && bytes < QUERY_BYTES_MAX {
             let Some((key, value)) = hints.item() else {
                 hints
                     .status()

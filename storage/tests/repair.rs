@@ -19,6 +19,9 @@ macro_rules! contract {
         mod rocks {
             $(#[test] fn $name() { super::$name(&super::OnDisk::new()); })*
         }
+        mod simulated {
+            $(#[test] fn $name() { super::$name(&super::InMemory::simulated()); })*
+        }
         mod memory {
             $(#[test] fn $name() { super::$name(&super::InMemory::default()); })*
         }

@@ -48,7 +48,7 @@ impl World {
             self.count("rare: corruption detected");
             Err(StoreError::Corrupt)
         } else {
-            Ok(self.nodes[at.node].disk.visible.find(query))
+            self.nodes[at.node].disk.visible.find(query)
         };
         let after = if self.rng.chance(100) {
             match self.rng.below(2 * MS) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use torc_protocol::changes::Lane;
 use torc_protocol::hlc::Hlc;
+use torc_protocol::io::memory_store::PageLimits;
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::{Parts, Record};
 use torc_protocol::store::{
@@ -151,6 +152,13 @@ impl Place for OnDisk {
 /// The twin.
 #[derive(Default)]
 pub struct InMemory(MemStore);
+
+impl InMemory {
+    /// With the short pages of the simulator's disks.
+    pub fn simulated() -> Self {
+        Self(MemStore::with_page_limits(PageLimits::SIMULATED))
+    }
+}
 
 impl Place for InMemory {
     type Disk = MemStore;

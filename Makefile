@@ -87,6 +87,7 @@ length:
 	@$(PHASE) "lint: file and function length" scripts/check-length.py
 
 purity: deps
+	@$(PHASE) "lint: module layers" scripts/check-layers.py
 	@$(PHASE) "lint: purity of the core" scripts/check-purity.sh
 
 script-lint: deps

@@ -20,6 +20,7 @@ mod drive;
 mod history;
 mod join;
 mod leave;
+mod mutants;
 mod peers;
 mod probe;
 mod recovery;

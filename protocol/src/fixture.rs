@@ -7,7 +7,14 @@ use torc_ring::{
 
 use crate::io::client::RequestId;
 use crate::io::shard::{Event, Output, View};
-use crate::shard::core::{Ask, Caller, Core, ShardSettings};
+use crate::shard::ShardSettings;
+use crate::shard::coordinator::{Caller, Latencies, OpCx};
+use crate::shard::effects::{Ask, Cx, Effects};
+use crate::shard::local::LocalCx;
+use crate::shard::local::floors::Floors;
+use crate::shard::local::newest::Newest;
+use crate::shard::local::trees::Trees;
+use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
 use crate::types::record::Record;
@@ -40,15 +47,56 @@ pub(crate) fn config(members: u64) -> Config {
 }
 
 /// Node 2 of so many, which serves. There is a second bucket, which is on a single node of each partition.
-pub(crate) fn node_two(members: u64) -> Core {
-    let mut core = Core::new(ShardSettings::new(NodeId(2), 0, 1), START);
+pub(crate) fn node_two(members: u64) -> Cx<'static> {
+    let mut topo = Topology::new(ShardSettings::new(NodeId(2), 0, 1));
     let mut config = config(members);
     let mut alone = Bucket::new(BucketId(2), "alone");
     (alone.n, alone.r, alone.w) = (1, Quorum::One, Quorum::One);
     config.buckets.push(alone);
-    core.view = Some(View::new(config));
-    core.serving = true;
-    core
+    topo.view = Some(View::new(config));
+    topo.serving = true;
+    Cx {
+        now: START,
+        fx: leak(Effects::new(&topo.settings)),
+        topo: leak(topo),
+    }
+}
+
+/// [`node_two`] for components that store records.
+pub(crate) fn local_cx(members: u64) -> LocalCx<'static> {
+    let Cx { now, fx, topo } = node_two(members);
+    LocalCx {
+        now,
+        fx,
+        topo,
+        newest: leak(Newest::restore(&topo.settings, now)),
+        trees: leak(Trees::default()),
+        floors: leak(Floors::default()),
+        counted_hints: 0,
+    }
+}
+
+/// [`node_two`] for the coordinator.
+pub(crate) fn op_cx(members: u64) -> OpCx<'static> {
+    let Cx { now, fx, topo } = node_two(members);
+    OpCx {
+        now,
+        fx,
+        topo,
+        latency: leak(Latencies::default()),
+    }
+}
+
+/// Replaces a context's read-only topology with a changed copy.
+pub(crate) fn edit<T>(topo: &mut &Topology, change: impl FnOnce(&mut Topology) -> T) {
+    let mut copy = topo.clone();
+    change(&mut copy);
+    *topo = leak(copy);
+}
+
+/// Leaks a part of a context, so that a test can keep the context without a shard behind it.
+fn leak<T>(value: T) -> &'static mut T {
+    Box::leak(Box::new(value))
 }
 
 /// A key of the first bucket with that token.
@@ -73,12 +121,12 @@ pub(crate) fn tombstone(hlc: u64) -> Record {
 }
 
 /// What a machine has wanted and told since it was last asked.
-pub(crate) fn outputs(core: &mut Core) -> Vec<Output> {
-    core.out.drain(..).collect()
+pub(crate) fn outputs(fx: &mut Effects) -> Vec<Output> {
+    std::iter::from_fn(|| fx.next_output()).collect()
 }
 
-pub(crate) fn events(core: &mut Core) -> Vec<Event> {
-    let events = outputs(core).into_iter().filter_map(|output| match output {
+pub(crate) fn events(fx: &mut Effects) -> Vec<Event> {
+    let events = outputs(fx).into_iter().filter_map(|output| match output {
         Output::Event(event) => Some(event),
         _ => None,
     });
@@ -86,16 +134,16 @@ pub(crate) fn events(core: &mut Core) -> Vec<Event> {
 }
 
 /// An operation of a client of node 2, which has two seconds.
-pub(crate) fn asked(core: &mut Core, op: &'static str) -> (Ask, Caller) {
+pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> (Ask, Caller) {
     let ask = Ask {
-        op: core.new_op(),
-        ring: core.ring_version(),
-        deadline: core.now.mono.plus(2 * SECOND),
+        op: cx.fx.new_op(),
+        ring: cx.topo.ring_version(),
+        deadline: cx.now.mono.plus(2 * SECOND),
         trace: Bytes::new(),
     };
     let caller = Caller {
         request: Some(RequestId(1)),
-        started: core.now.mono,
+        started: cx.now.mono,
         op,
         mended: false,
     };
@@ -112,12 +160,14 @@ pub(crate) fn need(count: usize) -> Need {
 }
 
 /// Whom a machine has sent requests since it was last looked at, node 2 itself included, in order.
-pub(crate) fn requested(core: &mut Core) -> Vec<u64> {
-    let own = core.loopback.drain(..).map(|message| (NodeId(2), message));
-    let sent = core.out.drain(..).filter_map(|output| match output {
-        Output::Send(to, message) => Some((to, message)),
-        _ => None,
-    });
+pub(crate) fn requested(cx: &mut OpCx<'_>) -> Vec<u64> {
+    let sent = outputs(cx.fx)
+        .into_iter()
+        .filter_map(|output| match output {
+            Output::Send(to, message) => Some((to, message)),
+            _ => None,
+        });
+    let own = std::iter::from_fn(|| cx.fx.next_loopback()).map(|message| (NodeId(2), message));
     let requests = own
         .chain(sent)
         .filter(|(_, m)| matches!(m.body, PeerBody::Request(_)));

@@ -4,6 +4,7 @@ pub mod admin;
 pub mod changes;
 pub mod client;
 pub mod cluster;
+pub mod gc;
 pub mod memory_store;
 pub mod shard;
 pub mod store;

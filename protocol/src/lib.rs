@@ -4,10 +4,12 @@
 //! in the server and in the simulator. Nothing here opens a file or a socket or reads a clock.
 
 pub mod cluster;
+mod conflict;
 #[cfg(test)]
 mod fixture;
 pub mod io;
 pub mod mutant;
+pub mod paxos;
 pub mod shard;
 pub mod types;
 pub mod wire;
@@ -18,7 +20,14 @@ pub use self::io::{
     admin as cluster_admin, changes, client, cluster as cluster_io, shard as shard_io, store,
 };
 pub use self::shard::gc as floor;
-pub use self::types::{context, hlc, merkle, queued, quorum, record, rng, siblings, time, version};
+pub use self::types::{context, hlc, merkle, queued, quorum, rng, siblings, time, version};
 pub use self::wire::{
     cluster as cluster_message, floor as floor_message, message, sync as sync_message,
 };
+
+/// Records, and the conflict rules that storage applies to their encoded bytes.
+pub mod record {
+    pub use crate::conflict::lww::merge_picks_first;
+    pub use crate::conflict::{check_outline, dead_at};
+    pub use crate::types::record::*;
+}

@@ -4,64 +4,105 @@
 //! happens comes in through [`Shard::handle`], everything wanted comes out of [`Shard::next_output`];
 //! the same inputs give the same outputs.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use torc_ring::{BucketId, PartitionId, RingVersion};
 
-use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
+use crate::io::gc::FloorStatus;
 use crate::io::shard::{Input, Output, View};
-use crate::io::store::HintTotal;
+use crate::io::store::{CommitId, Found, HintTotal, ReadId, StoreError};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::get::For;
-use crate::shard::core::{Core, HOUSEKEEPING, Step, Timer};
-use crate::shard::early::Early;
-use crate::shard::gc::{FloorStatus, Keeper};
+use crate::shard::clock::ClockGuard;
+use crate::shard::coordinator::{Coordinator, Latencies};
+use crate::shard::effects::{Effects, Notice, Owner, Timer};
+use crate::shard::gc::Keeper;
 use crate::shard::handoff::Hints;
+use crate::shard::local::floors::{Floors, Mark};
+use crate::shard::local::newest::Newest;
+use crate::shard::local::trees::Trees;
 use crate::shard::repair::Repair;
 use crate::shard::replica::Replica;
-use crate::types::time::{Mono, Now};
-use crate::wire::message::OpId;
+use crate::shard::replica::early::Early;
+use crate::shard::topology::Topology;
+use crate::types::time::{MS, Mono, Now};
+
+// Macros rather than methods, so that a context leaves the component itself unborrowed.
+macro_rules! cx {
+    ($shard:ident) => {
+        &mut $crate::shard::effects::Cx {
+            now: $shard.now,
+            fx: &mut $shard.fx,
+            topo: &$shard.topo,
+        }
+    };
+}
+
+macro_rules! local {
+    ($shard:ident) => {
+        &mut $crate::shard::local::LocalCx {
+            now: $shard.now,
+            fx: &mut $shard.fx,
+            topo: &$shard.topo,
+            newest: &mut $shard.newest,
+            trees: &mut $shard.trees,
+            floors: &mut $shard.floors,
+            counted_hints: $shard.hints.counted(),
+        }
+    };
+}
+
+macro_rules! op {
+    ($shard:ident) => {
+        &mut $crate::shard::coordinator::OpCx {
+            now: $shard.now,
+            fx: &mut $shard.fx,
+            topo: &$shard.topo,
+            latency: &mut $shard.latency,
+        }
+    };
+}
 
 mod budget;
-mod coordinator;
-pub(crate) mod core;
-mod early;
+mod clock;
+pub(crate) mod coordinator;
+pub(crate) mod effects;
 mod foreground;
 pub mod gc;
 mod handoff;
-mod latency;
-mod newest;
-mod op;
+pub(crate) mod local;
 mod peer;
 mod repair;
 mod replica;
-mod start;
-mod trees;
+mod settings;
+pub(crate) mod topology;
 
-use self::op::Op;
-pub(crate) use self::start::PutChoice;
-pub use crate::shard::core::ShardSettings;
+pub use self::settings::ShardSettings;
+
+/// Interval of housekeeping, in microseconds.
+const HOUSEKEEPING: u64 = 250 * MS;
 
 /// A slice of a node's partitions.
 #[derive(Debug)]
 pub struct Shard {
-    core: Core,
-    ops: BTreeMap<OpId, Op>,
+    // Lent to components through their contexts.
+    now: Now,
+    fx: Effects,
+    topo: Topology,
+    newest: Newest,
+    trees: Trees,
+    floors: Floors,
+    latency: Latencies,
+
+    // Components.
+    clock: ClockGuard,
     replica: Replica,
+    early: Early,
     hints: Hints,
     repair: Repair,
-    floor: Keeper,
-    /// Answered writes that wait for slow owners, oldest first; may name some that are over already.
-    lingering: VecDeque<OpId>,
-    /// Requests that wait for the clock's bound.
-    parked: VecDeque<(RequestId, ClientRequest, Mono)>,
-    early: Early,
-    /// Clients that have no answer yet.
-    open: usize,
-    /// Watches that have no answer yet.
-    watches: usize,
+    gc: Keeper,
+    coordinator: Coordinator,
+    /// Ring version for which [`Output::Drained`] is still owed.
     drain: Option<RingVersion>,
 }
 
@@ -69,93 +110,91 @@ impl Shard {
     /// A shard that has no config yet and does not serve. `totals` are the hints found on disk.
     #[must_use]
     pub fn new(settings: ShardSettings, totals: &[HintTotal], now: Now) -> Self {
-        let mut core = Core::new(settings, now);
-        core.timers.insert((now.mono, Timer::Housekeeping));
-        let replica = Replica::new();
-        let hints = Hints::new(&mut core, totals);
-        let repair = Repair::new(&core);
-        let floor = Keeper::new(&core);
+        let topo = Topology::new(settings);
+        let settings = &topo.settings;
+        let mut fx = Effects::new(settings);
+        fx.schedule(now.mono, Timer::Housekeeping);
         Self {
-            core,
-            ops: BTreeMap::new(),
-            replica,
-            hints,
-            repair,
-            floor,
-            lingering: VecDeque::new(),
-            parked: VecDeque::new(),
+            now,
+            fx,
+            newest: Newest::restore(settings, now),
+            trees: Trees::default(),
+            floors: Floors::default(),
+            latency: Latencies::default(),
+            clock: ClockGuard::new(now, settings.drift_max),
+            replica: Replica::new(),
             early: Early::default(),
-            open: 0,
-            watches: 0,
+            hints: Hints::new(settings, totals),
+            repair: Repair::new(settings, now),
+            gc: Keeper::new(settings, now),
+            coordinator: Coordinator::new(settings.lingering_max),
             drain: None,
+            topo,
         }
     }
 
     /// Takes over a hash tree that an earlier life wrote down when it stopped ([`crate::io::store::StateKey::Tree`]); the
     /// caller has deleted it durably by now. To be called before anything happens.
     pub fn restore_tree(&mut self, bucket: BucketId, partition: PartitionId, bytes: Bytes) {
-        if usize::from(partition.0) % usize::from(self.core.settings.count)
-            == usize::from(self.core.settings.index)
-        {
-            self.core.trees.restore((bucket, partition), bytes);
+        if self.topo.is_in_shard(partition) {
+            self.trees.restore((bucket, partition), bytes);
         }
     }
 
     /// The hash trees as they would be written down now, by bucket and partition, in that order; for checkers. They do
     /// not know of writes that are on their way to disk.
     pub fn trees(&self) -> impl Iterator<Item = ((BucketId, PartitionId), Bytes)> {
-        self.core.trees.encode()
+        self.trees.encode()
     }
 
     /// Takes over what an earlier life has stored under [`crate::io::store::StateKey::Floor`]. To be called before
     /// anything happens.
     pub fn restore_floor(&mut self, bucket: BucketId, partition: PartitionId, bytes: &[u8]) {
-        if usize::from(partition.0) % usize::from(self.core.settings.count)
-            == usize::from(self.core.settings.index)
+        if self.topo.is_in_shard(partition)
+            && let Some(mark) = Mark::decode(bytes)
         {
-            Keeper::restore(&mut self.core, bucket, partition, bytes);
+            self.floors.restore((bucket, partition), mark);
         }
     }
 
     /// Takes what happened.
     pub fn handle(&mut self, now: Now, input: Input) {
-        self.core.set_now(now);
+        self.now = now;
+        self.clock.observe(now);
+        self.topo.clock_fit = self.clock.is_fit();
         match input {
-            Input::Client(id, request) => self.on_client(id, request, now.mono),
-            Input::Peer(from, message) => self.on_peer(from, message),
-            Input::Read(id, result) => {
-                if self.hints.on_read(&mut self.core, id, &result) {
-                    return self.finish();
-                }
-                let core = &mut self.core;
-                let Some(result) = self.floor.on_read(core, id, result) else {
-                    return self.finish();
-                };
-                if let Some(result) = self.repair.on_read(core, (id, result)) {
-                    self.replica.on_read(&mut self.core, id, result);
-                }
+            Input::Client(id, request) => {
+                self.coordinator.on_client(op!(self), id, request, now.mono);
             }
+            Input::Peer(from, message) => self.on_peer(from, message),
+            Input::Read(id, result) => self.on_read(id, result),
             Input::Committed(id, result) => self.on_committed(id, result),
             Input::Liveness(dead) => {
-                let node = self.core.node();
+                let node = self.topo.node();
                 let dead = dead.into_iter().filter(|&other| other != node).collect();
-                let before = std::mem::replace(&mut self.core.dead, dead);
-                for &back in before.difference(&self.core.dead) {
-                    self.core.latency.heard(back);
+                let before = std::mem::replace(&mut self.topo.dead, dead);
+                for &back in before.difference(&self.topo.dead) {
+                    self.latency.heard(back);
                 }
-                self.repair.on_liveness(&mut self.core, &before);
-                self.hints.housekeeping(&mut self.core);
+                self.repair.on_liveness(local!(self), &before);
+                self.hints.housekeeping(cx!(self));
             }
-            Input::ClockTrusted(trusted) => self.core.clock_trusted = trusted,
+            Input::ClockTrusted(trusted) => {
+                self.clock.set_trusted(trusted);
+                self.topo.clock_fit = self.clock.is_fit();
+            }
             Input::Config(view) => self.on_config(view),
-            Input::Applied(ring) => self.core.applied = self.core.applied.max(ring),
-            Input::Repair => self.repair.on_wish(&mut self.core),
-            Input::Save => self.repair.save(&mut self.core),
-            Input::Stop => self.stop(),
-            Input::Cancel(id) => self.cancel(id),
+            Input::Applied(ring) => self.topo.applied = self.topo.applied.max(ring),
+            Input::Repair => self.repair.on_wish(local!(self)),
+            Input::Save => {
+                self.topo.closing = true;
+                self.repair.save();
+            }
+            Input::Stop => self.coordinator.stop(op!(self)),
+            Input::Cancel(id) => self.coordinator.cancel(op!(self), id),
             Input::Serve => {
-                self.core.serving = true;
-                self.hints.housekeeping(&mut self.core);
+                self.topo.serving = true;
+                self.hints.housekeeping(cx!(self));
                 self.take_early();
             }
             Input::Tick => {}
@@ -165,25 +204,29 @@ impl Shard {
 
     /// What follows from what happened.
     fn finish(&mut self) {
-        self.ring_timers();
-        while let Some(message) = self.core.loopback.pop_front() {
-            self.on_peer(self.core.node(), message);
+        self.route_notices();
+        while let Some(timer) = self.fx.next_due(self.now.mono) {
+            self.on_timer(timer);
+            self.route_notices();
+        }
+        while let Some(message) = self.fx.next_loopback() {
+            self.on_peer(self.topo.node(), message);
         }
         self.announce();
-        while let Some(message) = self.core.loopback.pop_front() {
-            self.on_peer(self.core.node(), message);
+        while let Some(message) = self.fx.next_loopback() {
+            self.on_peer(self.topo.node(), message);
         }
     }
 
     /// What is wanted next; to be asked until it is `None`.
     pub fn next_output(&mut self) -> Option<Output> {
-        self.core.out.pop_front()
+        self.fx.next_output()
     }
 
     /// When [`Input::Tick`] is due, if nothing else happens before.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Mono> {
-        self.core.timers.first().map(|&(at, _)| at)
+        self.fx.next_deadline()
     }
 
     /// Whether nobody waits for this shard: no client for an answer, no hint for the disk.
@@ -191,103 +234,98 @@ impl Shard {
     pub fn is_idle(&self) -> bool {
         self.open_requests() == 0
             && !self.hints.has_writes()
-            && !self.floor.has_writes()
+            && !self.gc.has_writes()
             && !self.repair.is_saving()
     }
 
     /// Clients that have no answer yet; for bounds and metrics.
     #[must_use]
     pub fn open_requests(&self) -> usize {
-        self.open + self.watches + self.parked.len()
+        self.coordinator.open_requests()
     }
 
     /// What waits to be collected in this shard now, and why; [`crate::io::shard::Event::Floors`] says it too.
     #[must_use]
     pub fn floor_status(&self) -> FloorStatus {
-        self.floor.status(&self.core)
+        self.gc.status(&self.floors, &self.topo, self.now)
     }
 
-    /// Keeps the books after something happened to an operation.
-    pub(super) fn after(&mut self, id: OpId, waited: bool, step: Step) {
-        let Some(op) = self.ops.get(&id) else { return };
-        if waited && !op.waiting_client() {
-            self.close_one(id);
-            if step == Step::Wait {
-                self.lingering.push_back(id);
-                self.bound_lingering();
+    fn on_read(&mut self, id: ReadId, result: Result<Found, StoreError>) {
+        match Owner::of(id.0) {
+            Some(Owner::Replica) => self.replica.on_read(local!(self), id, result),
+            Some(Owner::Handoff) => _ = self.hints.on_read(cx!(self), id, &result),
+            Some(Owner::Repair) => self.repair.on_read(local!(self), id, result),
+            Some(Owner::Gc) => self.gc.on_read(local!(self), id, result),
+            Some(Owner::Clock | Owner::Coordinator) | None => {}
+        }
+    }
+
+    fn on_committed(&mut self, id: CommitId, result: Result<(), StoreError>) {
+        let ok = result.is_ok();
+        self.newest.on_committed(id, ok);
+        match Owner::of(id.0) {
+            Some(Owner::Clock) => {
+                self.clock.on_committed(cx!(self), id, ok);
+                self.unpark();
+            }
+            Some(Owner::Replica) => self.replica.on_committed(local!(self), id, result),
+            Some(Owner::Handoff) => _ = self.hints.on_committed(cx!(self), id, result),
+            Some(Owner::Repair) => {
+                self.repair
+                    .on_committed(local!(self), &mut self.replica, id, result);
+            }
+            Some(Owner::Gc) => self.gc.on_committed(local!(self), &self.hints, id, ok),
+            Some(Owner::Coordinator) | None => {}
+        }
+    }
+
+    fn on_timer(&mut self, timer: Timer) {
+        match timer {
+            Timer::Op(id, Owner::Coordinator) => self.coordinator.on_timer(op!(self), id),
+            Timer::Op(id, Owner::Handoff) => _ = self.hints.on_timer(cx!(self), id),
+            Timer::Op(id, Owner::Repair) => self.repair.on_timer(local!(self), id),
+            Timer::Op(_, Owner::Clock | Owner::Replica | Owner::Gc) => {}
+            Timer::Housekeeping => self.housekeeping(),
+            Timer::Trees => self.repair.on_pump(local!(self)),
+            Timer::Hints => self.hints.housekeeping(cx!(self)),
+        }
+    }
+
+    fn route_notices(&mut self) {
+        while let Some(notice) = self.fx.next_notice() {
+            match notice {
+                Notice::MissedWrite(target, key, record) => {
+                    self.hints.store(cx!(self), target, key, record, None);
+                }
+                Notice::HintDropped(partition, target) => {
+                    self.repair.on_hint_dropped(partition, target);
+                }
+                Notice::ClientLatency(micros) => {
+                    self.repair.on_client_latency(self.now.mono, micros);
+                }
+                Notice::ClockBoundNeeded => self.clock.renew_bound(cx!(self)),
             }
         }
-        if step == Step::Done {
-            self.remove(id);
-        }
     }
 
-    /// Ends an operation that has answered its client.
-    pub(super) fn end(&mut self, id: OpId) {
-        self.close_one(id);
-        self.remove(id);
+    fn housekeeping(&mut self) {
+        let next = self.now.mono.plus(HOUSEKEEPING);
+        self.fx.schedule(next, Timer::Housekeeping);
+        self.clock.housekeeping(cx!(self));
+        self.replica.expire_watches(self.now.mono);
+        self.early.housekeeping(self.now.mono);
+        self.hints.housekeeping(cx!(self));
+        self.repair.housekeeping(local!(self));
+        self.gc.housekeeping(local!(self));
+        self.coordinator.housekeeping();
+        self.unpark();
     }
 
-    /// Takes an operation away; a write leaves hints for the owners that lack it.
-    pub(super) fn remove(&mut self, id: OpId) {
-        let Some(mut op) = self.ops.remove(&id) else {
-            return;
-        };
-        op.disarm(&mut self.core);
-        if let Op::Put(put) = op {
-            let missed = put.missed();
-            for target in missed {
-                self.hints.store(
-                    &mut self.core,
-                    target,
-                    (put.key.clone(), put.record.clone()),
-                    None,
-                );
-            }
-        }
-    }
-
-    /// Slow owners may not make a coordinator remember writes without bound: the oldest get hints early.
-    fn bound_lingering(&mut self) {
-        while self.lingering.len() > self.core.settings.lingering_max {
-            let Some(id) = self.lingering.pop_front() else {
-                return;
-            };
-            if matches!(self.ops.get(&id), Some(Op::Put(put)) if put.lingers()) {
-                self.remove(id);
-            }
-        }
-    }
-
-    fn on_committed(
-        &mut self,
-        id: crate::io::store::CommitId,
-        result: Result<(), crate::io::store::StoreError>,
-    ) {
-        self.core.newest.on_committed(id, result.is_ok());
-        if self.core.on_bound_committed(id, result.is_ok()) {
-            self.unpark();
-            return;
-        }
-        let (core, replica) = (&mut self.core, &mut self.replica);
-        if !self
-            .floor
-            .on_committed(core, &self.hints, (id, result.is_ok()))
-            && !self.hints.on_committed(core, id, result)
-            && !self.repair.on_committed(core, replica, (id, result))
-        {
-            self.replica.on_committed(&mut self.core, id, result);
-        }
-    }
-
-    /// Tries parked requests again; those whose time is over are answered.
-    pub(super) fn unpark(&mut self) {
-        for (id, request, started) in std::mem::take(&mut self.parked) {
-            if self.core.now.mono >= request.deadline {
-                self.refuse(id, &request, started, ClientError::Overloaded);
-            } else {
-                self.on_client(id, request, started);
-            }
+    /// Retries the requests that wait for the clock's bound.
+    fn unpark(&mut self) {
+        for parked in self.coordinator.take_parked() {
+            self.coordinator.resume(op!(self), parked);
+            self.route_notices();
         }
     }
 
@@ -295,223 +333,43 @@ impl Shard {
     fn on_config(&mut self, view: Arc<View>) {
         // Versions are applied in order; an old one that comes late must not take the ring back.
         if self
-            .core
+            .topo
             .view
             .as_ref()
             .is_some_and(|present| present.config.version > view.config.version)
         {
             return;
         }
-        let before = self.core.ring_version();
+        let before = self.topo.ring_version();
         let ring = view.config.ring_version;
-        let earlier = self.core.set_view(view);
+        let earlier = self.topo.set_view(view);
         self.drain = Some(ring);
-        self.repair.on_config(&mut self.core, earlier.as_ref());
-        self.floor.on_config(&mut self.core, earlier.as_ref());
+        self.repair.on_config(local!(self), earlier.as_ref());
+        self.gc.on_config(local!(self), earlier.as_ref());
         if ring <= before && before != RingVersion(0) {
             return;
         }
-        let ids: Vec<OpId> = self.ops.keys().copied().collect();
-        for id in ids {
-            self.restart(id, ring);
+        for id in self.coordinator.op_ids() {
+            self.coordinator.restart(op!(self), id, ring);
+            self.route_notices();
         }
         self.unpark();
         self.take_early();
     }
 
-    pub(super) fn restart(&mut self, id: OpId, ring: RingVersion) {
-        let Some(op) = self.ops.get(&id) else { return };
-        let bucket_id = op.bucket();
-        let bucket = self
-            .core
-            .view
-            .as_ref()
-            .and_then(|view| view.bucket(bucket_id))
-            .cloned();
-        let Some(bucket) = bucket else {
-            self.abandon(id);
-            return;
-        };
-        match self.ops.get(&id) {
-            // The client has its answer; the owners that lack the write get hints, which know rings.
-            Some(Op::Put(put)) if put.lingers() => self.remove(id),
-            Some(Op::Put(put)) => {
-                let plan = self.put_plan(&bucket, &put.key, put.choice);
-                if let Some(Op::Put(put)) = self.ops.get_mut(&id) {
-                    put.restart(&mut self.core, ring, plan);
-                }
-            }
-            Some(Op::Get(get)) => {
-                let plan = self.get_plan(&bucket, &get.key, get.r);
-                if let Some(Op::Get(get)) = self.ops.get_mut(&id) {
-                    get.restart(&mut self.core, ring, plan);
-                }
-            }
-            Some(Op::List(list)) => {
-                let plan = self.list_plan(&bucket, list.what.partition);
-                if let Some(Op::List(list)) = self.ops.get_mut(&id) {
-                    list.restart(&mut self.core, ring, plan);
-                }
-            }
-            Some(Op::Verify(verify)) => {
-                let owners = self.all_owners(&bucket, &verify.key);
-                if let Some(Op::Verify(verify)) = self.ops.get_mut(&id) {
-                    verify.restart(&mut self.core, ring, owners);
-                }
-            }
-            Some(Op::Watch(_)) => self.register_watch(id),
-            None => {}
-        }
-    }
-
-    /// The operation's bucket is gone.
-    pub(super) fn abandon(&mut self, id: OpId) {
-        if self.ops.get(&id).is_some_and(Op::waiting_client) {
-            self.close_one(id);
-        }
-        let Some(mut op) = self.ops.remove(&id) else {
-            return;
-        };
-        op.disarm(&mut self.core);
-        if let Op::Put(put) = &mut op {
-            put.abandon(&mut self.core);
-            return;
-        }
-        let (ask, caller) = op.caller();
-        caller.answer(
-            &mut self.core,
-            ask,
-            0,
-            ClientReply::Failed(ClientError::NoBucket),
-        );
-    }
-
-    /// One client less waits; watches are counted apart, so that they keep nobody else out.
-    fn close_one(&mut self, id: OpId) {
-        let count = match self.ops.get(&id) {
-            Some(Op::Watch(_)) => &mut self.watches,
-            _ => &mut self.open,
-        };
-        *count = count.saturating_sub(1);
-    }
-
-    /// Nobody waits for the request any more. Only a watch is worth looking for: the others end soon.
-    fn cancel(&mut self, request: RequestId) {
-        let watch = self.ops.iter().find_map(|(&id, op)| match op {
-            Op::Watch(watch) if watch.caller.request == Some(request) => Some(id),
-            _ => None,
-        });
-        if let Some(id) = watch {
-            self.end(id);
-        }
-    }
-
-    /// The node stops: watches are answered with what they last saw, and owners that still lack an
-    /// answered write get hints now instead of later.
-    fn stop(&mut self) {
-        let watches: Vec<OpId> = self
-            .ops
-            .iter()
-            .filter(|(_, op)| matches!(op, Op::Watch(_)))
-            .map(|(&id, _)| id)
-            .collect();
-        for id in watches {
-            if let Some(Op::Watch(watch)) = self.ops.get_mut(&id) {
-                watch.finish(&mut self.core);
-                self.end(id);
-            }
-        }
-        // Nor does any that is answered from now on wait for slow owners.
-        self.core.settings.lingering_max = 0;
-        self.bound_lingering();
-    }
-
-    fn ring_timers(&mut self) {
-        while let Some(&(at, timer)) = self.core.timers.first() {
-            if at > self.core.now.mono {
-                return;
-            }
-            self.core.timers.pop_first();
-            match timer {
-                Timer::Housekeeping => self.housekeeping(),
-                Timer::Op(id) => self.on_op_timer(id),
-                Timer::Trees => self.repair.on_pump(&mut self.core),
-                Timer::Hints => self.hints.housekeeping(&mut self.core),
-            }
-        }
-    }
-
-    fn housekeeping(&mut self) {
-        let next = self.core.now.mono.plus(HOUSEKEEPING);
-        self.core.timers.insert((next, Timer::Housekeeping));
-        self.core.stop_waiting_for_clock();
-        self.core.renew_bound();
-        self.replica.expire_watches(&self.core);
-        self.early.housekeeping(self.core.now.mono);
-        self.hints.housekeeping(&mut self.core);
-        self.repair.housekeeping(&mut self.core);
-        self.floor.housekeeping(&mut self.core);
-        while self
-            .lingering
-            .front()
-            .is_some_and(|id| !self.ops.contains_key(id))
-        {
-            self.lingering.pop_front();
-        }
-        if !self.parked.is_empty() {
-            self.unpark();
-        }
-    }
-
-    fn on_op_timer(&mut self, id: OpId) {
-        let core = &mut self.core;
-        if self.hints.on_timer(core, id) || self.repair.on_timer(core, id) {
-            return;
-        }
-        let Some(op) = self.ops.get_mut(&id) else {
-            return;
-        };
-        let before = op.waiting_client();
-        let mut outcome = None;
-        let mut renew = false;
-        let step = match op {
-            Op::Put(put) => put.on_timer(&mut self.core),
-            Op::Get(get) => {
-                let (step, result) = get.on_timer(&mut self.core);
-                outcome = result.map(|result| (get.destination, result));
-                step
-            }
-            Op::List(list) => list.on_timer(&mut self.core),
-            Op::Verify(verify) => verify.on_timer(&mut self.core),
-            Op::Watch(watch) => {
-                let (step, again) = watch.on_timer(&mut self.core);
-                renew = again;
-                step
-            }
-        };
-        self.after(id, before, step);
-        if let Some((For::Watch(watch), result)) = outcome {
-            self.on_watch_outcome(watch, result);
-        }
-        if renew {
-            self.register_watch(id);
-        }
-    }
-
     /// Says what has come to be true.
     fn announce(&mut self) {
         if let Some(ring) = self.drain
-            && (!self.replica.has_commits_below(ring) || self.core.has(Mutant::DrainSkipped))
+            && (!self.replica.has_commits_below(ring) || self.topo.has(Mutant::DrainSkipped))
             && !self.repair.has_commits_below(ring)
-            && !self.floor.has_falling()
+            && !self.gc.has_falling()
         {
             self.drain = None;
-            self.core.drained = ring;
-            self.core.out.push_back(Output::Drained(ring));
+            self.topo.drained = ring;
+            self.fx.emit(Output::Drained(ring));
         }
-        self.floor.settle(&mut self.core);
-        let writes = self.floor.has_writes();
-        self.repair
-            .settle(&mut self.core, &mut self.replica, writes);
+        self.gc.settle(local!(self));
+        let writes = self.gc.has_writes();
+        self.repair.settle(local!(self), &self.replica, writes);
     }
 }

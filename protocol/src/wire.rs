@@ -14,6 +14,7 @@ use torc_ring::{BucketId, ClusterVersion, Config, ConfigError, Token};
 use crate::types::record::{KEY_LEN_MAX, Record, VALUE_LEN_MAX};
 use crate::wire::message::{PeerMessage, RecordKey};
 
+pub mod acceptor;
 pub mod cluster;
 pub mod floor;
 pub mod message;

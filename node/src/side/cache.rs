@@ -56,7 +56,7 @@ const HEAD: usize = 8;
 
 /// Puts an entry unless a newer version of the key is there; makes room when there are too many keys.
 ///
-/// Compares bytes 2..26 of the records, which order versions (`protocol/src/record.rs`), one by one: Lua's
+/// Compares bytes 2..26 of the records, which order versions (`protocol/src/types/record.rs`), one by one: Lua's
 /// own comparison of strings goes by the locale. KEYS: the entry. ARGV: the entry's bytes, its end in
 /// milliseconds since 1970, the greatest number of keys, how many keys should go for want of memory.
 const PUT: &str = r"

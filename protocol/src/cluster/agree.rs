@@ -12,206 +12,25 @@
 //!
 //! Source: Lamport, "Paxos Made Simple" (2001).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
 use torc_ring::{Config, NodeId};
 
-use crate::types::hlc::Hlc;
-use crate::wire::{self, WireError};
+use crate::paxos;
+pub use crate::paxos::{Ballot, Rejected};
+pub use crate::wire::acceptor::{Acceptor, AcceptorError};
 
-/// Names one round of one proposer; ordered by time, then by node.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
-)]
-pub struct Ballot {
-    /// Minted for this round.
-    pub hlc: Hlc,
-    /// By whom.
-    #[bincode(with_serde)]
-    pub node: NodeId,
-}
+/// A configuration and the ballot in which it was accepted.
+pub type AcceptedValue = paxos::AcceptedValue<Arc<Config>>;
 
-impl Ballot {
-    /// Below every ballot that was ever minted.
-    pub const ZERO: Self = Self {
-        hlc: Hlc(0),
-        node: NodeId(0),
-    };
-}
-
-/// A value and the ballot in which it was accepted.
-pub type AcceptedValue = (Ballot, Arc<Config>);
-
-/// An acceptor has promised a higher ballot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rejected {
-    /// What it has promised.
-    pub promised: Ballot,
-}
-
-/// What one node has promised and accepted in one instance.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Acceptor {
-    promised: Ballot,
-    accepted: Option<AcceptedValue>,
-}
-
-impl Default for Acceptor {
-    fn default() -> Self {
-        Self {
-            promised: Ballot::ZERO,
-            accepted: None,
-        }
-    }
-}
-
-/// Why stored acceptor state cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub enum AcceptorError {
-    /// Too short, or of another format.
-    #[error("stored acceptor state of {len} bytes is malformed or was written by a newer version")]
-    Malformed {
-        /// Bytes that there are.
-        len: usize,
-    },
-    /// The accepted configuration in it cannot be read.
-    #[error("stored acceptor state: {0}")]
-    Value(#[from] WireError),
-}
-
-const ACCEPTOR_FORMAT: u8 = 1;
-const BALLOT_LEN: usize = 16;
-
-impl Acceptor {
-    /// First phase: promises to take part in nothing below `ballot`, and tells what was accepted so far.
-    /// A repeated message is answered again.
-    ///
-    /// # Errors
-    /// When a higher ballot was promised.
-    pub fn prepare(&mut self, ballot: Ballot) -> Result<Option<AcceptedValue>, Rejected> {
-        if ballot < self.promised {
-            return Err(Rejected {
-                promised: self.promised,
-            });
-        }
-        self.promised = ballot;
-        Ok(self.accepted.clone())
-    }
-
-    /// Second phase: accepts the value.
-    ///
-    /// # Errors
-    /// When a higher ballot was promised.
-    pub fn accept(&mut self, ballot: Ballot, value: Arc<Config>) -> Result<(), Rejected> {
-        if ballot < self.promised {
-            return Err(Rejected {
-                promised: self.promised,
-            });
-        }
-        self.promised = ballot;
-        self.accepted = Some((ballot, value));
-        Ok(())
-    }
-
-    /// The value accepted last, which may be decided without this node knowing.
-    #[must_use]
-    pub fn accepted(&self) -> Option<&AcceptedValue> {
-        self.accepted.as_ref()
-    }
-
-    /// The bytes to be stored: format, promised ballot, and if something was accepted its ballot and
-    /// [`wire::encode_config`].
-    ///
-    /// # Errors
-    /// When the value is over the limit of the wire format.
-    pub fn encode(&self) -> Result<Bytes, WireError> {
-        let mut out = BytesMut::with_capacity(1 + 2 * BALLOT_LEN);
-        out.put_u8(ACCEPTOR_FORMAT);
-        put_ballot(&mut out, self.promised);
-        if let Some((ballot, value)) = &self.accepted {
-            put_ballot(&mut out, *ballot);
-            out.put_slice(&wire::encode_config(value)?);
-        }
-        Ok(out.freeze())
-    }
-
-    /// Reads what [`Self::encode`] wrote.
-    ///
-    /// # Errors
-    /// When the bytes are something else.
-    pub fn decode(bytes: &[u8]) -> Result<Self, AcceptorError> {
-        let malformed = AcceptorError::Malformed { len: bytes.len() };
-        let Some((&ACCEPTOR_FORMAT, rest)) = bytes.split_first() else {
-            return Err(malformed);
-        };
-        let Some((promised, rest)) = take_ballot(rest) else {
-            return Err(malformed);
-        };
-        if rest.is_empty() {
-            return Ok(Self {
-                promised,
-                accepted: None,
-            });
-        }
-        let Some((ballot, value)) = take_ballot(rest) else {
-            return Err(malformed);
-        };
-        let value = Arc::new(wire::decode_config(value)?);
-        Ok(Self {
-            promised,
-            accepted: Some((ballot, value)),
-        })
-    }
-}
-
-fn put_ballot(out: &mut BytesMut, ballot: Ballot) {
-    out.put_u64(ballot.hlc.0);
-    out.put_u64(ballot.node.0);
-}
-
-fn take_ballot(bytes: &[u8]) -> Option<(Ballot, &[u8])> {
-    let (hlc, rest) = bytes.split_first_chunk::<8>()?;
-    let (node, rest) = rest.split_first_chunk::<8>()?;
-    let ballot = Ballot {
-        hlc: Hlc(u64::from_be_bytes(*hlc)),
-        node: NodeId(u64::from_be_bytes(*node)),
-    };
-    Some((ballot, rest))
-}
-
-/// What a proposer's caller has to do after an answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Wait.
-    Pending,
-    /// A majority has promised: ask all acceptors to accept this value.
-    Accept(Arc<Config>),
-    /// A majority has accepted: this is the configuration of that version, for ever.
-    Decided(Arc<Config>),
-}
+/// The next step of a round that proposes a configuration.
+pub type Verdict = paxos::Verdict<Arc<Config>>;
 
 /// One round of one proposer. A round that does not get on is followed by another one with a new ballot.
 #[derive(Clone, Debug)]
 pub struct Proposer {
-    ballot: Ballot,
-    acceptors: Vec<NodeId>,
-    step: Step,
-}
-
-#[derive(Clone, Debug)]
-enum Step {
-    Preparing {
-        wish: Arc<Config>,
-        promised: BTreeSet<NodeId>,
-        adopted: Option<AcceptedValue>,
-    },
-    Accepting {
-        value: Arc<Config>,
-        accepted: BTreeSet<NodeId>,
-    },
-    Done,
+    round: paxos::Proposer<Arc<Config>>,
+    wish: Arc<Config>,
 }
 
 impl Proposer {
@@ -225,28 +44,20 @@ impl Proposer {
             "a proposal follows a decided version"
         );
         let acceptors = decided.current.iter().map(|member| member.id).collect();
-        let step = Step::Preparing {
-            wish,
-            promised: BTreeSet::new(),
-            adopted: None,
-        };
-        Self {
-            ballot,
-            acceptors,
-            step,
-        }
+        let round = paxos::Proposer::new(ballot, vec![acceptors]);
+        Self { round, wish }
     }
 
     /// This round's ballot.
     #[must_use]
     pub fn ballot(&self) -> Ballot {
-        self.ballot
+        self.round.ballot()
     }
 
     /// All acceptors.
     #[must_use]
     pub fn acceptors(&self) -> &[NodeId] {
-        &self.acceptors
+        &self.round.groups()[0]
     }
 
     /// An acceptor's answer to the first phase.
@@ -256,57 +67,13 @@ impl Proposer {
         ballot: Ballot,
         accepted: Option<AcceptedValue>,
     ) -> Verdict {
-        let majority = self.majority();
-        if ballot != self.ballot || !self.acceptors.contains(&from) {
-            return Verdict::Pending;
-        }
-        let Step::Preparing {
-            wish,
-            promised,
-            adopted,
-        } = &mut self.step
-        else {
-            return Verdict::Pending;
-        };
-        promised.insert(from);
-        if let Some((theirs, value)) = accepted
-            && adopted.as_ref().is_none_or(|(mine, _)| theirs > *mine)
-        {
-            *adopted = Some((theirs, value));
-        }
-        if promised.len() < majority {
-            return Verdict::Pending;
-        }
-        let value = adopted
-            .take()
-            .map_or_else(|| Arc::clone(wish), |(_, value)| value);
-        self.step = Step::Accepting {
-            value: Arc::clone(&value),
-            accepted: BTreeSet::new(),
-        };
-        Verdict::Accept(value)
+        let propose = |adopted: Option<_>| adopted.unwrap_or_else(|| Arc::clone(&self.wish));
+        self.round.on_promise(from, ballot, accepted, propose)
     }
 
     /// An acceptor's answer to the second phase.
     pub fn on_accepted(&mut self, from: NodeId, ballot: Ballot) -> Verdict {
-        let majority = self.majority();
-        if ballot != self.ballot || !self.acceptors.contains(&from) {
-            return Verdict::Pending;
-        }
-        let Step::Accepting { value, accepted } = &mut self.step else {
-            return Verdict::Pending;
-        };
-        accepted.insert(from);
-        if accepted.len() < majority {
-            return Verdict::Pending;
-        }
-        let value = Arc::clone(value);
-        self.step = Step::Done;
-        Verdict::Decided(value)
-    }
-
-    fn majority(&self) -> usize {
-        self.acceptors.len() / 2 + 1
+        self.round.on_accepted(from, ballot)
     }
 }
 
@@ -314,6 +81,7 @@ impl Proposer {
 mod tests {
     use super::*;
     use crate::fixture::{config, member};
+    use crate::types::hlc::Hlc;
     use crate::types::rng::Rng;
 
     fn decided(members: u64) -> Config {
@@ -478,7 +246,11 @@ mod tests {
                             .iter()
                             .enumerate()
                             .filter_map(|(who, p)| p.as_ref().map(|p| (who, p)))
-                            .find(|(_, p)| matches!(&p.step, Step::Accepting { value: v, accepted } if accepted.is_empty() && Arc::ptr_eq(v, &value)))
+                            .find(|(_, p)| {
+                                p.round
+                                    .fresh_proposal()
+                                    .is_some_and(|v| Arc::ptr_eq(v, &value))
+                            })
                             .map(|(who, p)| (who, p.ballot()))
                             .expect("somebody accepts now");
                         air.extend(

@@ -434,12 +434,7 @@ impl Cluster {
             self.store_applied(config);
             return;
         }
-        let mut kept = Arc::clone(&config);
-        if self.has(Mutant::CleanedEarly)
-            && let Some(next) = config.switched()
-        {
-            kept = Arc::new(next);
-        }
+        let kept = self.cleaning_config(&config);
         self.out.push_back(ClusterOutput::FindLeftovers(kept));
         self.configs.applying = Applying::Cleaning(config);
     }

@@ -323,13 +323,6 @@ impl Cluster {
     pub(super) fn hears(&self, node: NodeId, now: Now) -> bool {
         node == self.node || self.peers.heard_within(node, PATIENCE, now.mono)
     }
-
-    /// A deliberate bug: an abort waits for the members of the target.
-    pub(super) fn may_abort(&self, latest: &Config, now: Now) -> bool {
-        let target = latest.target.iter().flatten();
-        !self.has(Mutant::AbortNeedsTarget)
-            || target.into_iter().all(|member| self.hears(member.id, now))
-    }
 }
 
 /// The different pairs of current and target owners of the partitions that move.

@@ -251,11 +251,11 @@ impl Cluster {
         let pause = self.jitter(now, ROUND.0, ROUND.1).since(now.mono);
         let reuses = self.has(Mutant::BallotReused);
         let shifts_base = self.has(Mutant::ProposalOnUndecided);
-        let from_target = self.has(Mutant::AcceptorsFromTarget);
+        let base = latest.map(|latest| self.voting_config(&latest));
         let Some(proposal) = &mut self.votes.proposal else {
             return;
         };
-        let Some(latest) = latest else {
+        let Some(base) = base else {
             proposal.retry_at = now.mono.plus(pause);
             return;
         };
@@ -273,13 +273,9 @@ impl Cluster {
             node: self.node,
         };
         let version = proposal.wish.version;
-        if shifts_base && version.0 != latest.version.0 + 1 {
+        if shifts_base && version.0 != base.version.0 + 1 {
             self.votes.proposal = None;
             return;
-        }
-        let mut base = Config::clone(&latest);
-        if from_target && let Some(target) = &latest.target {
-            base.current.clone_from(target);
         }
         let round = Proposer::new(ballot, &base, Arc::clone(&proposal.wish));
         let acceptors = round.acceptors().to_vec();

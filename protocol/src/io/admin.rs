@@ -13,6 +13,8 @@ use torc_ring::{
     LastChange, Member, NodeId, NotFinalized, Quorum, ReadRepair, RingChange, RingVersion,
 };
 
+pub use crate::wire::cluster::Progress;
+
 /// Names a request for the shell that made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AdminId(pub u64);
@@ -207,19 +209,6 @@ impl Role {
             Self::Removed => "removed",
         }
     }
-}
-
-/// How far one member is with a joint phase.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
-pub struct Progress {
-    /// Everything that it gains is there, durably.
-    pub covered: bool,
-    /// Partitions of buckets that are complete.
-    pub done: u64,
-    /// Partitions of buckets that it gains or must check.
-    pub total: u64,
-    /// Bytes that it has received for the change.
-    pub bytes: u64,
 }
 
 /// Why an operator's wish is not fulfilled.

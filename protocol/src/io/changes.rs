@@ -22,6 +22,10 @@ use crate::wire::message::RecordKey;
 /// For how long an owner that is not the first one keeps its note, in microseconds.
 pub const PATIENCE: u64 = 10 * crate::types::time::SECOND;
 
+/// The number of an entry as a shard emits it. A node's shards share one outbox, so the shell replaces it
+/// with the next number in commit order, or drops the entry if the outbox is full.
+pub const UNNUMBERED: u64 = 0;
+
 const FORMAT: u8 = 1;
 /// Bytes before the key.
 const HEAD_LEN: usize = 62;

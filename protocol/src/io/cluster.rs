@@ -32,10 +32,10 @@ use bytes::Bytes;
 use torc_ring::config::Secret;
 use torc_ring::{ClusterId, ClusterVersion, Config, ConfigVersion, Member, NodeId, RingVersion};
 
-use crate::cluster::agree::{Acceptor, AcceptorError};
 use crate::io::admin::{AdminError, AdminId, AdminReply, AdminRequest, Progress};
 use crate::io::store::{Batch, CommitId, Leftover, StateKey, StoreError};
 use crate::types::hlc::Hlc;
+use crate::wire::acceptor::{Acceptor, AcceptorError};
 use crate::wire::cluster::{ClusterMessage, JoinRefusal};
 use crate::wire::message::PeerMessage;
 use crate::wire::{self, WireError};

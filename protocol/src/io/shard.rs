@@ -7,8 +7,8 @@ use torc_ring::placement::Ring;
 use torc_ring::{Bucket, BucketId, Config, NodeId, PartitionId, ReadRepair};
 
 use crate::io::client::{ClientReply, ClientRequest, RequestId};
+use crate::io::gc::FloorStatus;
 use crate::io::store::{Batch, CommitId, Found, Query, ReadId, StoreError};
-use crate::shard::gc::FloorStatus;
 use crate::wire::message::{PeerMessage, WritePurpose};
 
 /// A config and the ring that it makes, computed once and shared by all shards of a node.

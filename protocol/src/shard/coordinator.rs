@@ -1,7 +1,335 @@
-//! Coordinates client operations across the replicas of a key.
+//! Coordinates client operations across the replicas of a key, and tracks those in flight.
 
-pub(crate) mod get;
-pub(crate) mod list;
-pub(crate) mod put;
-pub(crate) mod verify;
-pub(crate) mod watch;
+use std::collections::{BTreeMap, VecDeque};
+
+use torc_ring::{NodeId, RingVersion};
+
+use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
+use crate::shard::coordinator::get::For;
+use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::watch::Wish;
+use crate::shard::effects::{Effects, Notice, Step};
+use crate::shard::topology::Topology;
+use crate::types::time::{Mono, Now};
+use crate::wire::message::{OpId, Reply, ReplyKind};
+
+mod caller;
+mod get;
+mod latency;
+mod list;
+mod op;
+mod plan;
+mod put;
+mod start;
+mod verify;
+mod watch;
+
+pub(crate) use self::caller::Caller;
+pub(crate) use self::latency::Latencies;
+
+/// Borrowed for one call by the coordinator. It reaches stored records only through replica requests.
+pub(crate) struct OpCx<'a> {
+    pub(crate) now: Now,
+    pub(crate) fx: &'a mut Effects,
+    pub(crate) topo: &'a Topology,
+    pub(crate) latency: &'a mut Latencies,
+}
+
+/// A request that waits for the clock's durable bound.
+#[derive(Debug)]
+pub(crate) struct Parked {
+    id: RequestId,
+    request: ClientRequest,
+    started: Mono,
+}
+
+/// The client operations of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct Coordinator {
+    ops: BTreeMap<OpId, Op>,
+    /// Answered writes that wait for slow owners, oldest first; may name some that are over already.
+    lingering: VecDeque<OpId>,
+    lingering_max: usize,
+    parked: VecDeque<Parked>,
+    /// Unanswered requests other than watches.
+    open: usize,
+    /// Unanswered watches.
+    watches: usize,
+}
+
+impl Coordinator {
+    pub(crate) fn new(lingering_max: usize) -> Self {
+        Self {
+            lingering_max,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn open_requests(&self) -> usize {
+        self.open + self.watches + self.parked.len()
+    }
+
+    pub(crate) fn op_ids(&self) -> Vec<OpId> {
+        self.ops.keys().copied().collect()
+    }
+
+    pub(crate) fn take_parked(&mut self) -> VecDeque<Parked> {
+        std::mem::take(&mut self.parked)
+    }
+
+    /// Retries a parked request, or fails it if its deadline has passed.
+    pub(crate) fn resume(&mut self, cx: &mut OpCx<'_>, parked: Parked) {
+        let Parked {
+            id,
+            request,
+            started,
+        } = parked;
+        if cx.now.mono >= request.deadline {
+            cx.refuse(id, &request, started, ClientError::Overloaded);
+        } else {
+            self.on_client(cx, id, request, started);
+        }
+    }
+
+    pub(crate) fn housekeeping(&mut self) {
+        while self
+            .lingering
+            .front()
+            .is_some_and(|id| !self.ops.contains_key(id))
+        {
+            self.lingering.pop_front();
+        }
+    }
+
+    pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {
+        let Some(op) = self.ops.get_mut(&reply.op) else {
+            return;
+        };
+        // An answer under another ring version is no answer.
+        if op.ring() != reply.ring {
+            return;
+        }
+        let before = op.waiting_client();
+        let mut wish = Wish::Nothing;
+        let mut outcome = None;
+        let step = match op {
+            Op::Put(put) => put.on_reply(cx, from, &reply.kind),
+            Op::Get(get) => {
+                let (step, result) = get.on_reply(cx, from, reply.floor, reply.kind);
+                outcome = result.map(|result| (get.destination, result));
+                step
+            }
+            Op::List(list) => list.on_reply(cx, from, reply.floor, reply.kind),
+            Op::Verify(verify) => verify.on_reply(cx, from, reply.floor, reply.kind),
+            Op::Watch(watch) => {
+                if reply.kind == ReplyKind::Changed {
+                    wish = watch.on_changed();
+                }
+                Step::Wait
+            }
+        };
+        self.after(cx, reply.op, before, step);
+        if let Some((For::Watch(watch), result)) = outcome {
+            self.on_watch_outcome(cx, watch, result);
+        }
+        if wish == Wish::Read {
+            self.read_for_watch(cx, reply.op);
+        }
+    }
+
+    pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+        let Some(op) = self.ops.get_mut(&id) else {
+            return;
+        };
+        let before = op.waiting_client();
+        let mut outcome = None;
+        let mut renew = false;
+        let step = match op {
+            Op::Put(put) => put.on_timer(cx),
+            Op::Get(get) => {
+                let (step, result) = get.on_timer(cx);
+                outcome = result.map(|result| (get.destination, result));
+                step
+            }
+            Op::List(list) => list.on_timer(cx),
+            Op::Verify(verify) => verify.on_timer(cx),
+            Op::Watch(watch) => {
+                let (step, again) = watch.on_timer(cx);
+                renew = again;
+                step
+            }
+        };
+        self.after(cx, id, before, step);
+        if let Some((For::Watch(watch), result)) = outcome {
+            self.on_watch_outcome(cx, watch, result);
+        }
+        if renew {
+            self.register_watch(cx, id);
+        }
+    }
+
+    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, id: OpId, ring: RingVersion) {
+        let Some(op) = self.ops.get(&id) else { return };
+        let bucket_id = op.bucket();
+        let bucket = cx
+            .topo
+            .view
+            .as_ref()
+            .and_then(|view| view.bucket(bucket_id))
+            .cloned();
+        let Some(bucket) = bucket else {
+            self.abandon(cx, id);
+            return;
+        };
+        match self.ops.get(&id) {
+            // The client has its answer; the owners that lack the write get hints, which know rings.
+            Some(Op::Put(put)) if put.lingers() => self.remove(cx, id),
+            Some(Op::Put(put)) => {
+                let plan = cx.put_plan(&bucket, &put.key, put.choice);
+                if let Some(Op::Put(put)) = self.ops.get_mut(&id) {
+                    put.restart(cx, ring, plan);
+                }
+            }
+            Some(Op::Get(get)) => {
+                let plan = cx.get_plan(&bucket, &get.key, get.r);
+                if let Some(Op::Get(get)) = self.ops.get_mut(&id) {
+                    get.restart(cx, ring, plan);
+                }
+            }
+            Some(Op::List(list)) => {
+                let (order, need) = cx.list_plan(&bucket, list.what.partition);
+                if let Some(Op::List(list)) = self.ops.get_mut(&id) {
+                    list.restart(cx, ring, order, need);
+                }
+            }
+            Some(Op::Verify(verify)) => {
+                let owners = cx.all_owners(&bucket, &verify.key);
+                if let Some(Op::Verify(verify)) = self.ops.get_mut(&id) {
+                    verify.restart(cx, ring, owners);
+                }
+            }
+            Some(Op::Watch(_)) => self.register_watch(cx, id),
+            None => {}
+        }
+    }
+
+    /// Nobody waits for the request any more. Only a watch is worth looking for: the others end soon.
+    pub(crate) fn cancel(&mut self, cx: &mut OpCx<'_>, request: RequestId) {
+        let watch = self.ops.iter().find_map(|(&id, op)| match op {
+            Op::Watch(watch) if watch.caller.request == Some(request) => Some(id),
+            _ => None,
+        });
+        if let Some(id) = watch {
+            self.end(cx, id);
+        }
+    }
+
+    /// The node stops: watches are answered with what they last saw, and owners that still lack an
+    /// answered write get hints now instead of later.
+    pub(crate) fn stop(&mut self, cx: &mut OpCx<'_>) {
+        let watches: Vec<OpId> = self
+            .ops
+            .iter()
+            .filter(|(_, op)| matches!(op, Op::Watch(_)))
+            .map(|(&id, _)| id)
+            .collect();
+        for id in watches {
+            if let Some(Op::Watch(watch)) = self.ops.get_mut(&id) {
+                watch.finish(cx);
+                self.end(cx, id);
+            }
+        }
+        // Nor does any that is answered from now on wait for slow owners.
+        self.lingering_max = 0;
+        self.bound_lingering(cx);
+    }
+
+    /// Keeps the books after something happened to an operation.
+    fn after(&mut self, cx: &mut OpCx<'_>, id: OpId, waited: bool, step: Step) {
+        let Some(op) = self.ops.get(&id) else { return };
+        if waited && !op.waiting_client() {
+            self.close_one(id);
+            if step == Step::Wait {
+                self.lingering.push_back(id);
+                self.bound_lingering(cx);
+            }
+        }
+        if step == Step::Done {
+            self.remove(cx, id);
+        }
+    }
+
+    /// Ends an operation that has answered its client.
+    fn end(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+        self.close_one(id);
+        self.remove(cx, id);
+    }
+
+    /// Takes an operation away; a write leaves hints for the owners that lack it.
+    fn remove(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+        let Some(mut op) = self.ops.remove(&id) else {
+            return;
+        };
+        op.disarm(cx);
+        if let Op::Put(put) = op {
+            let missed = put.missed();
+            for target in missed {
+                cx.fx.notify(Notice::MissedWrite(
+                    target,
+                    put.key.clone(),
+                    put.record.clone(),
+                ));
+            }
+        }
+    }
+
+    /// Slow owners may not make a coordinator remember writes without bound: the oldest get hints early.
+    fn bound_lingering(&mut self, cx: &mut OpCx<'_>) {
+        while self.lingering.len() > self.lingering_max {
+            let Some(id) = self.lingering.pop_front() else {
+                return;
+            };
+            if matches!(self.ops.get(&id), Some(Op::Put(put)) if put.lingers()) {
+                self.remove(cx, id);
+            }
+        }
+    }
+
+    /// The operation's bucket is gone.
+    fn abandon(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+        if self.ops.get(&id).is_some_and(Op::waiting_client) {
+            self.close_one(id);
+        }
+        let Some(mut op) = self.ops.remove(&id) else {
+            return;
+        };
+        op.disarm(cx);
+        if let Op::Put(put) = &mut op {
+            put.abandon(cx);
+            return;
+        }
+        let (ask, caller) = op.caller();
+        caller.answer(cx, ask, 0, ClientReply::Failed(ClientError::NoBucket));
+    }
+
+    /// One client less waits; watches are counted apart, so that they keep nobody else out.
+    fn close_one(&mut self, id: OpId) {
+        let count = match self.ops.get(&id) {
+            Some(Op::Watch(_)) => &mut self.watches,
+            _ => &mut self.open,
+        };
+        *count = count.saturating_sub(1);
+    }
+
+    /// Tracks an operation that has started.
+    fn insert(&mut self, cx: &mut OpCx<'_>, id: OpId, op: Op) {
+        if let Op::Watch(_) = op {
+            self.watches += 1;
+            self.ops.insert(id, op);
+            self.register_watch(cx, id);
+        } else {
+            self.open += usize::from(op.waiting_client());
+            self.ops.insert(id, op);
+        }
+    }
+}

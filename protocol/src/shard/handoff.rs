@@ -7,23 +7,23 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use torc_ring::{NodeId, PartitionId, RingVersion};
 
 use crate::io::shard::Event;
 use crate::io::store::{
-    CommitId, Found, HINT_SLOTS, Hint, HintKey, HintTotal, Query, ReadId, StoreError, Sync, Write,
+    CommitId, Found, HINT_SLOTS, Hint, HintKey, HintTotal, ReadId, StoreError, Sync, Write,
 };
 use crate::mutant::Mutant;
-use crate::shard::core::{Ask, Core, Timer};
-use crate::types::hlc::Hlc;
+use crate::shard::effects::{Cx, Notice, Owner};
+use crate::shard::settings::ShardSettings;
 use crate::types::record::Record;
 use crate::types::time::{Mono, SECOND};
-use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
+use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind};
 
+mod deliver;
 mod stand_in;
 
-pub(crate) use self::stand_in::StandIn;
+pub(crate) use self::stand_in::{StandIn, stand_in_refusal};
 
 /// Hints in flight to one target at a time.
 const WINDOW: usize = 64;
@@ -40,6 +40,8 @@ pub(crate) struct Hints {
     reads: BTreeMap<ReadId, Question>,
     flights: BTreeMap<OpId, Flight>,
     last_seq: u64,
+    /// Hints on disk or being written that counted towards a write quorum.
+    counted: u64,
 }
 
 #[derive(Debug, Default)]
@@ -137,18 +139,18 @@ struct Flight {
 
 impl Hints {
     /// Takes over what an earlier life left on disk; `totals` may hold other shards' slots.
-    pub(crate) fn new(core: &mut Core, totals: &[HintTotal]) -> Self {
+    pub(crate) fn new(settings: &ShardSettings, totals: &[HintTotal]) -> Self {
         let mut hints = Self::default();
-        let count = core.settings.count;
+        let count = settings.count;
         for total in totals
             .iter()
-            .filter(|total| total.slot % count == core.settings.index)
+            .filter(|total| total.slot % count == settings.index)
         {
             let target = hints.targets.entry(total.target).or_default();
             target.waiting += total.count;
             target.bytes += total.bytes;
             target.counted += total.counted;
-            core.counted_hints += total.counted;
+            hints.counted += total.counted;
             *target.slots.entry(total.slot).or_default() += total.count;
             hints.last_seq = hints.last_seq.max(total.last_seq);
         }
@@ -159,12 +161,13 @@ impl Hints {
     /// quorum: then no bound drops it later, and the coordinator is answered when it is durable.
     pub(crate) fn store(
         &mut self,
-        core: &mut Core,
+        cx: &mut Cx<'_>,
         target: NodeId,
-        (key, record): (RecordKey, Record),
+        key: RecordKey,
+        record: Record,
         stand_in: Option<StandIn>,
     ) {
-        let partition = core.partition(&key);
+        let partition = cx.topo.partition(&key);
         let hint = Hint {
             key,
             record,
@@ -173,11 +176,11 @@ impl Hints {
         let size = Size::of(&hint);
         let weight = size.weight;
         let kept = self.targets.get(&target).map_or(0, |target| target.bytes);
-        if kept + weight > core.settings.hint_bytes_max {
+        if kept + weight > cx.topo.settings.hint_bytes_max {
             match stand_in {
-                Some(asker) => asker.refuse(core, Refusal::Overloaded),
-                None if core.has(Mutant::HintDroppedSilently) => {}
-                None => core.event(Event::HintsDropped {
+                Some(asker) => asker.refuse(cx, Refusal::Overloaded),
+                None if cx.topo.has(Mutant::HintDroppedSilently) => {}
+                None => cx.fx.event(Event::HintsDropped {
                     target,
                     count: 1,
                     reason: "bytes",
@@ -186,7 +189,7 @@ impl Hints {
             }
             return;
         }
-        self.last_seq = (self.last_seq + 1).max(core.clock.peek(core.now.wall).0);
+        self.last_seq = (self.last_seq + 1).max(cx.fx.clock.peek(cx.now.wall).0);
         let slot = (partition.0 % u16::from(HINT_SLOTS)) as u8;
         let at = HintKey {
             target,
@@ -198,7 +201,9 @@ impl Hints {
         } else {
             Sync::Policy
         };
-        let id = core.commit(Write::HintPut { at, hint }, sync);
+        let id = cx
+            .fx
+            .commit(Owner::Handoff, Write::HintPut { at, hint }, sync);
         self.commits.insert(
             id,
             Pending::Put {
@@ -208,14 +213,18 @@ impl Hints {
                 stand_in,
             },
         );
-        core.event(Event::HintStored { target });
+        cx.fx.event(Event::HintStored { target });
         let entry = self.targets.entry(target).or_default();
         entry.counted += u64::from(size.counted);
-        core.counted_hints += u64::from(size.counted);
+        self.counted += u64::from(size.counted);
         entry.waiting += 1;
         entry.bytes += weight;
         *entry.slots.entry(slot).or_default() += 1;
-        self.report(core, target);
+        self.report(cx, target);
+    }
+
+    pub(crate) fn counted(&self) -> u64 {
+        self.counted
     }
 
     /// Targets of which hints may lie in that slot.
@@ -228,7 +237,7 @@ impl Hints {
     /// A commit ended; answers whether it was one of ours.
     pub(crate) fn on_committed(
         &mut self,
-        core: &mut Core,
+        cx: &mut Cx<'_>,
         id: CommitId,
         result: Result<(), StoreError>,
     ) -> bool {
@@ -238,8 +247,9 @@ impl Hints {
         match (pending, result) {
             (Pending::Put { stand_in, .. }, Ok(())) => {
                 if let Some(asker) = stand_in {
-                    asker.tell(core, "ok");
-                    core.answer(asker.node, asker.ask.op, asker.ask.ring, ReplyKind::StoodIn);
+                    asker.tell(cx, "ok");
+                    cx.fx
+                        .answer(asker.node, asker.ask.op, asker.ask.ring, ReplyKind::StoodIn);
                 }
             }
             (
@@ -253,7 +263,7 @@ impl Hints {
             ) => {
                 // After another failure it may be on disk all the same: then the next count tells.
                 if error == StoreError::Full {
-                    self.forget(core, at, size);
+                    self.forget(cx, at, size);
                 }
                 if let Some(asker) = stand_in {
                     let refusal = if error == StoreError::Full {
@@ -261,10 +271,10 @@ impl Hints {
                     } else {
                         Refusal::Storage
                     };
-                    asker.refuse(core, refusal);
+                    asker.refuse(cx, refusal);
                 }
                 let target = at.target;
-                core.event(Event::HintsDropped {
+                cx.fx.event(Event::HintsDropped {
                     target,
                     count: 1,
                     reason: "full",
@@ -273,7 +283,7 @@ impl Hints {
             }
             (Pending::Delete { at, size, why }, Ok(())) => {
                 let target = at.target;
-                core.event(match why {
+                cx.fx.event(match why {
                     Why::Delivered => Event::HintDelivered { target },
                     Why::Dropped { reason, partition } => Event::HintsDropped {
                         target,
@@ -282,9 +292,9 @@ impl Hints {
                         partition,
                     },
                 });
-                self.forget(core, at, size);
-                if core.serving {
-                    self.deliver(core, at.target);
+                self.forget(cx, at, size);
+                if cx.topo.serving {
+                    self.deliver(cx, at.target);
                 }
             }
             // It stays on disk and is delivered once more: merging it again changes nothing.
@@ -293,7 +303,7 @@ impl Hints {
         true
     }
 
-    fn forget(&mut self, core: &mut Core, at: HintKey, size: Size) {
+    fn forget(&mut self, cx: &mut Cx<'_>, at: HintKey, size: Size) {
         if let Some(target) = self.targets.get_mut(&at.target) {
             target.waiting = target.waiting.saturating_sub(1);
             if let Some(count) = target.slots.get_mut(&at.slot) {
@@ -310,14 +320,14 @@ impl Hints {
             };
             target.bytes = target.bytes.saturating_sub(bytes);
             target.counted -= counted;
-            core.counted_hints = core.counted_hints.saturating_sub(counted);
+            self.counted = self.counted.saturating_sub(counted);
         }
-        self.report(core, at.target);
+        self.report(cx, at.target);
     }
 
-    fn report(&self, core: &mut Core, target: NodeId) {
+    fn report(&self, cx: &mut Cx<'_>, target: NodeId) {
         let found = self.targets.get(&target);
-        core.event(Event::Hints {
+        cx.fx.event(Event::Hints {
             target,
             waiting: found.map_or(0, |t| t.waiting),
             bytes: found.map_or(0, |t| t.bytes),
@@ -325,8 +335,8 @@ impl Hints {
     }
 
     /// Looks after deliveries: starts those whose target is alive, gives up those that take too long.
-    pub(crate) fn housekeeping(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    pub(crate) fn housekeeping(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
         let late: Vec<OpId> = self
             .flights
             .iter()
@@ -334,18 +344,18 @@ impl Hints {
             .map(|(&op, _)| op)
             .collect();
         for op in late {
-            self.end_flight(core, op, None);
+            self.end_flight(cx, op, None);
         }
         // Without a config nobody is known to whom a hint could go.
-        if !core.serving || core.view.is_none() {
+        if !cx.topo.serving || cx.topo.view.is_none() {
             return;
         }
         let targets: Vec<NodeId> = self.targets.keys().copied().collect();
         for target in targets {
-            self.deliver(core, target);
+            self.deliver(cx, target);
         }
         let is_member = |node| {
-            let view = core.view.as_ref();
+            let view = cx.topo.view.as_ref();
             view.is_some_and(|view| view.config.member(node).is_some())
         };
         self.targets.retain(|&node, target| {
@@ -354,69 +364,10 @@ impl Hints {
         });
     }
 
-    /// Starts the next batch for `node` when it is alive, the rate allows it, and the last batch has left
-    /// the disk (else its hints would be found again).
-    fn deliver(&mut self, core: &mut Core, node: NodeId) {
-        let now = core.now.mono;
-        let leaving =
-            |pending: &Pending| matches!(pending, Pending::Delete { at, .. } if at.target == node);
-        if self.commits.values().any(leaving) {
-            return;
-        }
-        // A member that is being removed as dead is not waited for.
-        let member = core.view.as_ref().is_some_and(|view| {
-            view.config.member(node).is_some() && !view.config.abandoned.contains(&node)
-        });
-        let Some(target) = self.targets.get_mut(&node) else {
-            return;
-        };
-        match target.delivery {
-            Delivery::Backoff(until) if until > now => return,
-            Delivery::Reading => return,
-            Delivery::Flying { left, .. } if left > 0 => return,
-            Delivery::Flying { resume, .. } if resume > now => return,
-            Delivery::Idle | Delivery::Backoff(_) | Delivery::Flying { .. } => {}
-        }
-        if target.waiting == 0 && target.slots.is_empty() {
-            target.delivery = Delivery::Idle;
-            return;
-        }
-        if member && core.dead.contains(&node) {
-            target.delivery = Delivery::Idle;
-            return;
-        }
-        let mut from_turn = target.slots.range(target.turn..);
-        let Some((&slot, &count)) = from_turn.next().or_else(|| target.slots.first_key_value())
-        else {
-            return;
-        };
-        target.turn = slot.wrapping_add(1);
-        target.delivery = Delivery::Reading;
-        let in_commit = self
-            .commits
-            .values()
-            .any(|pending| pending.at().target == node);
-        let settled = (!in_commit || core.has(Mutant::HintForgotten)).then_some(count);
-        let id = core.read(Query::Hints {
-            target: node,
-            slot,
-            after: 0,
-            limit: WINDOW,
-        });
-        self.reads.insert(
-            id,
-            Question {
-                target: node,
-                slot,
-                settled,
-            },
-        );
-    }
-
     /// The disk answered; answers whether it was a question of ours.
     pub(crate) fn on_read(
         &mut self,
-        core: &mut Core,
+        cx: &mut Cx<'_>,
         id: ReadId,
         result: &Result<Found, StoreError>,
     ) -> bool {
@@ -425,17 +376,17 @@ impl Hints {
         };
         match (result, question.settled) {
             (Ok(Found::Hints(found)), Some(count)) if found.is_empty() => {
-                self.recount(core, &question, count);
+                self.recount(cx, &question, count);
             }
-            (Ok(Found::Hints(found)), _) => self.send(core, question.target, found),
-            (Ok(_) | Err(_), _) => self.back_off(core, question.target),
+            (Ok(Found::Hints(found)), _) => self.send(cx, question.target, found),
+            (Ok(_) | Err(_), _) => self.back_off(cx, question.target),
         }
         true
     }
 
     /// The slot was believed to hold `count` hints and holds none: the disk is right. Hints that were stored
     /// since the question was put are not among them.
-    fn recount(&mut self, core: &mut Core, question: &Question, count: u64) {
+    fn recount(&mut self, cx: &mut Cx<'_>, question: &Question, count: u64) {
         let Some(target) = self.targets.get_mut(&question.target) else {
             return;
         };
@@ -448,193 +399,43 @@ impl Hints {
         target.waiting = target.waiting.saturating_sub(count);
         if target.slots.is_empty() {
             (target.waiting, target.bytes) = (0, 0);
-            core.counted_hints = core.counted_hints.saturating_sub(target.counted);
+            self.counted = self.counted.saturating_sub(target.counted);
             target.counted = 0;
         }
         target.delivery = Delivery::Idle;
-        self.report(core, question.target);
+        self.report(cx, question.target);
     }
 
-    fn send(&mut self, core: &mut Core, node: NodeId, found: &[(HintKey, Option<Hint>)]) {
-        let mut left = 0;
-        let mut bytes = 0;
-        let oldest = core
-            .clock
-            .peek(core.now.wall)
-            .micros()
-            .saturating_sub(core.settings.hint_age_max);
-        for (at, hint) in found {
-            let Some(hint) = hint else {
-                self.drop_corrupt(core, *at);
-                continue;
-            };
-            let weight = hint.weight();
-            // A clock that is off says nothing about age.
-            let may_age = !hint.counted || core.has(Mutant::CountedHintsAge);
-            if may_age && core.clock_is_fit() && hint.record.version().hlc.micros() < oldest {
-                self.drop_hint(core, *at, hint, "age");
-                continue;
-            }
-            let recipients = recipients(core, node, &hint.key);
-            if recipients.is_empty() {
-                self.drop_hint(core, *at, hint, "left");
-                continue;
-            }
-            bytes += weight;
-            left += 1;
-            self.fly(core, *at, hint, recipients);
-        }
-        let resume = core
-            .now
-            .mono
-            .plus(bytes.saturating_mul(SECOND) / core.settings.hint_rate.max(1));
-        let Some(target) = self.targets.get_mut(&node) else {
-            return;
-        };
-        // All of them are dropped: the next ones are read when these have left the disk.
-        target.delivery = if left == 0 {
-            Delivery::Idle
-        } else {
-            Delivery::Flying {
-                left,
-                failed: false,
-                resume,
-            }
-        };
-    }
-
-    fn fly(&mut self, core: &mut Core, at: HintKey, hint: &Hint, recipients: Vec<NodeId>) {
-        let op = core.new_op();
-        let deadline = core.now.mono.plus(DELIVERY_DEADLINE);
-        let ask = Ask {
-            op,
-            ring: core.ring_version(),
-            deadline,
-            trace: Bytes::new(),
-        };
-        for &node in &recipients {
-            let kind = RequestKind::Write {
-                key: hint.key.clone(),
-                record: hint.record.clone(),
-                purpose: WritePurpose::Hint,
-                floor: Hlc(0),
-                // The client was promised durability by the stand-in's fsync; it may not become less.
-                fsync: hint.counted,
-            };
-            core.request(node, &ask, kind);
-        }
-        self.flights.insert(
-            op,
-            Flight {
-                at,
-                ring: ask.ring,
-                size: Size::of(hint),
-                partition: (!hint.counted).then(|| core.partition(&hint.key)),
-                waiting: recipients,
-                deadline,
-            },
-        );
-        core.timers.insert((deadline, Timer::Op(op)));
-        if core.has(Mutant::HintRemovedBeforeAck) {
-            self.delete(core, at, Size::of(hint), Why::Delivered);
-        }
-    }
-
-    fn drop_hint(&mut self, core: &mut Core, at: HintKey, hint: &Hint, reason: &'static str) {
-        let partition = core.partition(&hint.key);
-        self.delete(core, at, Size::of(hint), Why::Dropped { reason, partition });
+    fn drop_hint(&mut self, cx: &mut Cx<'_>, at: HintKey, hint: &Hint, reason: &'static str) {
+        let partition = cx.topo.partition(&hint.key);
+        self.delete(cx, at, Size::of(hint), Why::Dropped { reason, partition });
     }
 
     /// A hint that cannot be read any more would hold up those behind it for ever. What it was about is not
     /// known but for the slot, so that all partitions of it are in doubt.
-    fn drop_corrupt(&mut self, core: &mut Core, at: HintKey) {
-        let partitions = core.view.as_ref().map_or(0, |view| view.ring.partitions());
+    fn drop_corrupt(&mut self, cx: &mut Cx<'_>, at: HintKey) {
+        let partitions = cx
+            .topo
+            .view
+            .as_ref()
+            .map_or(0, |view| view.ring.partitions());
         let first = u32::from(at.slot);
         let slot = (first..partitions).step_by(usize::from(HINT_SLOTS));
-        let doubts = slot.map(|index| (PartitionId(index as u16), at.target));
-        core.doubts.extend(doubts);
+        for index in slot {
+            let partition = PartitionId(index as u16);
+            cx.fx.notify(Notice::HintDropped(partition, at.target));
+        }
         let (reason, partition) = ("corrupt", PartitionId(u16::from(at.slot)));
         let (weight, counted) = (0, false);
         let size = Size { weight, counted };
-        self.delete(core, at, size, Why::Dropped { reason, partition });
+        self.delete(cx, at, size, Why::Dropped { reason, partition });
     }
 
-    fn delete(&mut self, core: &mut Core, at: HintKey, size: Size, why: Why) {
-        let id = core.commit(Write::HintDelete { at }, Sync::Policy);
+    fn delete(&mut self, cx: &mut Cx<'_>, at: HintKey, size: Size, why: Why) {
+        let id = cx
+            .fx
+            .commit(Owner::Handoff, Write::HintDelete { at }, Sync::Policy);
         self.commits.insert(id, Pending::Delete { at, size, why });
-    }
-
-    /// An answer to a delivery; answers whether the exchange was one of ours.
-    pub(crate) fn on_reply(
-        &mut self,
-        core: &mut Core,
-        op: OpId,
-        from: NodeId,
-        kind: &ReplyKind,
-    ) -> bool {
-        let Some(flight) = self.flights.get_mut(&op) else {
-            return false;
-        };
-        if flight.ring != core.ring_version() {
-            self.end_flight(core, op, None);
-        } else if let ReplyKind::Written { .. } = kind {
-            flight.waiting.retain(|&node| node != from);
-            if flight.waiting.is_empty() {
-                self.end_flight(core, op, Some(Why::Delivered));
-            }
-        } else if flight.waiting.contains(&from) {
-            let closed = *kind == ReplyKind::Refused(Refusal::Closed);
-            // The owners have compared their copies, or will: who acknowledged it had it on disk.
-            let reason = "closed";
-            let dropped = |partition| Why::Dropped { reason, partition };
-            let why = flight.partition.filter(|_| closed).map(dropped);
-            self.end_flight(core, op, why);
-        }
-        true
-    }
-
-    /// The timer of an exchange rang; answers whether it was one of ours.
-    pub(crate) fn on_timer(&mut self, core: &mut Core, op: OpId) -> bool {
-        let ours = self.flights.contains_key(&op);
-        if ours {
-            self.end_flight(core, op, None);
-        }
-        ours
-    }
-
-    /// A hint is done with, for the reason given; without one it is tried again later.
-    fn end_flight(&mut self, core: &mut Core, op: OpId, done: Option<Why>) {
-        let Some(flight) = self.flights.remove(&op) else {
-            return;
-        };
-        core.timers.remove(&(flight.deadline, Timer::Op(op)));
-        let node = flight.at.target;
-        let is_done = done.is_some();
-        if let Some(why) = done {
-            self.delete(core, flight.at, flight.size, why);
-        }
-        let now = core.now.mono;
-        let Some(target) = self.targets.get_mut(&node) else {
-            return;
-        };
-        if let Delivery::Flying {
-            left,
-            failed,
-            resume,
-            ..
-        } = &mut target.delivery
-        {
-            *left = left.saturating_sub(1);
-            *failed |= !is_done;
-            if *left == 0 {
-                let until = if *failed { now.plus(BACKOFF) } else { *resume };
-                target.delivery = Delivery::Backoff(until);
-                if until > now {
-                    core.timers.insert((until, Timer::Hints));
-                }
-                self.deliver(core, node);
-            }
-        }
     }
 
     /// Whether a hint is on its way to disk.
@@ -642,9 +443,9 @@ impl Hints {
         !self.commits.is_empty()
     }
 
-    fn back_off(&mut self, core: &Core, node: NodeId) {
+    fn back_off(&mut self, cx: &Cx<'_>, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
-            target.delivery = Delivery::Backoff(core.now.mono.plus(BACKOFF));
+            target.delivery = Delivery::Backoff(cx.now.mono.plus(BACKOFF));
         }
     }
 }
@@ -661,8 +462,8 @@ impl Pending {
 /// owners. While the partition
 /// moves, its target owners too: they may have covered it already, without this write, and a write that
 /// counted because of this hint may be nowhere else.
-fn recipients(core: &Core, target: NodeId, key: &RecordKey) -> Vec<NodeId> {
-    let Some(view) = core.view.as_ref() else {
+fn recipients(cx: &Cx<'_>, target: NodeId, key: &RecordKey) -> Vec<NodeId> {
+    let Some(view) = cx.topo.view.as_ref() else {
         return Vec::new();
     };
     let Some(bucket) = view.bucket(key.bucket) else {

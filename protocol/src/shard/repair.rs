@@ -12,17 +12,25 @@ use std::sync::Arc;
 
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
+use self::budgets::Budgets;
+use self::receive::is_key;
+use self::serve::{Question, Waiter};
+use self::session::Session;
 use crate::io::shard::{Event, Output, View};
-use crate::io::store::{CommitId, Found, ReadId, StateKey, StoreError, Sync, Write};
+use crate::io::store::{CommitId, Found, ReadId, StoreError};
 use crate::mutant::Mutant;
-use crate::shard::core::{Core, Timer};
-use crate::shard::gc::{Over, Wanted};
+use crate::shard::effects::Timer;
+use crate::shard::local::LocalCx;
+use crate::shard::local::floors::{Over, Wanted};
+use crate::shard::local::trees::{self, Refresher};
 use crate::shard::repair::antientropy::Schedule;
 use crate::shard::repair::transfer::{Coverage, Young};
 use crate::shard::replica::Replica;
-use crate::shard::trees::{self, Refresher};
+use crate::shard::settings::ShardSettings;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
-use crate::types::time::Mono;
+use crate::types::merkle::TreeKey;
+use crate::types::time::{Mono, Now};
 use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey};
 use crate::wire::sync::{SyncAnswer, SyncAsk, SyncBody, SyncMessage, SyncRefusal};
@@ -31,17 +39,14 @@ mod antientropy;
 mod budgets;
 mod bulk;
 mod diff;
+mod mutants;
 mod receive;
+mod save;
 mod serve;
 mod session;
 mod transfer;
 
-use self::budgets::Budgets;
-use self::receive::is_key;
-pub(crate) use self::serve::is_merged;
-use self::serve::{Question, Waiter};
 pub(crate) use self::session::Purpose;
-use self::session::Session;
 pub(crate) use self::session::{FULL, Flow, HIGHER_FLOOR};
 
 /// Sessions of anti-entropy at a time.
@@ -50,8 +55,6 @@ const COMPARES_MAX: usize = 4;
 const COVERS_MAX: usize = 8;
 /// Sessions for floors at a time.
 const FLOORS_MAX: usize = 4;
-/// Bytes of trees in one commit when the node stops.
-const SAVE_BYTES: usize = 1 << 20;
 
 /// The shard's side of anti-entropy and transfer.
 #[derive(Debug)]
@@ -67,7 +70,7 @@ pub(crate) struct Repair {
     pumping: Option<Mono>,
     saving: Saving,
     /// Sessions for floors that may be held only later.
-    nothing: BTreeSet<trees::TreeId>,
+    nothing: BTreeSet<TreeId>,
 }
 
 /// Writing the trees down for the next start.
@@ -139,18 +142,18 @@ enum Then {
 }
 
 /// What a session works with.
-pub(crate) struct Cx<'a> {
-    core: &'a mut Core,
+pub(crate) struct SessionCx<'a, 'b> {
+    local: &'a mut LocalCx<'b>,
     shared: &'a mut Shared,
     /// Copies that are still being brought over.
-    covering: &'a BTreeSet<trees::TreeId>,
+    covering: &'a BTreeSet<TreeId>,
 }
 
 /// The context, without borrowing the sessions.
 macro_rules! cx {
-    ($self:ident, $core:ident) => {
-        &mut Cx {
-            core: $core,
+    ($self:ident, $cx:ident) => {
+        &mut SessionCx {
+            local: $cx,
             shared: &mut $self.shared,
             covering: $self
                 .coverage
@@ -161,8 +164,7 @@ macro_rules! cx {
 }
 
 impl Repair {
-    pub(crate) fn new(core: &Core) -> Self {
-        let settings = &core.settings;
+    pub(crate) fn new(settings: &ShardSettings, now: Now) -> Self {
         Self {
             shared: Shared {
                 refresher: Refresher::default(),
@@ -172,7 +174,7 @@ impl Repair {
             },
             sessions: BTreeMap::new(),
             waiters: Vec::new(),
-            schedule: Schedule::new(core),
+            schedule: Schedule::new(settings, now),
             coverage: None,
             young: Young::default(),
             ring: RingVersion(0),
@@ -184,7 +186,7 @@ impl Repair {
 
     // ---- what happens
 
-    pub(crate) fn on_message(&mut self, core: &mut Core, (from, message): (NodeId, SyncMessage)) {
+    pub(crate) fn on_message(&mut self, cx: &mut LocalCx<'_>, from: NodeId, message: SyncMessage) {
         let SyncMessage {
             session,
             number,
@@ -193,22 +195,20 @@ impl Repair {
             floor,
             body,
         } = message;
-        if usize::from(partition.0) & (usize::from(core.settings.count) - 1)
-            != usize::from(core.settings.index)
-        {
+        if !cx.topo.is_in_shard(partition) {
             return;
         }
         match body {
             SyncBody::Ask { remaining_us, ask } => {
-                if ring > core.ring_version() {
+                if ring > cx.topo.ring_version() {
                     let version = torc_ring::ConfigVersion(ring.0);
-                    core.out.push_back(Output::NewerConfig(from, version));
+                    cx.fx.emit(Output::NewerConfig(from, version));
                 }
                 match ask {
-                    SyncAsk::Verified { age_us } if ring == core.ring_version() => {
-                        self.schedule.verified(core, (partition, from), age_us);
+                    SyncAsk::Verified { age_us } if ring == cx.topo.ring_version() => {
+                        self.schedule.verified(cx, (partition, from), age_us);
                     }
-                    SyncAsk::Doubt { node } => self.schedule.doubt(core.now, (partition, node)),
+                    SyncAsk::Doubt { node } => self.schedule.doubt(cx.now, (partition, node)),
                     _ => {}
                 }
                 let question = Question {
@@ -222,21 +222,18 @@ impl Repair {
                     ask,
                 };
                 if let Some(bucket) = question.ask.bucket()
-                    && ring == core.ring_version()
-                    && core.owns_both((bucket, partition), from)
+                    && ring == cx.topo.ring_version()
+                    && cx.topo.owns_both((bucket, partition), from)
                 {
-                    core.floors.hear((bucket, partition), from, floor);
+                    cx.floors.hear((bucket, partition), from, floor);
                 }
-                serve::on_question(cx!(self, core), &mut self.waiters, question);
+                serve::on_question(cx!(self, cx), &mut self.waiters, question);
             }
             SyncBody::Answer(answer) => {
                 if let SyncAnswer::Refused(SyncRefusal::RingVersion { config }) = &answer
-                    && core
-                        .view
-                        .as_ref()
-                        .is_none_or(|view| view.config.version < *config)
+                    && cx.topo.is_behind(*config)
                 {
-                    core.out.push_back(Output::NewerConfig(from, *config));
+                    cx.fx.emit(Output::NewerConfig(from, *config));
                 }
                 if answer == SyncAnswer::Noted {
                     self.schedule.noted(session, from);
@@ -246,73 +243,72 @@ impl Repair {
                     .get(&session)
                     .is_some_and(|session| session.peer == from)
                 {
-                    self.drive(core, session, |session, cx| {
-                        session.on_answer(cx, (number, floor), answer)
+                    self.drive(cx, session, |session, cx| {
+                        session.on_answer(cx, number, floor, answer)
                     });
                 }
             }
         }
-        self.go_on(core);
+        self.go_on(cx);
     }
 
-    /// The disk answered; hands the result back when it was no question of ours.
+    /// Handles the result of a read.
     pub(crate) fn on_read(
         &mut self,
-        core: &mut Core,
-        (id, result): (ReadId, Result<Found, StoreError>),
-    ) -> Option<Result<Found, StoreError>> {
+        cx: &mut LocalCx<'_>,
+        id: ReadId,
+        result: Result<Found, StoreError>,
+    ) {
         if let Some(reader) = self.shared.reads.remove(&id) {
             let push = matches!(reader, Reader::Push(_));
             match reader {
-                Reader::Answer(asker) => serve::on_read(cx!(self, core), &asker, result),
+                Reader::Answer(asker) => serve::on_read(cx!(self, cx), &asker, result),
                 Reader::Ours(session) | Reader::Push(session) => {
-                    self.drive(core, session, |session, cx| {
-                        session.on_read(cx, push, result)
-                    });
+                    self.drive(cx, session, |session, cx| session.on_read(cx, push, result));
                 }
             }
-            self.go_on(core);
-            return None;
+            self.go_on(cx);
+            return;
         }
-        let Some(bytes) = self.shared.refresher.on_read(core, id, &result) else {
-            return Some(result);
+        let Some(bytes) = self.shared.refresher.on_read(cx, id, &result) else {
+            return;
         };
-        let budget = self.shared.budgets.reading(core);
-        budget.take(bytes, core.now.mono);
-        self.go_on(core);
-        None
+        let budget = self.shared.budgets.reading(cx);
+        budget.take(bytes, cx.now.mono);
+        self.go_on(cx);
     }
 
-    /// A commit ended; answers whether it was one of ours.
+    /// Handles the result of a commit.
     pub(crate) fn on_committed(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         replica: &mut Replica,
-        (id, result): (CommitId, Result<(), StoreError>),
-    ) -> bool {
+        id: CommitId,
+        result: Result<(), StoreError>,
+    ) {
         if let Saving::Writing(commits) = &mut self.saving
             && commits.remove(&id)
         {
             if commits.is_empty() {
                 self.saving = Saving::Done;
             }
-            return true;
+            return;
         }
         if let Some(coverage) = &mut self.coverage
-            && coverage.on_committed(core, id, result.is_ok())
+            && coverage.on_committed(cx, id, result.is_ok())
         {
-            return true;
+            return;
         }
         let Some(storing) = self.shared.commits.remove(&id) else {
-            return false;
+            return;
         };
         for (key, digest) in &storing.keys {
             if matches!(storing.then, Then::Filling(_)) && result.is_ok() {
-                trees::filled(core, key, digest);
+                trees::filled(cx, key, digest);
             } else {
-                trees::wrote(core, key);
+                trees::wrote(cx, key);
             }
-            replica.fire(core, key, Some(*digest));
+            replica.fire(cx, key, Some(*digest));
         }
         if result.is_ok() {
             if let Some(coverage) = &mut self.coverage
@@ -320,7 +316,7 @@ impl Repair {
             {
                 coverage.bytes += storing.bytes;
             }
-            core.event(Event::Synced {
+            cx.fx.event(Event::Synced {
                 from: storing.from,
                 keys: storing.keys.len() as u64,
                 bytes: storing.bytes,
@@ -329,46 +325,44 @@ impl Repair {
         }
         if result == Err(StoreError::Full) {
             for (key, digest) in &storing.keys {
-                core.note_full(core.tree_of(key), digest.version.hlc);
+                cx.note_full(cx.topo.tree_of(key), digest.version.hlc);
             }
         }
-        let holds = storing.ring == core.ring_version();
+        let holds = storing.ring == cx.topo.ring_version();
         match storing.then {
             Then::Answer(asker) if holds => {
                 let answer = match result {
                     Ok(()) => SyncAnswer::Stored,
                     Err(_) => SyncAnswer::Refused(SyncRefusal::Failed),
                 };
-                asker.answer(core, answer);
+                asker.answer(cx, answer);
             }
             Then::Session(session) | Then::Filling(session) if holds => {
-                self.drive(core, session, |session, cx| session.on_stored(cx, result));
+                self.drive(cx, session, |session, cx| session.on_stored(cx, result));
             }
             Then::Answer(_) | Then::Session(_) | Then::Filling(_) => {}
         }
-        self.go_on(core);
-        true
+        self.go_on(cx);
     }
 
-    /// The timer of an exchange rang; answers whether it was one of ours.
-    pub(crate) fn on_timer(&mut self, core: &mut Core, id: OpId) -> bool {
+    /// Handles a session's timer.
+    pub(crate) fn on_timer(&mut self, cx: &mut LocalCx<'_>, id: OpId) {
         if !self.sessions.contains_key(&id) {
-            return false;
+            return;
         }
-        self.drive(core, id, Session::on_timer);
-        self.go_on(core);
-        true
+        self.drive(cx, id, Session::on_timer);
+        self.go_on(cx);
     }
 
     /// Trees that waited for their budget may be read on.
-    pub(crate) fn on_pump(&mut self, core: &mut Core) {
+    pub(crate) fn on_pump(&mut self, cx: &mut LocalCx<'_>) {
         self.pumping = None;
-        self.go_on(core);
+        self.go_on(cx);
     }
 
     /// Another config holds than `before`. Sessions of an older ring version are over.
-    pub(crate) fn on_config(&mut self, core: &mut Core, before: Option<&Arc<View>>) {
-        let ring = core.ring_version();
+    pub(crate) fn on_config(&mut self, cx: &mut LocalCx<'_>, before: Option<&Arc<View>>) {
+        let ring = cx.topo.ring_version();
         let stale: Vec<OpId> = self
             .sessions
             .iter()
@@ -376,60 +370,61 @@ impl Repair {
             .map(|(&id, _)| id)
             .collect();
         for id in stale {
-            self.drive(core, id, |_, _| Flow::Failed("ring_version"));
+            self.drive(cx, id, |_, _| Flow::Failed("ring_version"));
         }
         self.waiters.retain(|waiter| waiter.ring() == ring);
         if ring > self.ring {
             self.coverage = None;
         } else if let Some(coverage) = &mut self.coverage {
-            coverage.forget_buckets(core);
+            coverage.forget_buckets(cx);
         }
-        let Some(view) = core.view.clone() else {
+        let Some(view) = cx.topo.view.clone() else {
             return;
         };
-        core.tree_key
-            .get_or_insert_with(|| crate::types::merkle::TreeKey::new(&view.config.secret));
-        let node = core.node();
-        core.trees
+        cx.trees
+            .key
+            .get_or_insert_with(|| TreeKey::new(&view.config.secret));
+        let node = cx.topo.node();
+        cx.trees
             .retain(|(bucket, partition)| view.keeps(node, bucket, partition));
-        self.shared.refresher.drop_others(&core.trees);
-        self.young.on_config(core, &view, before);
-        self.schedule.rebuild(core);
+        self.shared.refresher.drop_others(cx.trees);
+        self.young.on_config(cx, &view, before);
+        self.schedule.rebuild(cx);
         if before.is_none() {
-            self.schedule.doubt_at_start(core);
+            self.schedule.doubt_at_start(cx);
         }
-        self.go_on(core);
+        self.go_on(cx);
     }
 
     /// Peers came back, or went.
-    pub(crate) fn on_liveness(&mut self, core: &mut Core, before: &BTreeSet<NodeId>) {
-        let back = before.iter().filter(|node| !core.dead.contains(node));
+    pub(crate) fn on_liveness(&mut self, cx: &mut LocalCx<'_>, before: &BTreeSet<NodeId>) {
+        let back = before.iter().filter(|node| !cx.topo.dead.contains(node));
         for &node in back {
-            self.schedule.doubt_node(core.now, node);
+            self.schedule.doubt_node(cx.now, node);
         }
+    }
+
+    pub(crate) fn on_hint_dropped(&mut self, partition: PartitionId, target: NodeId) {
+        self.schedule.dropped_hints.insert((partition, target));
+    }
+
+    pub(crate) fn on_client_latency(&mut self, now: Mono, micros: u64) {
+        self.shared.budgets.foreground.observe(now, micros);
     }
 
     /// Somebody wants everything compared soon.
-    pub(crate) fn on_wish(&mut self, core: &mut Core) {
-        self.schedule.doubt_all(core.now);
-        self.go_on(core);
+    pub(crate) fn on_wish(&mut self, cx: &mut LocalCx<'_>) {
+        self.schedule.doubt_all(cx.now);
+        self.go_on(cx);
     }
 
-    pub(crate) fn housekeeping(&mut self, core: &mut Core) {
-        self.schedule.housekeeping(core);
+    pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
+        self.schedule.housekeeping(cx);
         if let Some(coverage) = &mut self.coverage {
-            coverage.report(core);
+            coverage.report(cx);
         }
-        self.schedule.scrub(core, &mut self.shared.refresher);
-        self.go_on(core);
-    }
-
-    /// Nothing comes any more: the trees are written down when no write is on its way.
-    pub(crate) fn save(&mut self, core: &mut Core) {
-        core.closing = true;
-        if matches!(self.saving, Saving::No) {
-            self.saving = Saving::Wanted;
-        }
+        self.schedule.scrub(cx, &mut self.shared.refresher);
+        self.go_on(cx);
     }
 
     /// Whether nothing of it is on its way to disk.
@@ -444,93 +439,61 @@ impl Repair {
             .any(|storing| storing.ring < ring)
     }
 
-    /// Whether the trees that were to be written down are not yet.
-    pub(crate) fn is_saving(&self) -> bool {
-        matches!(self.saving, Saving::Wanted | Saving::Writing(_))
-    }
-
     // ---- what follows
 
     /// What has come to be possible: called whenever something happened. `others_write` says that records or floors
     /// are on their way to disk of which this does not know.
-    pub(crate) fn settle(&mut self, core: &mut Core, replica: &mut Replica, others_write: bool) {
-        if core.is_settled() && self.ring < core.ring_version() {
-            self.ring = core.ring_version();
-            self.coverage = Coverage::new(core);
-            self.go_on(core);
+    pub(crate) fn settle(&mut self, cx: &mut LocalCx<'_>, replica: &Replica, others_write: bool) {
+        if cx.topo.is_settled() && self.ring < cx.topo.ring_version() {
+            self.ring = cx.topo.ring_version();
+            self.coverage = Coverage::new(cx);
+            self.go_on(cx);
         }
-        if !core.floors.wanted.is_empty() {
-            self.go_on(core);
+        if !cx.floors.wanted.is_empty() {
+            self.go_on(cx);
         }
         // The closes that it waited for may be known by now.
         if let Some(coverage) = &mut self.coverage {
-            coverage.announce(core);
+            coverage.announce(cx);
         }
         let writes = others_write || replica.has_writes() || self.has_writes();
-        let rests = !writes || core.has(Mutant::TreesSavedEarly);
+        let rests = !writes || cx.topo.has(Mutant::TreesSavedEarly);
         if matches!(self.saving, Saving::Wanted) && rests {
-            self.write_trees(core);
+            self.write_trees(cx);
         }
-    }
-
-    fn write_trees(&mut self, core: &mut Core) {
-        let mut commits = BTreeSet::new();
-        let mut writes = Vec::new();
-        let mut bytes = 0;
-        let trees: Vec<_> = core.trees.encode().collect();
-        for ((bucket, partition), value) in trees {
-            bytes += value.len() + 64;
-            let key = StateKey::Tree(bucket, partition);
-            writes.push(Write::StatePut { key, value });
-            if bytes >= SAVE_BYTES {
-                let batch = std::mem::take(&mut writes);
-                commits.insert(core.commit_all(batch, Sync::Policy));
-                bytes = 0;
-            }
-        }
-        if !writes.is_empty() {
-            commits.insert(core.commit_all(writes, Sync::Fsync));
-        }
-        self.saving = if commits.is_empty() {
-            Saving::Done
-        } else {
-            Saving::Writing(commits)
-        };
     }
 
     /// Lets a session take a step; when it is over, keeps the books.
     fn drive(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         id: OpId,
-        step: impl FnOnce(&mut Session, &mut Cx<'_>) -> Flow,
+        step: impl FnOnce(&mut Session, &mut SessionCx<'_, '_>) -> Flow,
     ) {
         let Some(mut session) = self.sessions.remove(&id) else {
             return;
         };
-        let flow = step(&mut session, cx!(self, core));
+        let flow = step(&mut session, cx!(self, cx));
         if flow == Flow::Going {
             self.sessions.insert(id, session);
             return;
         }
-        session.disarm(cx!(self, core));
+        session.disarm(cx!(self, cx));
         self.shared
             .reads
             .retain(|_, reader| reader.session() != Some(id));
         let pair = (session.partition, session.peer);
         let ok = flow == Flow::Over;
         if let Some(bucket) = session.fills().filter(|_| !ok) {
-            core.trees.stop_counting((bucket, session.partition));
+            cx.trees.stop_counting((bucket, session.partition));
         }
         if session.purpose == Purpose::Cover {
             for &bucket in &session.buckets {
-                core.floors.covering.remove(&(bucket, session.partition));
+                cx.floors.covering.remove(&(bucket, session.partition));
             }
         }
         match session.purpose {
-            Purpose::Compare => self
-                .schedule
-                .ended(core, pair, ok.then_some(session.started)),
+            Purpose::Compare => self.schedule.ended(cx, pair, ok.then_some(session.started)),
             Purpose::Floor(why) => {
                 if let Some(&bucket) = session.buckets.first() {
                     let wanted = Wanted {
@@ -539,19 +502,19 @@ impl Repair {
                         peer: session.peer,
                     };
                     let found = ok.then_some(session.doom);
-                    core.floors.over.push_back(Over { wanted, found });
+                    cx.floors.over.push_back(Over { wanted, found });
                 }
             }
             Purpose::Cover => {
                 if let Some(coverage) = &mut self.coverage
                     && session.ring == self.ring
                 {
-                    coverage.ended(core, pair, &session.buckets, flow);
+                    coverage.ended(cx, pair, &session.buckets, flow);
                 }
             }
         }
         if let Flow::Failed(reason) = flow {
-            core.event(Event::SyncFailed {
+            cx.fx.event(Event::SyncFailed {
                 peer: session.peer,
                 partition: session.partition,
                 reason,
@@ -560,26 +523,26 @@ impl Repair {
     }
 
     /// Begins what may begin, reads trees on, and tells who waited for them.
-    fn go_on(&mut self, core: &mut Core) {
-        self.shared.budgets.keep_pace(core);
+    fn go_on(&mut self, cx: &mut LocalCx<'_>) {
+        self.shared.budgets.keep_pace(cx);
         loop {
-            self.begin_sessions(core);
-            let budget = self.shared.budgets.reading(core);
-            let wait = self.shared.refresher.pump(core, budget);
+            self.begin_sessions(cx);
+            let budget = self.shared.budgets.reading(cx);
+            let wait = self.shared.refresher.pump(cx, budget);
             if let Some(wait) = wait
                 && self.pumping.is_none()
             {
-                let at = core.now.mono.plus(wait);
+                let at = cx.now.mono.plus(wait);
                 self.pumping = Some(at);
-                core.timers.insert((at, Timer::Trees));
+                cx.fx.schedule(at, Timer::Trees);
             }
             let ended = self.shared.refresher.take_ended();
             if ended.is_empty() {
                 return;
             }
             for ended in ended {
-                self.schedule.on_tree(core, &ended);
-                serve::on_tree(cx!(self, core), &mut self.waiters, &ended);
+                self.schedule.on_tree(cx, &ended);
+                serve::on_tree(cx!(self, cx), &mut self.waiters, &ended);
                 let waiting: Vec<OpId> = self
                     .sessions
                     .iter()
@@ -587,14 +550,14 @@ impl Repair {
                     .map(|(&id, _)| id)
                     .collect();
                 for id in waiting {
-                    self.drive(core, id, |session, cx| session.on_tree(cx, &ended));
+                    self.drive(cx, id, |session, cx| session.on_tree(cx, &ended));
                 }
             }
         }
     }
 
-    fn begin_sessions(&mut self, core: &mut Core) {
-        if !core.may_tend() || self.ring != core.ring_version() {
+    fn begin_sessions(&mut self, cx: &mut LocalCx<'_>) {
+        if !cx.topo.may_tend() || self.ring != cx.topo.ring_version() {
             return;
         }
         loop {
@@ -608,12 +571,12 @@ impl Repair {
                     let busy: BTreeSet<PartitionId> = running(Purpose::Cover)
                         .map(|session| session.partition)
                         .collect();
-                    coverage.next(core, &busy)
+                    coverage.next(cx, &busy)
                 }
                 _ => None,
             };
             if let Some((pair, buckets)) = cover {
-                self.begin(core, (Purpose::Cover, pair), buckets);
+                self.begin(cx, Purpose::Cover, pair, buckets);
                 continue;
             }
             let floors = self
@@ -621,41 +584,52 @@ impl Repair {
                 .values()
                 .filter(|session| matches!(session.purpose, Purpose::Floor(_)));
             if floors.count() < FLOORS_MAX
-                && let Some(Wanted { why, tree, peer }) = core.floors.wanted.pop_front()
+                && let Some(Wanted { why, tree, peer }) = cx.floors.wanted.pop_front()
             {
                 let pair = (tree.1, peer);
-                self.begin(core, (Purpose::Floor(why), pair), vec![tree.0]);
+                self.begin(cx, Purpose::Floor(why), pair, vec![tree.0]);
                 continue;
             }
             if running(Purpose::Compare).count() >= COMPARES_MAX {
                 return;
             }
-            let Some((pair, buckets)) = self.schedule.next(core) else {
+            let Some((pair, buckets)) = self.schedule.next(cx) else {
                 return;
             };
-            self.begin(core, (Purpose::Compare, pair), buckets);
+            self.begin(cx, Purpose::Compare, pair, buckets);
         }
     }
 
     fn begin(
         &mut self,
-        core: &mut Core,
-        (purpose, (partition, peer)): (Purpose, (PartitionId, NodeId)),
+        cx: &mut LocalCx<'_>,
+        purpose: Purpose,
+        pair: antientropy::PairId,
         buckets: Vec<BucketId>,
     ) {
-        let what = (purpose, peer, partition);
+        let (partition, peer) = pair;
         // Whoever comes first brings the records; what a rebuild has brought need not come again.
         let mut young = self.young.take(partition, &buckets);
         if purpose == Purpose::Cover {
             let trees = buckets.iter().map(|&bucket| (bucket, partition));
-            core.floors.covering.extend(trees);
+            cx.floors.covering.extend(trees);
         } else {
             young.clear();
         }
-        let session = Session::new(cx!(self, core), what, buckets, &young);
+        let session = Session::new(cx!(self, cx), purpose, peer, partition, buckets, &young);
         let id = session.id;
         self.sessions.insert(id, session);
-        self.drive(core, id, Session::begin);
+        self.drive(cx, id, Session::begin);
+    }
+}
+
+impl Reader {
+    /// The session that it is of.
+    fn session(&self) -> Option<OpId> {
+        match self {
+            Self::Ours(id) | Self::Push(id) => Some(*id),
+            Self::Answer(_) => None,
+        }
     }
 }
 
@@ -663,12 +637,12 @@ impl Repair {
 mod tests {
     use super::*;
 
-    use crate::fixture::node_two;
+    use crate::fixture::local_cx;
 
     #[test]
     fn what_is_on_its_way_to_disk_is_known_by_its_ring_version() {
-        let core = node_two(3);
-        let mut repair = Repair::new(&core);
+        let cx = local_cx(3);
+        let mut repair = Repair::new(&cx.topo.settings, cx.now);
         assert!(!repair.has_writes() && !repair.has_commits_below(RingVersion(9)));
         let storing = Storing {
             ring: RingVersion(3),

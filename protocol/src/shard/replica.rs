@@ -2,7 +2,7 @@
 //!
 //! Invariants: an ack or an answer leaves only after the commit or read that it speaks of; it carries the
 //! ring version at which the work was accepted. A write reads nothing first unless a newer version may be
-//! there: [`Core::newest`] bounds from above every version stored under a hash of its key, so that a version
+//! there: [`LocalCx::newest`] bounds from above every version stored under a hash of its key, so that a version
 //! above it is certainly the newest, and the ack can say so.
 
 use std::collections::BTreeMap;
@@ -10,13 +10,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use torc_ring::{NodeId, RingVersion};
 
+use crate::conflict;
 use crate::io::shard::Event;
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
 use crate::mutant::Mutant;
-use crate::shard::core::Core;
-use crate::shard::trees::{self, TreeId};
+use crate::shard::effects::Owner;
+use crate::shard::local::LocalCx;
+use crate::shard::local::trees::{self};
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
-use crate::types::record::{Kind, Outline, Record};
+use crate::types::record::{Outline, Record};
 use crate::types::time::{Mono, SECOND};
 use crate::types::version::{Digest, Version};
 use crate::wire::Blob;
@@ -24,6 +27,9 @@ use crate::wire::message::{
     Cursor, ListEntry, Listed, OpId, RecordKey, Refusal, ReplyKind, Request, RequestKind,
     WritePurpose,
 };
+
+pub(crate) mod early;
+mod mutants;
 
 /// Questions to the disk that may be open at a time; more are refused.
 const READS_MAX: usize = 1 << 14;
@@ -38,8 +44,7 @@ pub(crate) struct Replica {
     watches: BTreeMap<RecordKey, Vec<Watch>>,
     watch_count: usize,
     /// What a deliberate bug answers too early.
-    #[cfg(feature = "mutants")]
-    early: BTreeMap<RecordKey, Record>,
+    mutant: mutants::Uncommitted,
 }
 
 /// Who is to be answered.
@@ -107,13 +112,12 @@ impl Replica {
             commits: BTreeMap::new(),
             watches: BTreeMap::new(),
             watch_count: 0,
-            #[cfg(feature = "mutants")]
-            early: BTreeMap::new(),
+            mutant: mutants::Uncommitted::default(),
         }
     }
 
     /// A coordinator asks.
-    pub(crate) fn on_request(&mut self, core: &mut Core, node: NodeId, request: Request) {
+    pub(crate) fn on_request(&mut self, cx: &mut LocalCx<'_>, node: NodeId, request: Request) {
         let Request {
             op,
             ring,
@@ -121,7 +125,7 @@ impl Replica {
             trace,
             kind,
         } = request;
-        let deadline = core.now.mono.plus(u64::from(remaining_us));
+        let deadline = cx.now.mono.plus(u64::from(remaining_us));
         let from = From {
             node,
             op,
@@ -131,11 +135,11 @@ impl Replica {
         };
         let name = name_of(&kind);
         if self.reads.len() >= READS_MAX {
-            refuse(core, &from, name, Refusal::Overloaded);
+            refuse(cx, &from, name, Refusal::Overloaded);
             return;
         }
-        if let Err(refusal) = admit(core, &from, &kind) {
-            refuse(core, &from, name, refusal);
+        if let Err(refusal) = admit(cx, &from, &kind) {
+            refuse(cx, &from, name, refusal);
             return;
         }
         match kind {
@@ -153,30 +157,22 @@ impl Replica {
                     fsync,
                     floor,
                 };
-                self.write(core, from, why);
+                self.write(cx, from, why);
             }
             RequestKind::Read { key, digest_only } => {
-                #[cfg(feature = "mutants")]
-                if let Some(record) = self.early.get(&key) {
-                    let digest = Some(record.digest());
-                    let kind = if digest_only {
-                        ReplyKind::Digest { digest }
-                    } else {
-                        let record = Some(record.clone());
-                        ReplyKind::Full { record }
-                    };
-                    accept(core, &from, name, kind);
-                    return;
+                if let Some(kind) = self.mutant.read(&key, digest_only) {
+                    return accept(cx, &from, name, kind);
                 }
-                let tree = core.tree_of(&key);
+                let tree = cx.topo.tree_of(&key);
                 self.look(
-                    core,
+                    cx,
                     from,
                     Why::Read { digest_only },
-                    (tree, Query::Record(key)),
+                    tree,
+                    Query::Record(key),
                 );
             }
-            RequestKind::Watch { key, known } => self.watch(core, &from, &key, known),
+            RequestKind::Watch { key, known } => self.watch(cx, &from, &key, known),
             RequestKind::List {
                 bucket,
                 partition,
@@ -184,7 +180,8 @@ impl Replica {
                 prefix,
                 limit,
             } => {
-                let bits = core
+                let bits = cx
+                    .topo
                     .view
                     .as_ref()
                     .map_or(0, |view| view.config.partition_bits);
@@ -196,15 +193,15 @@ impl Replica {
                     prefix: prefix.0,
                     limit: limit.clamp(1, LIST_MAX) as usize,
                 };
-                self.look(core, from, Why::List, ((bucket, partition), query));
+                self.look(cx, from, Why::List, (bucket, partition), query);
             }
             // The shard hands these to its hints; none comes here.
-            RequestKind::StandIn { .. } => refuse(core, &from, name, Refusal::NotOwner),
+            RequestKind::StandIn { .. } => refuse(cx, &from, name, Refusal::NotOwner),
         }
     }
 
     /// Commits at once when the version is certainly the newest, else looks first.
-    fn write(&mut self, core: &mut Core, from: From, why: Why) {
+    fn write(&mut self, cx: &mut LocalCx<'_>, from: From, why: Why) {
         let Why::BeforeWrite {
             key,
             record,
@@ -215,10 +212,17 @@ impl Replica {
         else {
             return;
         };
-        let tree = core.tree_of(&key);
-        let version = record.version();
-        if core.newest.is_above(&key, &record) {
-            self.commit(core, from, (key, record), (purpose, fsync, version));
+        let tree = cx.topo.tree_of(&key);
+        let stored = record.version();
+        if cx.newest.is_above(&key, &record) {
+            let commit = Commit {
+                from,
+                key,
+                digest: record.digest(),
+                stored,
+                purpose,
+            };
+            self.commit(cx, commit, record, fsync);
         } else {
             let query = Query::Record(key.clone());
             let why = Why::BeforeWrite {
@@ -228,13 +232,13 @@ impl Replica {
                 fsync,
                 floor,
             };
-            self.look(core, from, why, (tree, query));
+            self.look(cx, from, why, tree, query);
         }
     }
 
-    fn look(&mut self, core: &mut Core, from: From, why: Why, (tree, query): (TreeId, Query)) {
-        let id = core.read(query.clone());
-        let floor = core.floors.floor(tree);
+    fn look(&mut self, cx: &mut LocalCx<'_>, from: From, why: Why, tree: TreeId, query: Query) {
+        let id = cx.fx.read(Owner::Replica, query.clone());
+        let floor = cx.floors.floor(tree);
         self.reads.insert(
             id,
             Read {
@@ -247,46 +251,20 @@ impl Replica {
         );
     }
 
-    fn commit(
-        &mut self,
-        core: &mut Core,
-        from: From,
-        (key, record): (RecordKey, Record),
-        (purpose, fsync, stored): (WritePurpose, bool, Version),
-    ) {
-        let fsync = fsync && !core.has(Mutant::FsyncUnheard);
+    fn commit(&mut self, cx: &mut LocalCx<'_>, commit: Commit, record: Record, fsync: bool) {
+        let fsync = fsync && !cx.topo.has(Mutant::FsyncUnheard);
         let sync = if fsync { Sync::Fsync } else { Sync::Policy };
-        let digest = record.digest();
-        #[cfg(feature = "mutants")]
-        if core.has(Mutant::ServesUncommitted) {
-            self.early.insert(key.clone(), record.clone());
-        }
-        if core.has(Mutant::AckBeforeCommit) {
-            accept(
-                core,
-                &from,
-                purpose_name(purpose),
-                ReplyKind::Written { stored },
-            );
-        }
-        core.floors.touch(core.tree_of(&key), &key, &record);
-        let id = core.commit(Write::merge(key.clone(), record), sync);
-        self.commits.insert(
-            id,
-            Commit {
-                from,
-                key,
-                digest,
-                stored,
-                purpose,
-            },
-        );
+        self.mutant.before_commit(cx, &commit, &record);
+        let key = commit.key.clone();
+        cx.floors.touch(cx.topo.tree_of(&key), &key, &record);
+        let id = cx.commit(Owner::Replica, vec![Write::merge(key, record)], sync);
+        self.commits.insert(id, commit);
     }
 
-    /// The disk answered a read; hands the result back when it was not asked for here.
+    /// Handles the result of a read.
     pub(crate) fn on_read(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         id: ReadId,
         result: Result<Found, StoreError>,
     ) {
@@ -301,23 +279,23 @@ impl Replica {
             return;
         };
         let name = why.name();
-        if from.ring != core.ring_version() && !core.has(Mutant::ServesAcrossRings) {
-            refuse(core, &from, name, stale(core));
+        if from.ring != cx.topo.ring_version() && !cx.topo.has(Mutant::ServesAcrossRings) {
+            refuse(cx, &from, name, stale(cx));
             return;
         }
-        if core.now.mono >= from.deadline {
-            refuse(core, &from, name, Refusal::Expired);
+        if cx.now.mono >= from.deadline {
+            refuse(cx, &from, name, Refusal::Expired);
             return;
         }
-        if floor != core.floors.floor(tree) {
+        if floor != cx.floors.floor(tree) {
             // What the disk held below the old floor says nothing at the new one.
-            self.look(core, from, why, (tree, query));
+            self.look(cx, from, why, tree, query);
             return;
         }
         match (result, why) {
-            (Err(error), _) => refuse(core, &from, name, refusal_of(error)),
+            (Err(error), _) => refuse(cx, &from, name, refusal_of(error)),
             (Ok(Found::Record(found)), Why::Read { digest_only }) => {
-                let found = core.alive(tree, found);
+                let found = cx.alive(tree, found);
                 let kind = if digest_only {
                     ReplyKind::Digest {
                         digest: found.as_ref().map(Record::digest),
@@ -325,7 +303,7 @@ impl Replica {
                 } else {
                     ReplyKind::Full { record: found }
                 };
-                accept_at(core, (&from, tree), name, kind);
+                accept_at(cx, &from, tree, name, kind);
             }
             (
                 Ok(Found::Record(found)),
@@ -338,35 +316,41 @@ impl Replica {
                 },
             ) => {
                 let before = found.as_ref().map(Record::digest);
-                let covered = before
-                    .filter(|digest| *digest >= record.digest() && record.kind() != Kind::Siblings);
+                let covered = before.filter(|digest| conflict::supersedes(*digest, &record));
                 // What is there already may not be fsynced, so a write that asks for an fsync is committed.
                 if let (Some(digest), false) = (covered, fsync) {
                     accept(
-                        core,
+                        cx,
                         &from,
                         name,
                         ReplyKind::Written {
                             stored: digest.version,
                         },
                     );
-                } else if let Err(refusal) = admit_write(core, tree, &record, (purpose, floor)) {
-                    refuse(core, &from, name, refusal);
+                } else if let Err(refusal) = admit_write(cx, tree, &record, purpose, floor) {
+                    refuse(cx, &from, name, refusal);
                 } else {
                     let stored = covered.map_or(record.version(), |digest| digest.version);
-                    self.commit(core, from, (key, record), (purpose, fsync, stored));
+                    let commit = Commit {
+                        from,
+                        key,
+                        digest: record.digest(),
+                        stored,
+                        purpose,
+                    };
+                    self.commit(cx, commit, record, fsync);
                 }
             }
             (Ok(Found::Record(found)), Why::Watch { key, known }) => {
-                let found = core.alive(tree, found);
+                let found = cx.alive(tree, found);
                 if found.as_ref().map(Record::digest) != known {
-                    self.fire(core, &key, found.as_ref().map(Record::digest));
+                    self.fire(cx, &key, found.as_ref().map(Record::digest));
                 }
             }
             (Ok(Found::List { entries, reached }), Why::List) => {
                 let entries = entries
                     .into_iter()
-                    .filter(|(_, outline)| !core.floors.is_dead(tree, outline.dead_at))
+                    .filter(|(_, outline)| !cx.floors.is_dead(tree, outline.dead_at))
                     .map(|(key, outline)| list_entry(key, &outline))
                     .collect();
                 let reached = reached.map(|(token, key)| Cursor {
@@ -374,38 +358,38 @@ impl Replica {
                     key: Blob(key),
                 });
                 accept_at(
-                    core,
-                    (&from, tree),
+                    cx,
+                    &from,
+                    tree,
                     name,
                     ReplyKind::Listed(Listed { entries, reached }),
                 );
             }
-            (Ok(_), _) => refuse(core, &from, name, Refusal::Storage),
+            (Ok(_), _) => refuse(cx, &from, name, Refusal::Storage),
         }
     }
 
-    /// A commit ended; answers whether it was one of ours.
+    /// Handles the result of a commit.
     pub(crate) fn on_committed(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         id: CommitId,
         result: Result<(), StoreError>,
-    ) -> bool {
+    ) {
         let Some(commit) = self.commits.remove(&id) else {
-            return false;
+            return;
         };
-        trees::wrote(core, &commit.key);
-        #[cfg(feature = "mutants")]
-        self.early.remove(&commit.key);
+        trees::wrote(cx, &commit.key);
+        self.mutant.after_commit(&commit.key);
         let name = purpose_name(commit.purpose);
         if result == Err(StoreError::Full) {
-            core.note_full(core.tree_of(&commit.key), commit.digest.version.hlc);
+            cx.note_full(cx.topo.tree_of(&commit.key), commit.digest.version.hlc);
         }
         match result {
             Ok(()) => {
                 // The ack speaks of the ring version under which the write was accepted.
                 accept(
-                    core,
+                    cx,
                     &commit.from,
                     name,
                     ReplyKind::Written {
@@ -413,15 +397,14 @@ impl Replica {
                     },
                 );
                 if commit.purpose != WritePurpose::Client {
-                    core.event(Event::Repaired {
+                    cx.fx.event(Event::Repaired {
                         purpose: commit.purpose,
                     });
                 }
-                self.fire(core, &commit.key, Some(commit.digest));
+                self.fire(cx, &commit.key, Some(commit.digest));
             }
-            Err(error) => refuse(core, &commit.from, name, refusal_of(error)),
+            Err(error) => refuse(cx, &commit.from, name, refusal_of(error)),
         }
-        true
     }
 
     /// Whether a write accepted under a ring version below this one is still on its way to disk.
@@ -438,12 +421,12 @@ impl Replica {
                 .any(|read| matches!(read.why, Why::BeforeWrite { .. }))
     }
 
-    fn watch(&mut self, core: &mut Core, from: &From, key: &RecordKey, known: Option<Digest>) {
+    fn watch(&mut self, cx: &mut LocalCx<'_>, from: &From, key: &RecordKey, known: Option<Digest>) {
         // Nothing of the message is to stay in memory for as long as the watch lasts.
         let (key, trace) = (key.detached(), Bytes::copy_from_slice(&from.trace));
         let from = From { trace, ..*from };
-        if self.watch_count >= core.settings.watchers_max {
-            refuse(core, &from, "watch", Refusal::Overloaded);
+        if self.watch_count >= cx.topo.settings.watchers_max {
+            refuse(cx, &from, "watch", Refusal::Overloaded);
             return;
         }
         let watches = self.watches.entry(key.clone()).or_default();
@@ -456,25 +439,26 @@ impl Replica {
             known,
         });
         self.watch_count += 1;
-        let tree = core.tree_of(&key);
+        let tree = cx.topo.tree_of(&key);
         let query = Query::Record(key.clone());
-        self.look(core, from, Why::Watch { key, known }, (tree, query));
+        self.look(cx, from, Why::Watch { key, known }, tree, query);
     }
 
     /// Tells everybody who watches the key for another state than `now`.
-    pub(crate) fn fire(&mut self, core: &mut Core, key: &RecordKey, now: Option<Digest>) {
+    pub(crate) fn fire(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey, now: Option<Digest>) {
         if self.watch_count == 0 {
             return;
         }
         let Some(watches) = self.watches.get_mut(key) else {
             return;
         };
-        let ring = core.ring_version();
+        let ring = cx.topo.ring_version();
         let before = watches.len();
         watches.retain(|watch| {
             let changed = watch.known != now;
             if changed {
-                core.answer(watch.from.node, watch.from.op, ring, ReplyKind::Changed);
+                cx.fx
+                    .answer(watch.from.node, watch.from.op, ring, ReplyKind::Changed);
             }
             !changed
         });
@@ -485,11 +469,10 @@ impl Replica {
     }
 
     /// Forgets watches that nobody waits for any more.
-    pub(crate) fn expire_watches(&mut self, core: &Core) {
+    pub(crate) fn expire_watches(&mut self, now: Mono) {
         if self.watch_count == 0 {
             return;
         }
-        let now = core.now.mono;
         let mut count = 0;
         self.watches.retain(|_, watches| {
             watches.retain(|watch| watch.from.deadline > now);
@@ -536,16 +519,16 @@ fn name_of(kind: &RequestKind) -> &'static str {
 }
 
 /// Whether the request is of this ring version, in time, and about a partition that this node owns.
-fn admit(core: &mut Core, from: &From, kind: &RequestKind) -> Result<(), Refusal> {
+fn admit(cx: &mut LocalCx<'_>, from: &From, kind: &RequestKind) -> Result<(), Refusal> {
     // A joiner has the ring before it serves, and is asked again too: nobody else can take its place.
-    let same = from.ring == core.ring_version() || core.has(Mutant::ServesAcrossRings);
-    if !same || !core.serving {
-        return Err(stale(core));
+    let same = from.ring == cx.topo.ring_version() || cx.topo.has(Mutant::ServesAcrossRings);
+    if !same || !cx.topo.serving {
+        return Err(stale(cx));
     }
-    if core.now.mono >= from.deadline {
+    if cx.now.mono >= from.deadline {
         return Err(Refusal::Expired);
     }
-    let Some(view) = core.view.as_ref() else {
+    let Some(view) = cx.topo.view.as_ref() else {
         return Err(Refusal::NotOwner);
     };
     let (bucket, partition) = match kind {
@@ -559,10 +542,10 @@ fn admit(core: &mut Core, from: &From, kind: &RequestKind) -> Result<(), Refusal
         } => (*bucket, *partition),
         RequestKind::StandIn { .. } => return Ok(()),
     };
-    if core.is_to_come(bucket) {
-        return Err(stale(core));
+    if cx.topo.is_to_come(bucket) {
+        return Err(stale(cx));
     }
-    if !view.keeps(core.settings.node, bucket, partition) {
+    if !view.keeps(cx.topo.settings.node, bucket, partition) {
         return Err(Refusal::NotOwner);
     }
     match kind {
@@ -571,33 +554,35 @@ fn admit(core: &mut Core, from: &From, kind: &RequestKind) -> Result<(), Refusal
             record,
             floor,
             ..
-        } => admit_write(core, (bucket, partition), record, (*purpose, *floor)),
+        } => admit_write(cx, (bucket, partition), record, *purpose, *floor),
         _ => Ok(()),
     }
 }
 
 /// Whether a write may be taken now.
 pub(crate) fn admit_write(
-    core: &Core,
+    cx: &LocalCx<'_>,
     tree: TreeId,
     record: &Record,
-    (purpose, floor): (WritePurpose, Hlc),
+    purpose: WritePurpose,
+    floor: Hlc,
 ) -> Result<(), Refusal> {
-    if core.closing {
+    if cx.topo.closing {
         return Err(Refusal::Overloaded);
     }
     if purpose == WritePurpose::Client {
-        let horizon = core.now.wall.0.saturating_add(core.settings.drift_max);
-        if !core.clock_is_fit() || record.version().hlc.micros() > horizon {
+        let horizon = cx.now.wall.0.saturating_add(cx.topo.settings.drift_max);
+        if !cx.topo.clock_fit || record.version().hlc.micros() > horizon {
             return Err(Refusal::ClockDrift);
         }
     }
-    core.admit_version(tree, record.version(), (purpose, floor))
+    cx.admit_version(tree, record.version(), purpose, floor)
 }
 
 /// This node has another ring version, or an older config, than whoever asks.
-pub(crate) fn stale(core: &Core) -> Refusal {
-    let config = core
+pub(crate) fn stale(cx: &LocalCx<'_>) -> Refusal {
+    let config = cx
+        .topo
         .view
         .as_ref()
         .map(|view| view.config.version)
@@ -627,39 +612,45 @@ pub(crate) fn outcome_of(refusal: Refusal) -> &'static str {
 }
 
 /// Answers with what was read, as it is at the present floor.
-fn accept_at(core: &mut Core, (from, tree): (&From, TreeId), op: &'static str, kind: ReplyKind) {
-    let floor = core.floors.floor(tree);
-    did(core, (from, floor), op, kind);
+fn accept_at(cx: &mut LocalCx<'_>, from: &From, tree: TreeId, op: &'static str, kind: ReplyKind) {
+    let floor = cx.floors.floor(tree);
+    did(cx, from, floor, op, kind);
 }
 
-fn accept(core: &mut Core, from: &From, op: &'static str, kind: ReplyKind) {
-    did(core, (from, Hlc(0)), op, kind);
+fn accept(cx: &mut LocalCx<'_>, from: &From, op: &'static str, kind: ReplyKind) {
+    did(cx, from, Hlc(0), op, kind);
 }
 
-fn did(core: &mut Core, (from, floor): (&From, Hlc), op: &'static str, kind: ReplyKind) {
-    core.event(Event::Replica {
+fn did(cx: &mut LocalCx<'_>, from: &From, floor: Hlc, op: &'static str, kind: ReplyKind) {
+    cx.fx.event(Event::Replica {
         op,
         outcome: "ok",
         from: from.node,
         trace: from.trace.clone(),
     });
-    core.answer_at(from.node, (from.op, from.ring, floor), kind);
+    cx.fx.answer_at(from.node, from.op, from.ring, floor, kind);
 }
 
-fn refuse(core: &mut Core, from: &From, op: &'static str, refusal: Refusal) {
+fn refuse(cx: &mut LocalCx<'_>, from: &From, op: &'static str, refusal: Refusal) {
     let outcome = outcome_of(refusal);
-    core.event(Event::Replica {
+    cx.fx.event(Event::Replica {
         op,
         outcome,
         from: from.node,
         trace: from.trace.clone(),
     });
-    core.answer(from.node, from.op, from.ring, ReplyKind::Refused(refusal));
+    cx.fx
+        .answer(from.node, from.op, from.ring, ReplyKind::Refused(refusal));
 }
 
 /// Refuses a request that another machine of this shard could not take.
-pub(crate) fn refuse_request(core: &mut Core, node: NodeId, request: &Request, refusal: Refusal) {
-    let deadline = core.now.mono.plus(SECOND);
+pub(crate) fn refuse_request(
+    cx: &mut LocalCx<'_>,
+    node: NodeId,
+    request: &Request,
+    refusal: Refusal,
+) {
+    let deadline = cx.now.mono.plus(SECOND);
     let from = From {
         node,
         op: request.op,
@@ -667,7 +658,7 @@ pub(crate) fn refuse_request(core: &mut Core, node: NodeId, request: &Request, r
         deadline,
         trace: request.trace.0.clone(),
     };
-    refuse(core, &from, name_of(&request.kind), refusal);
+    refuse(cx, &from, name_of(&request.kind), refusal);
 }
 
 fn list_entry(key: RecordKey, outline: &Outline) -> ListEntry {

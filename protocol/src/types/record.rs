@@ -31,12 +31,12 @@ pub const KEY_LEN_MAX: usize = 1024;
 /// Greatest configurable limit of a value's length, in bytes.
 pub const VALUE_LEN_MAX: usize = 64 << 20;
 
-const FORMAT: u8 = 1;
-const KIND_VALUE: u8 = 1;
-const KIND_TOMBSTONE: u8 = 2;
+pub(crate) const FORMAT: u8 = 1;
+pub(crate) const KIND_VALUE: u8 = 1;
+pub(crate) const KIND_TOMBSTONE: u8 = 2;
 pub(crate) const KIND_SIBLINGS: u8 = 3;
 const VERSION: std::ops::Range<usize> = 2..18;
-const DIGEST: std::ops::Range<usize> = 2..26;
+pub(crate) const DIGEST: std::ops::Range<usize> = 2..26;
 
 /// A stored state: a value, a tombstone, or a set of siblings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -164,12 +164,6 @@ impl Record {
         Self(Bytes::copy_from_slice(&self.0))
     }
 
-    /// What it says of itself without its value.
-    #[must_use]
-    pub fn outline(&self) -> Outline {
-        outline(&self.0)
-    }
-
     /// Length of the encoded bytes.
     #[must_use]
     #[allow(clippy::len_without_is_empty)] // a record is never empty
@@ -209,24 +203,6 @@ impl Record {
         expiry(&self.0)
     }
 
-    /// The least floor at which this state is dead, so that it may be dropped: a tombstone once its version is
-    /// not above the floor, a value once its expiry is not above it either. `None` for what never dies:
-    /// values without expiry, and siblings.
-    #[must_use]
-    pub fn dead_at(&self) -> Option<Hlc> {
-        dead_at(&self.0)
-    }
-
-    /// Whether a reader at `micros` since 1970 sees a value.
-    #[must_use]
-    pub fn is_visible(&self, micros: u64) -> bool {
-        match self.kind() {
-            Kind::Value => self.expiry().is_none_or(|at| at > micros),
-            Kind::Tombstone => false,
-            Kind::Siblings => siblings::is_visible(&self.0, micros),
-        }
-    }
-
     /// Content type; empty when there is none.
     #[must_use]
     pub fn content_type(&self) -> &[u8] {
@@ -248,34 +224,6 @@ impl Record {
     fn u64_at(&self, at: usize) -> u64 {
         u64_at(&self.0, at)
     }
-
-    /// Least upper bound of two states of one key: commutative, associative, idempotent.
-    ///
-    /// # Errors
-    /// When the two can never be of one key (a `siblings` and an `lww` record).
-    pub fn merge(self, other: Self) -> Result<Self, RecordError> {
-        match (self.kind(), other.kind()) {
-            (Kind::Siblings, Kind::Siblings) => siblings::merge(&self.0, &other.0),
-            (Kind::Siblings, _) | (_, Kind::Siblings) => Err(RecordError::Incompatible),
-            _ => Ok(if merge_order(&self.0) >= merge_order(&other.0) {
-                self
-            } else {
-                other
-            }),
-        }
-    }
-}
-
-/// Which of two encoded states, both of kind value or tombstone, is the merged one; `None` when either is
-/// something else. For the storage's merge operator, which must not copy values.
-#[must_use]
-pub fn merge_picks_first(first: &[u8], second: &[u8]) -> Option<bool> {
-    let plain = |bytes: &[u8]| {
-        bytes.len() >= HEADER_LEN
-            && bytes[0] == FORMAT
-            && matches!(bytes[1], KIND_VALUE | KIND_TOMBSTONE)
-    };
-    (plain(first) && plain(second)).then(|| merge_order(first) >= merge_order(second))
 }
 
 /// What a record says of itself without its value.
@@ -293,28 +241,8 @@ pub struct Outline {
     pub value_len: u64,
 }
 
-/// The outline of encoded bytes, after a look at their form and checksum; copies nothing.
-///
-/// # Errors
-/// Says what is wrong with them.
-pub fn check_outline(bytes: &[u8]) -> Result<Outline, RecordError> {
-    check(bytes)?;
-    Ok(outline(bytes))
-}
-
 /// Of bytes that passed [`check`].
-fn outline(bytes: &[u8]) -> Outline {
-    Outline {
-        digest: digest(bytes),
-        live: bytes[1] != KIND_TOMBSTONE,
-        expiry: expiry(bytes),
-        dead_at: dead_at(bytes),
-        value_len: value_range(bytes).len() as u64,
-    }
-}
-
-/// Of bytes that passed [`check`].
-fn digest(bytes: &[u8]) -> Digest {
+pub(crate) fn digest(bytes: &[u8]) -> Digest {
     Digest {
         version: Version {
             hlc: Hlc(u64_at(bytes, 2)),
@@ -325,7 +253,7 @@ fn digest(bytes: &[u8]) -> Digest {
 }
 
 /// Where the content type ends and the value begins, and where that ends.
-fn value_range(bytes: &[u8]) -> std::ops::Range<usize> {
+pub(crate) fn value_range(bytes: &[u8]) -> std::ops::Range<usize> {
     match bytes[1] {
         KIND_VALUE => {
             let content_type = usize::from(u16::from_be_bytes([bytes[34], bytes[35]]));
@@ -335,7 +263,7 @@ fn value_range(bytes: &[u8]) -> std::ops::Range<usize> {
     }
 }
 
-fn expiry(bytes: &[u8]) -> Option<u64> {
+pub(crate) fn expiry(bytes: &[u8]) -> Option<u64> {
     match (bytes[1], u64_at(bytes, 26)) {
         (KIND_SIBLINGS, _) | (_, 0) => None,
         (_, at) => Some(at),
@@ -357,32 +285,7 @@ pub fn digest_of(bytes: &[u8]) -> Option<Digest> {
     (bytes.len() >= HEADER_LEN).then(|| digest(bytes))
 }
 
-/// [`Record::dead_at`] of encoded bytes that passed [`Record::parse`] at some time.
-#[must_use]
-pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
-    if bytes.len() < HEADER_LEN {
-        return None;
-    }
-    let version = Hlc(u64_at(bytes, 2));
-    match (bytes[1], u64_at(bytes, 26)) {
-        (KIND_TOMBSTONE, _) => Some(version),
-        (KIND_VALUE, expiry) if expiry != 0 => {
-            // An expiry beyond what a timestamp can hold never comes.
-            let expiry = (expiry <= u64::MAX >> crate::types::hlc::COUNTER_BITS)
-                .then(|| Hlc::from_micros(expiry))?;
-            Some(version.max(expiry))
-        }
-        _ => None,
-    }
-}
-
-/// Version, then hash, then kind: the kind only decides for contents whose hashes collide, so that the
-/// order is total on everything that can differ before the content.
-fn merge_order(bytes: &[u8]) -> (&[u8], &[u8]) {
-    (&bytes[DIGEST], &bytes[DIGEST.end..])
-}
-
-fn check(bytes: &[u8]) -> Result<(), RecordError> {
+pub(crate) fn check(bytes: &[u8]) -> Result<(), RecordError> {
     if bytes.len() < HEADER_LEN {
         return Err(RecordError::Truncated { len: bytes.len() });
     }
@@ -415,7 +318,7 @@ fn content_hash(bytes: &[u8]) -> u64 {
     hasher.digest()
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     let mut word = [0_u8; 8];
     word.copy_from_slice(&bytes[at..at + 8]);
     u64::from_be_bytes(word)
@@ -426,6 +329,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::conflict::lww::merge_picks_first;
 
     fn version(hlc: u64, node: u64) -> Version {
         Version {

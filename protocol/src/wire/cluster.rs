@@ -5,8 +5,8 @@
 
 use torc_ring::{ClusterId, ConfigVersion, Member, NodeId, RingVersion};
 
-use crate::cluster::agree::Ballot;
-use crate::io::admin::Progress;
+use crate::paxos::Ballot;
+
 use crate::types::hlc::Hlc;
 use crate::wire::Blob;
 
@@ -304,4 +304,17 @@ impl JoinRefusal {
     pub fn is_final(&self) -> bool {
         !matches!(self, Self::Unreachable { .. } | Self::Alive { .. })
     }
+}
+
+/// How far one member is with a joint phase.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct Progress {
+    /// Everything that it gains is there, durably.
+    pub covered: bool,
+    /// Partitions of buckets that are complete.
+    pub done: u64,
+    /// Partitions of buckets that it gains or must check.
+    pub total: u64,
+    /// Bytes that it has received for the change.
+    pub bytes: u64,
 }

@@ -7,6 +7,7 @@ pub mod converge;
 pub mod covered;
 pub mod deleted;
 pub mod exchanges;
+pub mod feed;
 pub mod floors;
 pub mod mint;
 pub mod order;

@@ -325,6 +325,7 @@ impl World {
         settings.newest_bound = this.disk.visible.newest_bound();
         settings.store_empty = this.disk.visible.records.is_empty();
         settings.lost = this.disk.lost;
+        settings.change_feed = true;
         settings.seed = seed.wrapping_add(u64::from(index) << 32);
         settings.drift_max = plan.drift_max;
         settings.hint_bytes_max = plan.hint_bytes_max;

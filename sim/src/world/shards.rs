@@ -10,7 +10,7 @@ use torc_ring::RingVersion;
 use super::node::{Gather, Machine, Place, SHARDS_MAX, Slot};
 use super::text::Brief;
 use super::{Ev, World};
-use crate::check::books;
+use crate::check::{books, feed};
 
 impl World {
     pub(super) fn slot(&mut self, at: Place) -> Option<&mut Slot> {
@@ -103,7 +103,8 @@ impl World {
                 self.send(at.node, to, &message);
             }
             Output::Read(id, query) => self.ask_disk(at, id, query),
-            Output::Commit(id, batch) => {
+            Output::Commit(id, mut batch) => {
+                self.take_feed_entries(at, &mut batch.writes);
                 for write in &batch.writes {
                     match write {
                         Write::Merge { key, record, .. } => self.saw(key, record),
@@ -159,6 +160,16 @@ impl World {
             }
             Output::Event(event) => self.on_event(at, &event),
         }
+    }
+
+    /// Checks a batch's change feed entries and removes them: the outbox and its publisher are not simulated.
+    fn take_feed_entries(&mut self, at: Place, writes: &mut Vec<Write>) {
+        let node = self.nodes[at.node].member.id;
+        if let Some(placed) = self.slot(at).and_then(|slot| slot.placed.as_ref()) {
+            let complete = feed::batch(&placed.view, node, writes);
+            self.check(complete);
+        }
+        writes.retain(|write| feed::entry(write).is_none());
     }
 
     /// One shard has drained, or has everything that it gains; once all have, the cluster machine hears of it.

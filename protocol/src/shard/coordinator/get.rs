@@ -7,18 +7,21 @@
 
 use torc_ring::{NodeId, Quorum, ReadRepair, RingVersion};
 
+use crate::conflict;
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::put::RETRY_OLDER;
-use crate::shard::core::{Ask, Caller, Core, Step};
+use crate::shard::coordinator::{Caller, OpCx};
+use crate::shard::effects::{Ask, Owner, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
-use crate::types::record::{Kind, Record};
+use crate::types::record::Record;
 use crate::types::time::Mono;
 use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
 
+mod mutants;
 mod no_room;
 
 /// To whom the result of a read goes.
@@ -108,11 +111,13 @@ pub(crate) type Outcome = Result<Option<Record>, ClientError>;
 impl Get {
     /// Asks the best owners.
     pub(crate) fn start(
-        core: &mut Core,
-        (ask, caller): (Ask, Caller),
+        cx: &mut OpCx<'_>,
+        ask: Ask,
+        caller: Caller,
         key: RecordKey,
         destination: For,
-        (plan, r): (Plan, Option<Quorum>),
+        plan: Plan,
+        r: Option<Quorum>,
     ) -> Self {
         let mut get = Self {
             ask,
@@ -128,19 +133,19 @@ impl Get {
             hedge_at: Mono(0),
             wake: None,
         };
-        get.ask_first(core);
+        get.ask_first(cx);
         get
     }
 
-    fn ask_first(&mut self, core: &mut Core) {
-        self.ask_enough(core);
-        self.arm(core);
+    fn ask_first(&mut self, cx: &mut OpCx<'_>) {
+        self.ask_enough(cx);
+        self.arm(cx);
     }
 
     /// Asks so many owners that their answers would suffice, as far as there are any left: the first one
     /// for the value, the others for digests, those that take the place of one that refused, or is to be asked
     /// again, for the value.
-    fn ask_enough(&mut self, core: &mut Core) {
+    fn ask_enough(&mut self, cx: &mut OpCx<'_>) {
         let mut tally = self.plan.need.tally();
         let refused = |answer: &Answer| matches!(answer, Answer::Refused);
         for (node, answer) in &self.answers {
@@ -149,7 +154,7 @@ impl Get {
             }
         }
         let first = self.answers.is_empty();
-        while let Some(node) = self.ask_next(core, &tally, first && !self.answers.is_empty()) {
+        while let Some(node) = self.ask_next(cx, &tally, first && !self.answers.is_empty()) {
             tally.ack(node);
         }
     }
@@ -170,56 +175,53 @@ impl Get {
     }
 
     /// Starts again under another ring version, with no answers.
-    pub(crate) fn restart(&mut self, core: &mut Core, ring: RingVersion, plan: Plan) {
+    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: Plan) {
         self.ask.ring = ring;
         self.plan = plan;
         self.answers.clear();
         self.floors.clear();
         self.retry.clear();
         self.phase = Phase::Collect { all_full: false };
-        self.ask_first(core);
+        self.ask_first(cx);
     }
 
     /// Asks the best owner that was not asked and whose answer would help; answers who that was.
-    fn ask_next(&mut self, core: &mut Core, tally: &Tally, digest_only: bool) -> Option<NodeId> {
+    fn ask_next(&mut self, cx: &mut OpCx<'_>, tally: &Tally, digest_only: bool) -> Option<NodeId> {
         let asked = |node: &NodeId| self.answers.iter().any(|(asked, _)| asked == node);
         let node = *self
             .plan
             .order
             .iter()
             .find(|&node| !asked(node) && tally.helps(*node))?;
-        self.answers.push((
-            node,
-            Answer::Asked {
-                since: core.now.mono,
-            },
-        ));
-        self.hedge_at = core.now.mono.plus(core.latency.hedge_after(node));
-        self.send_read(core, node, digest_only);
+        self.answers
+            .push((node, Answer::Asked { since: cx.now.mono }));
+        self.hedge_at = cx.now.mono.plus(cx.latency.hedge_after(node));
+        self.send_read(cx, node, digest_only);
         Some(node)
     }
 
-    fn send_read(&self, core: &mut Core, node: NodeId, digest_only: bool) {
+    fn send_read(&self, cx: &mut OpCx<'_>, node: NodeId, digest_only: bool) {
         let kind = RequestKind::Read {
             key: self.key.clone(),
             digest_only,
         };
-        core.request(node, &self.ask, kind);
+        cx.fx.request(cx.now, node, &self.ask, kind);
     }
 
     /// An answer came. The outcome is there once the read is over.
     pub(crate) fn on_reply(
         &mut self,
-        core: &mut Core,
-        (from, floor): (NodeId, Hlc),
+        cx: &mut OpCx<'_>,
+        from: NodeId,
+        floor: Hlc,
         kind: ReplyKind,
     ) -> (Step, Option<Outcome>) {
         match kind {
             ReplyKind::Full { record } => {
-                self.on_answer(core, (from, floor), Answer::Full(record));
+                self.on_answer(cx, from, floor, Answer::Full(record));
             }
             ReplyKind::Digest { digest } => {
-                self.on_answer(core, (from, floor), Answer::Digest(digest));
+                self.on_answer(cx, from, floor, Answer::Digest(digest));
             }
             ReplyKind::Written { stored } => {
                 // An ack of a write-back before the read began anew says nothing of this one.
@@ -231,21 +233,21 @@ impl Get {
                     tally.ack(from);
                 }
             }
-            ReplyKind::Refused(refusal) => self.on_refused(core, from, refusal),
+            ReplyKind::Refused(refusal) => self.on_refused(cx, from, refusal),
             ReplyKind::StoodIn | ReplyKind::Listed(_) | ReplyKind::Changed => {}
         }
-        self.settle(core)
+        self.settle(cx)
     }
 
-    fn on_answer(&mut self, core: &mut Core, (from, floor): (NodeId, Hlc), answer: Answer) {
-        let now = core.now.mono;
+    fn on_answer(&mut self, cx: &mut OpCx<'_>, from: NodeId, floor: Hlc, answer: Answer) {
+        let now = cx.now.mono;
         let Some((_, slot)) = self.answers.iter_mut().find(|(node, _)| *node == from) else {
             return;
         };
         if let Answer::Asked { since } = *slot {
             let micros = now.since(since);
-            core.latency.observe(from, micros);
-            core.event(Event::PeerLatency { peer: from, micros });
+            cx.latency.observe(from, micros);
+            cx.fx.event(Event::PeerLatency { peer: from, micros });
         }
         match (&*slot, &answer) {
             // A digest that comes late must not replace the value that was fetched meanwhile.
@@ -253,7 +255,7 @@ impl Get {
             // Digests differed already: only the value helps.
             (_, Answer::Digest(_)) if self.phase.wants_values() => {
                 *slot = Answer::Asked { since: now };
-                self.send_read(core, from, false);
+                self.send_read(cx, from, false);
             }
             _ => {
                 *slot = answer;
@@ -265,7 +267,7 @@ impl Get {
         }
     }
 
-    fn on_refused(&mut self, core: &mut Core, from: NodeId, refusal: Refusal) {
+    fn on_refused(&mut self, cx: &mut OpCx<'_>, from: NodeId, refusal: Refusal) {
         if let Phase::WriteBack { tally, full, .. } = &mut self.phase {
             *full |= refusal == Refusal::DiskFull;
             match refusal {
@@ -274,13 +276,13 @@ impl Get {
                     self.plan.order.retain(|&node| node != from);
                     self.plan.order.insert(0, from);
                     let plan = self.plan.clone();
-                    self.restart(core, self.ask.ring, plan);
+                    self.restart(cx, self.ask.ring, plan);
                     return;
                 }
                 Refusal::RingVersion { .. } => self.retry.push(from),
                 _ => tally.fail(from),
             }
-            self.arm(core);
+            self.arm(cx);
             return;
         }
         if refusal == Refusal::DiskFull {
@@ -288,14 +290,14 @@ impl Get {
             return;
         }
         if let Refusal::RingVersion { config } = refusal {
-            let ours = core.view.as_ref().map(|view| view.config.version);
+            let ours = cx.topo.view.as_ref().map(|view| view.config.version);
             if ours.is_some_and(|ours| config <= ours) && !self.retry.contains(&from) {
                 self.retry.push(from);
                 if ours == Some(config) {
                     // It has the ring and does not serve yet: that may take a while.
-                    self.ask_enough(core);
+                    self.ask_enough(cx);
                 }
-                self.arm(core);
+                self.arm(cx);
             }
             return;
         }
@@ -303,15 +305,15 @@ impl Get {
             && matches!(slot, Answer::Asked { .. })
         {
             *slot = Answer::Refused;
-            self.ask_enough(core);
+            self.ask_enough(cx);
         }
     }
 
-    fn settle(&mut self, core: &mut Core) -> (Step, Option<Outcome>) {
+    fn settle(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         match &self.phase {
             Phase::Collect { all_full } => {
                 let all_full = *all_full;
-                self.settle_collect(core, all_full)
+                self.settle_collect(cx, all_full)
             }
             Phase::WriteBack {
                 merged,
@@ -321,33 +323,35 @@ impl Get {
             } => match tally.verdict() {
                 Verdict::Met => {
                     let merged = merged.clone();
-                    self.finish(core, Ok(merged))
+                    self.finish(cx, Ok(merged))
                 }
                 Verdict::Unreachable if *full && self.may_ask_all(merged.as_ref()) => {
-                    self.ask_all(core)
+                    self.ask_all(cx)
                 }
                 Verdict::Unreachable => {
                     let error = no_quorum(tally.required(), tally.received());
-                    self.finish(core, Err(error))
+                    self.finish(cx, Err(error))
                 }
                 Verdict::Pending => (Step::Wait, None),
             },
-            Phase::All => self.settle_all(core),
+            Phase::All => self.settle_all(cx),
         }
     }
 
-    fn settle_collect(&mut self, core: &mut Core, all_full: bool) -> (Step, Option<Outcome>) {
+    fn settle_collect(&mut self, cx: &mut OpCx<'_>, all_full: bool) -> (Step, Option<Outcome>) {
         let tally = self.answered();
         match tally.verdict() {
             Verdict::Unreachable => {
                 let error = no_quorum(tally.required(), tally.received());
-                return self.finish(core, Err(error));
+                return self.finish(cx, Err(error));
             }
-            Verdict::Pending if !self.is_content(core) => return (Step::Wait, None),
+            Verdict::Pending if !self.is_content(cx) => return (Step::Wait, None),
             Verdict::Pending | Verdict::Met => {}
         }
-        let judged = self.judged(core);
-        let mut digests = judged.iter().map(|(_, digest)| compared(core, *digest));
+        let judged = self.judged(cx);
+        let mut digests = judged
+            .iter()
+            .map(|(_, digest)| mutants::compared(cx, *digest));
         let first = digests.next().flatten();
         let full: Vec<NodeId> = self
             .answers
@@ -358,7 +362,7 @@ impl Get {
         if digests.all(|digest| digest == first) && !all_full {
             if !full.is_empty() {
                 let record = self.fulls(&judged).next();
-                return self.finish(core, Ok(record));
+                return self.finish(cx, Ok(record));
             }
             // Only digests so far: the replica that was asked for the value is slow. Fetch it elsewhere.
             if let Some(&(node, _)) = self
@@ -367,21 +371,21 @@ impl Get {
                 .find(|(_, a)| matches!(a, Answer::Digest(_)))
             {
                 if first.is_none() {
-                    return self.finish(core, Ok(None));
+                    return self.finish(cx, Ok(None));
                 }
-                self.send_read(core, node, false);
+                self.send_read(cx, node, false);
             }
             return (Step::Wait, None);
         }
         if !all_full {
-            core.event(Event::ReadRepair {
+            cx.fx.event(Event::ReadRepair {
                 mode: self.plan.repair,
             });
             if self.has_newest(&judged) {
-                return self.repair(core);
+                return self.repair(cx);
             }
             self.phase = Phase::Collect { all_full: true };
-            let since = core.now.mono;
+            let since = cx.now.mono;
             let mut lacking = Vec::new();
             for (node, answer) in &mut self.answers {
                 if matches!(answer, Answer::Digest(_)) {
@@ -390,7 +394,7 @@ impl Get {
                 }
             }
             for node in lacking {
-                self.send_read(core, node, false);
+                self.send_read(cx, node, false);
             }
         }
         let mut whole = self.plan.need.tally();
@@ -398,33 +402,19 @@ impl Get {
             whole.ack(node);
         }
         if whole.verdict() == Verdict::Met {
-            self.repair(core)
+            self.repair(cx)
         } else {
             (Step::Wait, None)
         }
     }
 
-    /// A deliberate bug: one answer fewer will do.
-    fn is_content(&self, core: &Core) -> bool {
-        if !core.has(Mutant::ReadQuorumShort) {
-            return false;
-        }
-        let mut tally = self.plan.need.clone().lessened().tally();
-        for (node, answer) in &self.answers {
-            if answer.digest().is_some() {
-                tally.ack(*node);
-            }
-        }
-        tally.verdict() == Verdict::Met
-    }
-
     /// The highest floor that an answer was read at. One that was put aside, to be asked for as a whole, says
     /// nothing any more: what its owner held at that floor is not known here.
-    fn floor(&self, core: &Core) -> Hlc {
-        if core.has(Mutant::ReadIgnoresFloor) {
+    fn floor(&self, cx: &OpCx<'_>) -> Hlc {
+        if cx.topo.has(Mutant::ReadIgnoresFloor) {
             return Hlc(0);
         }
-        let aside = core.has(Mutant::FloorOfNoAnswer);
+        let aside = cx.topo.has(Mutant::FloorOfNoAnswer);
         let counts = |answer: &Answer| aside || answer.digest().is_some();
         let answers = self.answers.iter().filter(|(_, answer)| counts(answer));
         let floors = answers.filter_map(|(node, _)| self.floor_of(*node));
@@ -439,8 +429,8 @@ impl Get {
 
     /// What each answer counts for: versions up to the highest floor seen that only owners with lower floors
     /// hold count for nothing, since there absence is information.
-    fn judged(&self, core: &Core) -> Vec<(NodeId, Option<Digest>)> {
-        let highest = self.floor(core);
+    fn judged(&self, cx: &OpCx<'_>) -> Vec<(NodeId, Option<Digest>)> {
+        let highest = self.floor(cx);
         let floor = |node: &NodeId| self.floor_of(*node).unwrap_or_default();
         let answers = || {
             let digest = |(node, answer): &(NodeId, Answer)| Some((*node, answer.digest()?));
@@ -486,37 +476,37 @@ impl Get {
             return false;
         };
         let collides = digests().any(|other| other.version == newest.version && other != newest);
-        let is_it = |record: &Record| record.digest() == newest && record.kind() != Kind::Siblings;
+        let is_it = |record: &Record| record.digest() == newest && conflict::greatest_wins(record);
         !collides && self.fulls(judged).any(|record| is_it(&record))
     }
 
     /// Answers differ, and all that are needed are whole values: merge them and write the result back.
-    fn repair(&mut self, core: &mut Core) -> (Step, Option<Outcome>) {
+    fn repair(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         self.caller.mended = true;
         let mut merged: Option<Record> = None;
-        let judged = self.judged(core);
+        let judged = self.judged(cx);
         let fulls: Vec<Record> = self.fulls(&judged).collect();
         for record in fulls {
             merged = Some(match merged {
                 None => record,
                 Some(so_far) => {
                     if so_far.version() == record.version() && so_far.digest() != record.digest() {
-                        let partition = core.partition(&self.key);
-                        core.event(Event::VersionCollision { partition });
+                        let partition = cx.topo.partition(&self.key);
+                        cx.fx.event(Event::VersionCollision { partition });
                     }
                     let Ok(both) = so_far.merge(record) else {
                         let error = no_quorum(self.answered().required(), 0);
-                        return self.finish(core, Err(error));
+                        return self.finish(cx, Err(error));
                     };
                     both
                 }
             });
         }
         let Some(record) = merged.clone() else {
-            return self.finish(core, Ok(None));
+            return self.finish(cx, Ok(None));
         };
         if self.plan.repair == ReadRepair::Off {
-            return self.finish(core, Ok(merged));
+            return self.finish(cx, Ok(merged));
         }
         let digest = Some(record.digest());
         let mut tally = self.plan.repair_need.tally();
@@ -544,12 +534,12 @@ impl Get {
                 written.push(node);
             }
         }
-        let floor = self.floor(core);
+        let floor = self.floor(cx);
         for node in written {
-            self.send_repair(core, node, (&record, floor));
+            self.send_repair(cx, node, &record, floor);
         }
-        if self.plan.repair == ReadRepair::Async || core.has(Mutant::WriteBackNotAwaited) {
-            return self.finish(core, Ok(merged));
+        if self.plan.repair == ReadRepair::Async || cx.topo.has(Mutant::WriteBackNotAwaited) {
+            return self.finish(cx, Ok(merged));
         }
         self.phase = Phase::WriteBack {
             merged,
@@ -557,10 +547,10 @@ impl Get {
             floor,
             full: false,
         };
-        self.settle(core)
+        self.settle(cx)
     }
 
-    fn send_repair(&self, core: &mut Core, node: NodeId, (record, floor): (&Record, Hlc)) {
+    fn send_repair(&self, cx: &mut OpCx<'_>, node: NodeId, record: &Record, floor: Hlc) {
         let kind = RequestKind::Write {
             key: self.key.clone(),
             record: record.clone(),
@@ -568,28 +558,28 @@ impl Get {
             fsync: false,
             floor,
         };
-        core.request(node, &self.ask, kind);
+        cx.fx.request(cx.now, node, &self.ask, kind);
     }
 
-    fn finish(&mut self, core: &mut Core, outcome: Outcome) -> (Step, Option<Outcome>) {
+    fn finish(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) -> (Step, Option<Outcome>) {
         if self.destination == For::Client {
             let reply = match &outcome {
                 Ok(record) => ClientReply::Found {
                     record: record.clone(),
-                    now_micros: core.clock.peek(core.now.wall).micros(),
+                    now_micros: cx.fx.clock.peek(cx.now.wall).micros(),
                 },
                 Err(error) => ClientReply::Failed(*error),
             };
             let required = self.answered().required();
-            self.caller.answer(core, &self.ask, required, reply);
+            self.caller.answer(cx, &self.ask, required, reply);
         }
         (Step::Done, Some(outcome))
     }
 
     /// The timer rang: ask one more, ask again, or give up.
-    pub(crate) fn on_timer(&mut self, core: &mut Core) -> (Step, Option<Outcome>) {
+    pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         self.wake = None;
-        let now = core.now.mono;
+        let now = cx.now.mono;
         if now >= self.ask.deadline {
             let tally = match &self.phase {
                 Phase::Collect { .. } | Phase::All => self.answered(),
@@ -601,16 +591,16 @@ impl Get {
             };
             let received = tally.received();
             let error = no_quorum(required, received);
-            return self.finish(core, Err(error));
+            return self.finish(cx, Err(error));
         }
         let retry = std::mem::take(&mut self.retry);
         match &self.phase {
             Phase::Collect { .. } | Phase::All => {
                 for node in retry {
-                    self.send_read(core, node, false);
+                    self.send_read(cx, node, false);
                 }
                 if now >= self.hedge_at {
-                    self.hedge(core);
+                    self.hedge(cx);
                 }
             }
             Phase::WriteBack {
@@ -624,19 +614,19 @@ impl Get {
                 for node in missing {
                     // Slow and unasked owners alike: whoever makes the promise true first.
                     if let Some(record) = &merged {
-                        self.send_repair(core, node, (record, floor));
+                        self.send_repair(cx, node, record, floor);
                     }
                 }
                 self.hedge_at =
-                    now.plus(core.latency.hedge_after(core.node()).max(20 * RETRY_OLDER));
+                    now.plus(cx.latency.hedge_after(cx.topo.node()).max(20 * RETRY_OLDER));
             }
         }
-        self.arm(core);
+        self.arm(cx);
         (Step::Wait, None)
     }
 
     /// Somebody is slow: ask the next owner, or, when all were asked, the slow ones again.
-    fn hedge(&mut self, core: &mut Core) {
+    fn hedge(&mut self, cx: &mut OpCx<'_>) {
         let slow: Vec<(NodeId, Mono)> = self
             .answers
             .iter()
@@ -647,35 +637,37 @@ impl Get {
             .collect();
         for &(node, since) in &slow {
             // Who was asked later, or usually takes longer, is not late yet.
-            let waited = core.now.mono.since(since);
-            if waited >= core.latency.hedge_after(node) {
-                core.latency.waited(node, waited);
+            let waited = cx.now.mono.since(since);
+            if waited >= cx.latency.hedge_after(node) {
+                cx.latency.waited(node, waited);
             }
         }
         let tally = self.answered();
-        if self.ask_next(core, &tally, false).is_some() {
-            core.event(Event::Hedged);
+        if self.ask_next(cx, &tally, false).is_some() {
+            cx.fx.event(Event::Hedged);
             return;
         }
         for (node, _) in slow {
-            self.send_read(core, node, false);
+            self.send_read(cx, node, false);
         }
-        self.hedge_at = core.now.mono.plus(20 * RETRY_OLDER);
+        self.hedge_at = cx.now.mono.plus(20 * RETRY_OLDER);
     }
 
-    fn arm(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    fn arm(&mut self, cx: &mut OpCx<'_>) {
+        let now = cx.now.mono;
         let mut at = self.ask.deadline.min(self.hedge_at.max(now.plus(1)));
         if !self.retry.is_empty() {
             at = at.min(now.plus(RETRY_OLDER));
         }
-        core.set_timer(self.ask.op, self.wake, Some(at));
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
         self.wake = Some(at);
     }
 
     /// Takes the timer away: the operation is over.
-    pub(crate) fn disarm(&mut self, core: &mut Core) {
-        core.set_timer(self.ask.op, self.wake.take(), None);
+    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
     }
 }
 
@@ -685,12 +677,4 @@ fn no_quorum(required: u8, received: u8) -> ClientError {
         received,
         maybe_applied: false,
     }
-}
-
-/// What two answers are compared by: all of the digest.
-fn compared(core: &Core, digest: Option<Digest>) -> Option<Digest> {
-    if core.has(Mutant::DigestOfVersion) {
-        return digest.map(|digest| Digest { hash: 0, ..digest });
-    }
-    digest
 }

@@ -9,7 +9,8 @@ use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 use crate::io::client::{ClientError, ClientReply, ListedKey};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::put::RETRY_OLDER;
-use crate::shard::core::{Ask, Caller, Core, Step};
+use crate::shard::coordinator::{Caller, OpCx};
+use crate::shard::effects::{Ask, Owner, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::time::{MS, Mono};
@@ -49,10 +50,12 @@ pub(crate) struct List {
 
 impl List {
     pub(crate) fn start(
-        core: &mut Core,
-        (ask, caller): (Ask, Caller),
+        cx: &mut OpCx<'_>,
+        ask: Ask,
+        caller: Caller,
         what: What,
-        (order, need): (Vec<NodeId>, Need),
+        order: Vec<NodeId>,
+        need: Need,
     ) -> Self {
         let mut list = Self {
             ask,
@@ -67,16 +70,17 @@ impl List {
             hedge_at: Mono(0),
             wake: None,
         };
-        list.ask_first(core);
+        list.ask_first(cx);
         list
     }
 
     /// Starts again under another ring version.
     pub(crate) fn restart(
         &mut self,
-        core: &mut Core,
+        cx: &mut OpCx<'_>,
         ring: RingVersion,
-        (order, need): (Vec<NodeId>, Need),
+        order: Vec<NodeId>,
+        need: Need,
     ) {
         self.ask.ring = ring;
         (self.order, self.need) = (order, need);
@@ -84,33 +88,33 @@ impl List {
         self.refused.clear();
         self.pages.clear();
         self.retry.clear();
-        self.ask_first(core);
+        self.ask_first(cx);
     }
 
-    fn ask_first(&mut self, core: &mut Core) {
-        self.ask_enough(core);
-        self.arm(core);
+    fn ask_first(&mut self, cx: &mut OpCx<'_>) {
+        self.ask_enough(cx);
+        self.arm(cx);
     }
 
     /// Asks so many owners that their answers would suffice, as far as there are any left.
-    fn ask_enough(&mut self, core: &mut Core) {
+    fn ask_enough(&mut self, cx: &mut OpCx<'_>) {
         let mut tally = self.need.tally();
         let counts = |node: &&NodeId| !self.refused.contains(node) && !self.retry.contains(node);
         for node in self.asked.iter().filter(counts) {
             tally.ack(*node);
         }
-        while let Some(node) = self.ask_next(core, &tally) {
+        while let Some(node) = self.ask_next(cx, &tally) {
             tally.ack(node);
         }
     }
 
     /// Asks the best owner that was not asked and whose answer would help.
-    fn ask_next(&mut self, core: &mut Core, tally: &Tally) -> Option<NodeId> {
+    fn ask_next(&mut self, cx: &mut OpCx<'_>, tally: &Tally) -> Option<NodeId> {
         let fresh = |node: &&NodeId| !self.asked.contains(node) && tally.helps(**node);
         let node = *self.order.iter().find(fresh)?;
         self.asked.push(node);
-        self.hedge_at = core.now.mono.plus(HEDGE);
-        self.send(core, node);
+        self.hedge_at = cx.now.mono.plus(HEDGE);
+        self.send(cx, node);
         Some(node)
     }
 
@@ -126,7 +130,7 @@ impl List {
         tally
     }
 
-    fn send(&self, core: &mut Core, node: NodeId) {
+    fn send(&self, cx: &mut OpCx<'_>, node: NodeId) {
         let kind = RequestKind::List {
             bucket: self.what.bucket,
             partition: self.what.partition,
@@ -134,13 +138,14 @@ impl List {
             prefix: self.what.prefix.clone(),
             limit: self.what.limit as u32,
         };
-        core.request(node, &self.ask, kind);
+        cx.fx.request(cx.now, node, &self.ask, kind);
     }
 
     pub(crate) fn on_reply(
         &mut self,
-        core: &mut Core,
-        (from, floor): (NodeId, Hlc),
+        cx: &mut OpCx<'_>,
+        from: NodeId,
+        floor: Hlc,
         kind: ReplyKind,
     ) -> Step {
         match kind {
@@ -148,37 +153,37 @@ impl List {
                 self.pages.push((from, floor, page));
             }
             ReplyKind::Refused(Refusal::RingVersion { config }) => {
-                let ours = core.view.as_ref().map(|view| view.config.version);
+                let ours = cx.topo.view.as_ref().map(|view| view.config.version);
                 // What was asked twice is not asked four times then.
                 let known = self.retry.contains(&from);
                 if !known && ours.is_some_and(|ours| config <= ours) {
                     self.retry.push(from);
                     if ours == Some(config) {
                         // It has the ring and does not serve yet: that may take a while.
-                        self.ask_enough(core);
+                        self.ask_enough(cx);
                     }
-                    self.arm(core);
+                    self.arm(cx);
                 }
             }
             ReplyKind::Refused(_) if !self.refused.contains(&from) => {
                 self.refused.push(from);
-                self.ask_enough(core);
+                self.ask_enough(cx);
             }
             _ => {}
         }
         let tally = self.answered();
         match tally.verdict() {
             Verdict::Met => {
-                let reply = self.merge(core);
-                self.caller.answer(core, &self.ask, tally.required(), reply);
+                let reply = self.merge(cx);
+                self.caller.answer(cx, &self.ask, tally.required(), reply);
                 Step::Done
             }
-            Verdict::Unreachable => self.fail(core),
+            Verdict::Unreachable => self.fail(cx),
             Verdict::Pending => Step::Wait,
         }
     }
 
-    fn fail(&mut self, core: &mut Core) -> Step {
+    fn fail(&mut self, cx: &mut OpCx<'_>) -> Step {
         let tally = self.answered();
         let (required, received) = (tally.required(), tally.received());
         let error = ClientError::Quorum {
@@ -187,16 +192,16 @@ impl List {
             maybe_applied: false,
         };
         self.caller
-            .answer(core, &self.ask, required, ClientReply::Failed(error));
+            .answer(cx, &self.ask, required, ClientReply::Failed(error));
         Step::Done
     }
 
-    fn merge(&mut self, core: &Core) -> ClientReply {
-        let now_micros = core.clock.peek(core.now.wall).micros();
+    fn merge(&mut self, cx: &OpCx<'_>) -> ClientReply {
+        let now_micros = cx.fx.clock.peek(cx.now.wall).micros();
         // Where the owner that got least far stopped; nothing may be said about keys beyond.
         let ends = self.pages.iter();
         let ends = ends.filter_map(|(.., page)| page.reached.clone());
-        let reached = if core.has(Mutant::ListOverreaches) {
+        let reached = if cx.topo.has(Mutant::ListOverreaches) {
             ends.max()
         } else {
             ends.min()
@@ -262,40 +267,42 @@ impl List {
             .collect()
     }
 
-    pub(crate) fn on_timer(&mut self, core: &mut Core) -> Step {
+    pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
         self.wake = None;
-        let now = core.now.mono;
+        let now = cx.now.mono;
         if now >= self.ask.deadline {
-            return self.fail(core);
+            return self.fail(cx);
         }
         for node in std::mem::take(&mut self.retry) {
-            self.send(core, node);
+            self.send(cx, node);
         }
         if now >= self.hedge_at {
             self.hedge_at = now.plus(HEDGE);
             let tally = self.answered();
-            if self.ask_next(core, &tally).is_none() {
+            if self.ask_next(cx, &tally).is_none() {
                 for node in self.order.clone() {
-                    self.send(core, node);
+                    self.send(cx, node);
                 }
             }
         }
-        self.arm(core);
+        self.arm(cx);
         Step::Wait
     }
 
-    fn arm(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    fn arm(&mut self, cx: &mut OpCx<'_>) {
+        let now = cx.now.mono;
         let mut at = self.ask.deadline.min(self.hedge_at.max(now.plus(1)));
         if !self.retry.is_empty() {
             at = at.min(now.plus(RETRY_OLDER));
         }
-        core.set_timer(self.ask.op, self.wake, Some(at));
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
         self.wake = Some(at);
     }
 
-    pub(crate) fn disarm(&mut self, core: &mut Core) {
-        core.set_timer(self.ask.op, self.wake.take(), None);
+    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
     }
 }
 
@@ -305,11 +312,11 @@ mod tests {
 
     use torc_ring::ConfigVersion;
 
-    use crate::fixture::{START, asked, need, node_two, requested};
+    use crate::fixture::{START, asked, need, op_cx, requested};
     use crate::types::time::SECOND;
 
     /// A page of two owners of three; whom it has asked.
-    fn list(core: &mut Core) -> (List, Vec<u64>) {
+    fn list(cx: &mut OpCx<'_>) -> (List, Vec<u64>) {
         let what = What {
             bucket: BucketId(1),
             partition: PartitionId(0),
@@ -317,35 +324,35 @@ mod tests {
             prefix: Blob::default(),
             limit: 4,
         };
-        let asked = asked(core, "list");
+        let (ask, caller) = asked(cx, "list");
         let order = [1, 2, 3].map(NodeId).to_vec();
-        let list = List::start(core, asked, what, (order, need(2)));
-        (list, requested(core))
+        let list = List::start(cx, ask, caller, what, order, need(2));
+        (list, requested(cx))
     }
 
-    fn reply(list: &mut List, core: &mut Core, from: u64, kind: ReplyKind) -> (Step, Vec<u64>) {
-        let step = list.on_reply(core, (NodeId(from), Hlc(0)), kind);
-        (step, requested(core))
+    fn reply(list: &mut List, cx: &mut OpCx<'_>, from: u64, kind: ReplyKind) -> (Step, Vec<u64>) {
+        let step = list.on_reply(cx, NodeId(from), Hlc(0), kind);
+        (step, requested(cx))
     }
 
-    fn older(core: &Core, by: u64) -> ReplyKind {
-        let ours = core.view.as_ref().expect("a config").config.version;
+    fn older(cx: &OpCx<'_>, by: u64) -> ReplyKind {
+        let ours = cx.topo.view.as_ref().expect("a config").config.version;
         let config = ConfigVersion((ours.0 + 1) - by);
         ReplyKind::Refused(Refusal::RingVersion { config })
     }
 
     #[test]
     fn another_owner_takes_the_place_of_one_that_refuses_once() {
-        let mut core = node_two(3);
-        let (mut list, asked) = list(&mut core);
+        let mut cx = op_cx(3);
+        let (mut list, asked) = list(&mut cx);
         assert_eq!(asked, [1, 2]);
         let refused = || ReplyKind::Refused(Refusal::Storage);
         assert_eq!(
-            reply(&mut list, &mut core, 1, refused()),
+            reply(&mut list, &mut cx, 1, refused()),
             (Step::Wait, vec![3])
         );
         assert_eq!(
-            reply(&mut list, &mut core, 1, refused()),
+            reply(&mut list, &mut cx, 1, refused()),
             (Step::Wait, vec![])
         );
         let page = || {
@@ -354,42 +361,42 @@ mod tests {
                 reached: None,
             })
         };
-        assert_eq!(reply(&mut list, &mut core, 2, page()).0, Step::Wait);
+        assert_eq!(reply(&mut list, &mut cx, 2, page()).0, Step::Wait);
         assert_eq!(
-            reply(&mut list, &mut core, 2, page()).0,
+            reply(&mut list, &mut cx, 2, page()).0,
             Step::Wait,
             "the same one"
         );
-        assert_eq!(reply(&mut list, &mut core, 3, page()).0, Step::Done);
+        assert_eq!(reply(&mut list, &mut cx, 3, page()).0, Step::Done);
     }
 
     #[test]
     fn one_with_an_older_ring_is_asked_again_and_one_that_does_not_serve_yet_has_a_deputy() {
         // How far its config is behind, whom that has asked at once, and when it is asked again.
         for (behind, at_once, again) in [(0, vec![], false), (1, vec![3], true)] {
-            let mut core = node_two(3);
-            let (mut list, _) = list(&mut core);
-            let refusal = older(&core, behind);
-            assert_eq!(reply(&mut list, &mut core, 1, refusal.clone()).1, at_once);
-            assert!(reply(&mut list, &mut core, 1, refusal).1.is_empty());
+            let mut cx = op_cx(3);
+            let (mut list, _) = list(&mut cx);
+            let refusal = older(&cx, behind);
+            assert_eq!(reply(&mut list, &mut cx, 1, refusal.clone()).1, at_once);
+            assert!(reply(&mut list, &mut cx, 1, refusal).1.is_empty());
             let soon = START.mono.plus(RETRY_OLDER);
             assert_eq!(list.wake == Some(soon), again);
-            core.now.mono = soon;
-            core.timers.clear();
-            assert_eq!(list.on_timer(&mut core), Step::Wait);
-            assert_eq!(requested(&mut core), if again { vec![1] } else { vec![] });
-            list.disarm(&mut core);
-            assert!(core.timers.is_empty());
+            cx.now.mono = soon;
+            cx.fx.clear_timers();
+            assert_eq!(list.on_timer(&mut cx), Step::Wait);
+            assert_eq!(requested(&mut cx), if again { vec![1] } else { vec![] });
+            list.disarm(&mut cx);
+            assert!(cx.fx.next_deadline().is_none());
         }
     }
 
     #[test]
     fn a_slow_owner_gets_a_deputy_and_in_the_end_all_are_asked_again() {
-        let mut core = node_two(3);
-        let (mut list, _) = list(&mut core);
+        let mut cx = op_cx(3);
+        let (mut list, _) = list(&mut cx);
         let mut after = |hedges: u64| {
-            core.now.mono = START.mono.plus(hedges * HEDGE);
-            (list.on_timer(&mut core), requested(&mut core))
+            cx.now.mono = START.mono.plus(hedges * HEDGE);
+            (list.on_timer(&mut cx), requested(&mut cx))
         };
         assert_eq!(after(1), (Step::Wait, vec![3]));
         assert_eq!(after(2), (Step::Wait, vec![1, 2, 3]));

@@ -4,18 +4,20 @@
 //! Invariant: the version is minted once; whatever is sent again, to whomever, is the same record.
 //! Source: Dynamo (2007), sections 4.5 and 4.6. Reads no clock, does no I/O.
 
-use torc_ring::{NodeId, RingVersion};
+use torc_ring::{NodeId, Quorum, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
-use crate::shard::PutChoice;
-use crate::shard::core::{Ask, Caller, Core, Step};
+use crate::shard::coordinator::{Caller, OpCx};
+use crate::shard::effects::{Ask, Owner, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
-use crate::types::record::{Parts, Record};
+use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
 use crate::types::version::Version;
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
+
+mod mutants;
 
 /// How long to wait before a replica at an older ring version is asked again, in microseconds.
 pub(crate) const RETRY_OLDER: u64 = 25 * MS;
@@ -49,6 +51,14 @@ pub(crate) struct Put {
     wake: Option<Mono>,
 }
 
+/// Options that a client chose for its write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PutChoice {
+    pub(crate) w: Option<Quorum>,
+    pub(crate) sloppy: Option<bool>,
+    pub(crate) fsync: bool,
+}
+
 /// How a write is to be coordinated.
 pub(crate) struct Plan {
     pub(crate) need: Need,
@@ -59,15 +69,18 @@ pub(crate) struct Plan {
 impl Put {
     /// Sends the write to every owner that is alive, and finds stand-ins for the others.
     pub(crate) fn start(
-        core: &mut Core,
-        (ask, caller): (Ask, Caller),
-        (key, record): (RecordKey, Record),
-        (plan, choice): (Plan, PutChoice),
+        cx: &mut OpCx<'_>,
+        ask: Ask,
+        caller: Caller,
+        key: RecordKey,
+        record: Record,
+        plan: Plan,
+        choice: PutChoice,
     ) -> Self {
-        let hint_at = core
+        let hint_at = cx
             .now
             .mono
-            .plus(core.settings.hint_after)
+            .plus(cx.topo.settings.hint_after)
             .min(ask.deadline);
         let stored = record.version();
         let tally = plan.need.tally();
@@ -77,7 +90,7 @@ impl Put {
             key,
             record,
             choice,
-            again: ask_again(core, &tally),
+            again: ask_again(cx, &tally),
             tally,
             stand_ins: Vec::new(),
             hinted: Vec::new(),
@@ -88,23 +101,23 @@ impl Put {
             hint_at,
             wake: None,
         };
-        put.send_all(core, plan.stand_ins);
-        put.arm(core);
+        put.send_all(cx, plan.stand_ins);
+        put.arm(cx);
         put
     }
 
-    fn send_all(&mut self, core: &mut Core, stand_ins: Vec<NodeId>) {
+    fn send_all(&mut self, cx: &mut OpCx<'_>, stand_ins: Vec<NodeId>) {
         let mut free = stand_ins
             .into_iter()
-            .filter(|node| !core.dead.contains(node))
+            .filter(|node| !cx.topo.dead.contains(node))
             .collect::<Vec<_>>()
             .into_iter();
         for owner in self.tally.nodes().to_vec() {
-            if !core.dead.contains(&owner) {
-                self.send_to(core, owner);
+            if !cx.topo.dead.contains(&owner) {
+                self.send_to(cx, owner);
             } else if let Some(node) = free.next() {
                 self.stand_ins.push((owner, node));
-                self.send_to(core, node);
+                self.send_to(cx, node);
             } else {
                 self.tally.fail(owner);
             }
@@ -112,7 +125,7 @@ impl Put {
     }
 
     /// Sends the write to an owner, or to a stand-in with the name of the owner that it stands in for.
-    fn send_to(&self, core: &mut Core, node: NodeId) {
+    fn send_to(&self, cx: &mut OpCx<'_>, node: NodeId) {
         let (key, record) = (self.key.clone(), self.record.clone());
         let kind = match self
             .stand_ins
@@ -132,54 +145,35 @@ impl Put {
                 floor: Hlc(0),
             },
         };
-        core.request(node, &self.ask, kind);
+        cx.fx.request(cx.now, node, &self.ask, kind);
     }
 
     /// Starts again under another ring version, with no acks: what was promised under the old one does
     /// not count under the new one.
-    pub(crate) fn restart(&mut self, core: &mut Core, ring: RingVersion, plan: Plan) {
+    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: Plan) {
         self.ask.ring = ring;
         self.doubt = true;
-        if !core.has(Mutant::AcksKeptAcrossRings) {
+        if !cx.topo.has(Mutant::AcksKeptAcrossRings) {
             self.tally = plan.need.tally();
         }
-        if core.has(Mutant::RetryRemints) {
-            self.remint(core);
+        if cx.topo.has(Mutant::RetryRemints) {
+            self.remint(cx);
         }
         self.stand_ins.clear();
         self.retry.clear();
         self.disk_full = false;
-        self.send_all(core, plan.stand_ins);
-        self.again = ask_again(core, &self.tally);
-        self.arm(core);
-    }
-
-    /// What a retry must never do.
-    fn remint(&mut self, core: &mut Core) {
-        if let Ok(hlc) = core.clock.mint(core.now.wall) {
-            let version = Version {
-                hlc,
-                node: core.node(),
-            };
-            let (content_type, value) = (self.record.content_type(), self.record.value_bytes());
-            let parts = Parts {
-                version,
-                expiry: self.record.expiry(),
-                content_type,
-                value: &value,
-            };
-            self.record = Record::value(parts);
-        }
+        self.send_all(cx, plan.stand_ins);
+        self.again = ask_again(cx, &self.tally);
+        self.arm(cx);
     }
 
     /// An answer came.
-    pub(crate) fn on_reply(&mut self, core: &mut Core, from: NodeId, kind: &ReplyKind) -> Step {
+    pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, kind: &ReplyKind) -> Step {
         match kind {
             ReplyKind::Written { stored } => {
                 self.stored = self.stored.max(*stored);
-                if !self.tally.ack(from) && core.has(Mutant::DuplicateAckCounts) {
-                    let another = self.tally.missing().next();
-                    another.map(|node| self.tally.ack(node));
+                if !self.tally.ack(from) && cx.topo.has(Mutant::DuplicateAckCounts) {
+                    self.ack_another();
                 }
             }
             ReplyKind::StoodIn => {
@@ -188,16 +182,16 @@ impl Put {
                     self.tally.ack(owner);
                 }
             }
-            ReplyKind::Refused(refusal) => self.on_refused(core, from, *refusal),
+            ReplyKind::Refused(refusal) => self.on_refused(cx, from, *refusal),
             ReplyKind::Full { .. }
             | ReplyKind::Digest { .. }
             | ReplyKind::Listed(_)
             | ReplyKind::Changed => {}
         }
-        self.settle(core)
+        self.settle(cx)
     }
 
-    fn on_refused(&mut self, core: &mut Core, from: NodeId, refusal: Refusal) {
+    fn on_refused(&mut self, cx: &mut OpCx<'_>, from: NodeId, refusal: Refusal) {
         let owner = self
             .stand_ins
             .iter()
@@ -205,16 +199,16 @@ impl Put {
             .map_or(from, |&(owner, _)| owner);
         match refusal {
             Refusal::RingVersion { config } => {
-                let ours = core.view.as_ref().map(|view| view.config.version);
+                let ours = cx.topo.view.as_ref().map(|view| view.config.version);
                 if ours.is_some_and(|ours| config <= ours) && !self.retry.contains(&from) {
                     self.retry.push(from);
-                    self.arm(core);
+                    self.arm(cx);
                 }
             }
             Refusal::Inheriting => {
                 if !self.retry.contains(&from) {
                     self.retry.push(from);
-                    self.arm(core);
+                    self.arm(cx);
                 }
             }
             Refusal::DiskFull => {
@@ -237,17 +231,17 @@ impl Put {
 
     /// Answers the client when the answers suffice or cannot any more. The operation is over when no owner
     /// can be waited for any more.
-    pub(crate) fn settle(&mut self, core: &mut Core) -> Step {
+    pub(crate) fn settle(&mut self, cx: &mut OpCx<'_>) -> Step {
         match self.tally.verdict() {
             Verdict::Met => {
                 let digest = self.record.digest();
                 let superseded =
-                    self.stored > digest.version && !core.has(Mutant::SupersededUntold);
+                    self.stored > digest.version && !cx.topo.has(Mutant::SupersededUntold);
                 let reply = ClientReply::Stored { digest, superseded };
                 self.caller
-                    .answer(core, &self.ask, self.tally.required(), reply);
+                    .answer(cx, &self.ask, self.tally.required(), reply);
             }
-            Verdict::Unreachable => self.fail(core),
+            Verdict::Unreachable => self.fail(cx),
             Verdict::Pending => return Step::Wait,
         }
         if self.tally.waiting() || !self.retry.is_empty() {
@@ -258,15 +252,15 @@ impl Put {
     }
 
     /// Its bucket is gone. Owners that do not know that yet may have the write and show it, so the outcome is unknown.
-    pub(crate) fn abandon(&mut self, core: &mut Core) {
+    pub(crate) fn abandon(&mut self, cx: &mut OpCx<'_>) {
         self.doubt = true;
-        self.fail(core);
+        self.fail(cx);
     }
 
-    fn fail(&mut self, core: &mut Core) {
+    fn fail(&mut self, cx: &mut OpCx<'_>) {
         let (required, received) = (self.tally.required(), self.tally.received());
         // An owner that has not answered may have the write all the same.
-        let doubt = self.doubt && !core.has(Mutant::DoubtForgotten);
+        let doubt = self.doubt && !cx.topo.has(Mutant::DoubtForgotten);
         let maybe_applied =
             doubt || self.tally.any() || self.tally.waiting() || !self.hinted.is_empty();
         let error = if self.disk_full {
@@ -283,29 +277,29 @@ impl Put {
             }
         };
         self.caller
-            .answer(core, &self.ask, required, ClientReply::Failed(error));
+            .answer(cx, &self.ask, required, ClientReply::Failed(error));
     }
 
     /// The timer rang: ask again, give hints, or give up.
-    pub(crate) fn on_timer(&mut self, core: &mut Core) -> Step {
+    pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
         self.wake = None;
-        let now = core.now.mono;
+        let now = cx.now.mono;
         if now >= self.ask.deadline {
-            self.fail(core);
+            self.fail(cx);
             return Step::Done;
         }
         if self.lingers() && now >= self.hint_at {
             return Step::Done;
         }
         if now >= self.again.0 && !self.lingers() {
-            self.retry_silent(core.node());
+            self.retry_silent(cx.topo.node());
             let pause = 2 * self.again.1;
             self.again = (now.plus(pause), pause);
         }
         for node in std::mem::take(&mut self.retry) {
-            self.send_to(core, node);
+            self.send_to(cx, node);
         }
-        self.arm(core);
+        self.arm(cx);
         Step::Wait
     }
 
@@ -343,8 +337,8 @@ impl Put {
 
     /// One timer serves all: an answered write gives up on slow owners at `hint_at`, an unanswered one asks
     /// them again until its deadline.
-    fn arm(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    fn arm(&mut self, cx: &mut OpCx<'_>) {
+        let now = cx.now.mono;
         let mut at = if self.lingers() && now < self.hint_at {
             self.hint_at
         } else {
@@ -356,23 +350,25 @@ impl Put {
         if !self.retry.is_empty() {
             at = at.min(now.plus(RETRY_OLDER));
         }
-        core.set_timer(self.ask.op, self.wake, Some(at));
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
         self.wake = Some(at);
     }
 
     /// Takes the timer away: the operation is over.
-    pub(crate) fn disarm(&mut self, core: &mut Core) {
-        core.set_timer(self.ask.op, self.wake.take(), None);
+    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
     }
 }
 
 /// When silent owners are asked again, and after how long. A node that joins may not know this one yet, and hears
 /// nothing until it does: that is soon.
-fn ask_again(core: &Core, tally: &Tally) -> (Mono, u64) {
-    let mut others = tally.nodes().iter().filter(|&&node| node != core.node());
-    let all_known = others.all(|&node| core.latency.knows(node));
+fn ask_again(cx: &OpCx<'_>, tally: &Tally) -> (Mono, u64) {
+    let mut others = tally.nodes().iter().filter(|&&node| node != cx.topo.node());
+    let all_known = others.all(|&node| cx.latency.knows(node));
     let pause = if all_known { AGAIN } else { RETRY_OLDER };
-    (core.now.mono.plus(pause), pause)
+    (cx.now.mono.plus(pause), pause)
 }
 
 #[cfg(test)]
@@ -381,12 +377,12 @@ mod tests {
 
     use torc_ring::ConfigVersion;
 
-    use crate::fixture::{START, asked, key, need, node_two, requested, tombstone};
+    use crate::fixture::{START, asked, key, need, op_cx, outputs, requested, tombstone};
     use crate::io::shard::Output;
     use crate::types::time::SECOND;
 
     /// A write that two of three owners have to take; nobody has answered yet.
-    fn put(core: &mut Core) -> Put {
+    fn put(cx: &mut OpCx<'_>) -> Put {
         let plan = Plan {
             need: need(2),
             stand_ins: vec![NodeId(4)],
@@ -396,8 +392,8 @@ mod tests {
             sloppy: None,
             fsync: false,
         };
-        let asked = asked(core, "put");
-        Put::start(core, asked, (key(0), tombstone(1)), (plan, choice))
+        let (ask, caller) = asked(cx, "put");
+        Put::start(cx, ask, caller, key(0), tombstone(1), plan, choice)
     }
 
     fn written() -> ReplyKind {
@@ -407,53 +403,55 @@ mod tests {
 
     #[test]
     fn owners_that_are_not_ready_are_asked_again_soon_and_once() {
-        let mut core = node_two(5);
-        let ours = core.view.as_ref().expect("a config").config.version;
+        let mut cx = op_cx(5);
+        let ours = cx.topo.view.as_ref().expect("a config").config.version;
         let ring = |config| Refusal::RingVersion { config };
         for (refusal, again) in [
             (ring(ours), vec![1]),
             (ring(ConfigVersion(ours.0 + 1)), vec![]),
             (Refusal::Inheriting, vec![1]),
         ] {
-            core.latency.heard(NodeId(1));
-            core.latency.heard(NodeId(3));
-            let mut put = put(&mut core);
-            assert_eq!(requested(&mut core), [1, 2, 3]);
+            cx.latency.heard(NodeId(1));
+            cx.latency.heard(NodeId(3));
+            let mut put = put(&mut cx);
+            assert_eq!(requested(&mut cx), [1, 2, 3]);
             for _ in 0..2 {
                 let refused = ReplyKind::Refused(refusal);
-                assert_eq!(put.on_reply(&mut core, NodeId(1), &refused), Step::Wait);
+                assert_eq!(put.on_reply(&mut cx, NodeId(1), &refused), Step::Wait);
             }
             let soon = START.mono.plus(RETRY_OLDER);
             assert_eq!(put.wake == Some(soon), !again.is_empty());
-            core.now.mono = soon;
-            core.timers.clear();
-            put.on_timer(&mut core);
-            assert_eq!(requested(&mut core), again, "{refusal:?}");
-            put.disarm(&mut core);
-            assert!(core.timers.is_empty());
-            core.now.mono = START.mono;
+            cx.now.mono = soon;
+            cx.fx.clear_timers();
+            put.on_timer(&mut cx);
+            assert_eq!(requested(&mut cx), again, "{refusal:?}");
+            put.disarm(&mut cx);
+            assert!(cx.fx.next_deadline().is_none());
+            cx.now.mono = START.mono;
         }
     }
 
     #[test]
     fn silent_owners_are_asked_again_after_twice_as_long_each_time() {
         for (known, first) in [(true, AGAIN), (false, RETRY_OLDER)] {
-            let mut core = node_two(5);
-            core.latency.heard(NodeId(1));
+            let mut cx = op_cx(5);
+            cx.latency.heard(NodeId(1));
             if known {
-                core.latency.heard(NodeId(3));
+                cx.latency.heard(NodeId(3));
             }
-            core.dead.insert(NodeId(1));
-            let mut put = put(&mut core);
-            assert_eq!(requested(&mut core), [2, 3, 4], "one stands in");
+            crate::fixture::edit(&mut cx.topo, |topo| {
+                topo.dead.insert(NodeId(1));
+            });
+            let mut put = put(&mut cx);
+            assert_eq!(requested(&mut cx), [2, 3, 4], "one stands in");
             let mut pause = first;
             for _ in 0..3 {
-                core.now.mono = core.now.mono.plus(pause - 1);
-                put.on_timer(&mut core);
-                assert!(requested(&mut core).is_empty());
-                core.now.mono = core.now.mono.plus(1);
-                put.on_timer(&mut core);
-                assert_eq!(requested(&mut core), [3, 4], "not the node itself");
+                cx.now.mono = cx.now.mono.plus(pause - 1);
+                put.on_timer(&mut cx);
+                assert!(requested(&mut cx).is_empty());
+                cx.now.mono = cx.now.mono.plus(1);
+                put.on_timer(&mut cx);
+                assert_eq!(requested(&mut cx), [3, 4], "not the node itself");
                 pause *= 2;
             }
         }
@@ -461,44 +459,44 @@ mod tests {
 
     #[test]
     fn an_answered_write_waits_for_slow_owners_until_they_get_their_hint() {
-        let mut core = node_two(3);
-        let mut put = put(&mut core);
-        assert_eq!(put.on_reply(&mut core, NodeId(1), &written()), Step::Wait);
+        let mut cx = op_cx(3);
+        let mut put = put(&mut cx);
+        assert_eq!(put.on_reply(&mut cx, NodeId(1), &written()), Step::Wait);
         assert!(!put.lingers());
-        assert_eq!(put.on_reply(&mut core, NodeId(2), &written()), Step::Wait);
+        assert_eq!(put.on_reply(&mut cx, NodeId(2), &written()), Step::Wait);
         assert!(put.lingers());
-        put.arm(&mut core);
+        put.arm(&mut cx);
         assert_eq!(put.wake, Some(put.hint_at));
-        requested(&mut core);
-        core.now.mono = Mono(put.hint_at.0 - 1);
-        assert_eq!(put.on_timer(&mut core), Step::Wait);
-        assert!(requested(&mut core).is_empty());
-        core.now.mono = put.hint_at;
-        assert_eq!(put.on_timer(&mut core), Step::Done);
+        requested(&mut cx);
+        cx.now.mono = Mono(put.hint_at.0 - 1);
+        assert_eq!(put.on_timer(&mut cx), Step::Wait);
+        assert!(requested(&mut cx).is_empty());
+        cx.now.mono = put.hint_at;
+        assert_eq!(put.on_timer(&mut cx), Step::Done);
         assert_eq!(put.missed(), [NodeId(3)]);
     }
 
     #[test]
     fn an_unanswered_write_is_awaited_until_its_deadline() {
-        let mut core = node_two(3);
-        let mut put = put(&mut core);
+        let mut cx = op_cx(3);
+        let mut put = put(&mut cx);
         put.again.0 = put.ask.deadline;
-        put.arm(&mut core);
+        put.arm(&mut cx);
         assert_eq!(put.wake, Some(START.mono.plus(2 * SECOND)));
     }
 
     #[test]
-    fn a_write_that_nobody_can_have_taken_says_so() {
+    fn a_failed_write_may_have_been_applied_while_any_owner_is_silent() {
         let failure = |refused: &[u64]| {
-            let mut core = node_two(3);
-            let mut put = put(&mut core);
+            let mut cx = op_cx(3);
+            let mut put = put(&mut cx);
             for &node in refused {
                 let refusal = ReplyKind::Refused(Refusal::Overloaded);
-                put.on_reply(&mut core, NodeId(node), &refusal);
+                put.on_reply(&mut cx, NodeId(node), &refusal);
             }
-            core.now.mono = put.ask.deadline;
-            put.on_timer(&mut core);
-            core.out.drain(..).find_map(|output| match output {
+            cx.now.mono = put.ask.deadline;
+            put.on_timer(&mut cx);
+            outputs(cx.fx).into_iter().find_map(|output| match output {
                 Output::Reply(
                     _,
                     ClientReply::Failed(ClientError::Quorum { maybe_applied, .. }),
@@ -509,5 +507,31 @@ mod tests {
         assert_eq!(failure(&[]), Some(true), "they may have it");
         assert_eq!(failure(&[1]), Some(true));
         assert_eq!(failure(&[1, 2, 3]), Some(true), "one had not answered yet");
+    }
+
+    #[test]
+    fn a_write_that_nobody_can_have_taken_says_so() {
+        let mut cx = op_cx(3);
+        // With w = 1 the write fails only at the last refusal, when no owner is silent.
+        let mut put = put(&mut cx);
+        put.tally = need(1).tally();
+        for node in 1..=3 {
+            put.on_reply(
+                &mut cx,
+                NodeId(node),
+                &ReplyKind::Refused(Refusal::Overloaded),
+            );
+        }
+        let error = outputs(cx.fx).into_iter().find_map(|output| match output {
+            Output::Reply(_, ClientReply::Failed(error)) => Some(error),
+            _ => None,
+        });
+        let expected = ClientError::Quorum {
+            required: 1,
+            received: 0,
+            maybe_applied: false,
+        };
+        assert_eq!(error, Some(expected));
+        assert_eq!(put.missed(), []);
     }
 }

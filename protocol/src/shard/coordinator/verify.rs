@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use torc_ring::{NodeId, RingVersion};
 
 use crate::io::client::{ClientReply, Held, Holding};
-use crate::shard::core::{Ask, Caller, Core, Step};
+use crate::shard::coordinator::{Caller, OpCx};
+use crate::shard::effects::{Ask, Owner, Step};
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind};
@@ -31,8 +32,9 @@ pub(crate) struct Verify {
 
 impl Verify {
     pub(crate) fn start(
-        core: &mut Core,
-        (ask, caller): (Ask, Caller),
+        cx: &mut OpCx<'_>,
+        ask: Ask,
+        caller: Caller,
         key: RecordKey,
         owners: Vec<NodeId>,
     ) -> Self {
@@ -44,34 +46,35 @@ impl Verify {
             held: BTreeMap::new(),
             wake: None,
         };
-        verify.ask_silent(core);
-        verify.arm(core);
+        verify.ask_silent(cx);
+        verify.arm(cx);
         verify
     }
 
     /// Starts again under another ring version, with no answers.
-    pub(crate) fn restart(&mut self, core: &mut Core, ring: RingVersion, owners: Vec<NodeId>) {
+    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, owners: Vec<NodeId>) {
         self.ask.ring = ring;
         self.owners = owners;
         self.held.clear();
-        self.ask_silent(core);
-        self.arm(core);
+        self.ask_silent(cx);
+        self.arm(cx);
     }
 
-    fn ask_silent(&self, core: &mut Core) {
+    fn ask_silent(&self, cx: &mut OpCx<'_>) {
         for &node in self.owners.iter().filter(|o| !self.held.contains_key(o)) {
             let kind = RequestKind::Read {
                 key: self.key.clone(),
                 digest_only: true,
             };
-            core.request(node, &self.ask, kind);
+            cx.fx.request(cx.now, node, &self.ask, kind);
         }
     }
 
     pub(crate) fn on_reply(
         &mut self,
-        core: &mut Core,
-        (from, floor): (NodeId, Hlc),
+        cx: &mut OpCx<'_>,
+        from: NodeId,
+        floor: Hlc,
         kind: ReplyKind,
     ) -> Step {
         let holding = match kind {
@@ -90,14 +93,15 @@ impl Verify {
         if self.owners.contains(&from) {
             self.held.insert(from, (floor, holding));
         }
-        let missing = |owner: &NodeId| !self.held.contains_key(owner) && !core.dead.contains(owner);
+        let missing =
+            |owner: &NodeId| !self.held.contains_key(owner) && !cx.topo.dead.contains(owner);
         if self.owners.iter().any(missing) {
             return Step::Wait;
         }
-        self.finish(core)
+        self.finish(cx)
     }
 
-    fn finish(&mut self, core: &mut Core) -> Step {
+    fn finish(&mut self, cx: &mut OpCx<'_>) -> Step {
         let held = self.owners.iter().map(|&node| {
             let (floor, holding) = self
                 .held
@@ -114,30 +118,32 @@ impl Verify {
             held: held.collect(),
         };
         let asked = self.owners.len() as u8;
-        self.caller.answer(core, &self.ask, asked, reply);
+        self.caller.answer(cx, &self.ask, asked, reply);
         Step::Done
     }
 
-    pub(crate) fn on_timer(&mut self, core: &mut Core) -> Step {
+    pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
         self.wake = None;
-        if core.now.mono.plus(MARGIN) >= self.ask.deadline {
-            return self.finish(core);
+        if cx.now.mono.plus(MARGIN) >= self.ask.deadline {
+            return self.finish(cx);
         }
-        self.ask_silent(core);
-        self.arm(core);
+        self.ask_silent(cx);
+        self.arm(cx);
         Step::Wait
     }
 
-    fn arm(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    fn arm(&mut self, cx: &mut OpCx<'_>) {
+        let now = cx.now.mono;
         let end = Mono(self.ask.deadline.0.saturating_sub(MARGIN)).max(now.plus(1));
         let at = end.min(now.plus(AGAIN));
-        core.set_timer(self.ask.op, self.wake, Some(at));
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
         self.wake = Some(at);
     }
 
     /// Takes the timer away: the operation is over.
-    pub(crate) fn disarm(&mut self, core: &mut Core) {
-        core.set_timer(self.ask.op, self.wake.take(), None);
+    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
     }
 }

@@ -8,7 +8,8 @@ use torc_ring::{NodeId, Quorum};
 
 use crate::io::client::ClientReply;
 use crate::shard::coordinator::get::Outcome;
-use crate::shard::core::{Ask, Caller, Core, Step};
+use crate::shard::coordinator::{Caller, OpCx};
+use crate::shard::effects::{Ask, Owner, Step};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::types::version::Digest;
@@ -46,7 +47,8 @@ pub(crate) enum Wish {
 
 impl Watch {
     pub(crate) fn new(
-        (ask, caller): (Ask, Caller),
+        ask: Ask,
+        caller: Caller,
         key: RecordKey,
         r: Option<Quorum>,
         known: Option<Digest>,
@@ -66,21 +68,21 @@ impl Watch {
     }
 
     /// Asks the owners to say when the key changes.
-    pub(crate) fn register(&mut self, core: &mut Core, owners: &[NodeId]) -> Wish {
-        self.ask.ring = core.ring_version();
+    pub(crate) fn register(&mut self, cx: &mut OpCx<'_>, owners: &[NodeId]) -> Wish {
+        self.ask.ring = cx.topo.ring_version();
         for &node in owners
             .iter()
-            .filter(|node| !core.dead.contains(node))
+            .filter(|node| !cx.topo.dead.contains(node))
             .collect::<Vec<_>>()
         {
             let kind = RequestKind::Watch {
                 key: self.key.clone(),
                 known: self.known,
             };
-            core.request(node, &self.ask, kind);
+            cx.fx.request(cx.now, node, &self.ask, kind);
         }
-        self.renew_at = core.now.mono.plus(RENEW);
-        self.arm(core);
+        self.renew_at = cx.now.mono.plus(RENEW);
+        self.arm(cx);
         self.wish()
     }
 
@@ -103,9 +105,9 @@ impl Watch {
     }
 
     /// The read ended.
-    pub(crate) fn on_outcome(&mut self, core: &mut Core, outcome: Outcome) -> (Step, Wish) {
+    pub(crate) fn on_outcome(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) -> (Step, Wish) {
         self.reading = None;
-        self.pass_by_absence(core, &outcome);
+        self.pass_by_absence(cx, &outcome);
         let changed =
             matches!(&outcome, Ok(record) if record.as_ref().map(Record::digest) != self.known);
         let failed = outcome.is_err();
@@ -113,7 +115,7 @@ impl Watch {
             self.last = Some(outcome);
         }
         if changed {
-            return (self.finish(core), Wish::Nothing);
+            return (self.finish(cx), Wish::Nothing);
         }
         let wish = if std::mem::take(&mut self.dirty) {
             Wish::Read
@@ -125,19 +127,19 @@ impl Watch {
 
     /// Who waits for a key that is not there waits for a value, and not to hear that it was deleted, or has expired, long
     /// ago. The owners are told so.
-    fn pass_by_absence(&mut self, core: &mut Core, outcome: &Outcome) {
-        let now_micros = core.clock.peek(core.now.wall).micros();
+    fn pass_by_absence(&mut self, cx: &mut OpCx<'_>, outcome: &Outcome) {
+        let now_micros = cx.fx.clock.peek(cx.now.wall).micros();
         if let (None, Ok(Some(record))) = (self.known, outcome)
             && !record.is_visible(now_micros)
         {
             self.known = Some(record.digest());
-            self.renew_at = core.now.mono;
-            self.arm(core);
+            self.renew_at = cx.now.mono;
+            self.arm(cx);
         }
     }
 
-    pub(crate) fn finish(&mut self, core: &mut Core) -> Step {
-        let now_micros = core.clock.peek(core.now.wall).micros();
+    pub(crate) fn finish(&mut self, cx: &mut OpCx<'_>) -> Step {
+        let now_micros = cx.fx.clock.peek(cx.now.wall).micros();
         let reply = match self.last.take() {
             Some(Ok(record)) => ClientReply::Found { record, now_micros },
             Some(Err(error)) => ClientReply::Failed(error),
@@ -147,7 +149,7 @@ impl Watch {
                 maybe_applied: false,
             }),
         };
-        self.caller.answer(core, &self.ask, 0, reply);
+        self.caller.answer(cx, &self.ask, 0, reply);
         Step::Done
     }
 
@@ -156,25 +158,27 @@ impl Watch {
     }
 
     /// The timer rang; `true` asks for another registration.
-    pub(crate) fn on_timer(&mut self, core: &mut Core) -> (Step, bool) {
+    pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> (Step, bool) {
         self.wake = None;
-        if core.now.mono >= self.end() {
-            return (self.finish(core), false);
+        if cx.now.mono >= self.end() {
+            return (self.finish(cx), false);
         }
-        let renew = core.now.mono >= self.renew_at;
+        let renew = cx.now.mono >= self.renew_at;
         if !renew {
-            self.arm(core);
+            self.arm(cx);
         }
         (Step::Wait, renew)
     }
 
-    fn arm(&mut self, core: &mut Core) {
+    fn arm(&mut self, cx: &mut OpCx<'_>) {
         let at = self.end().min(self.renew_at);
-        core.set_timer(self.ask.op, self.wake, Some(at));
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
         self.wake = Some(at);
     }
 
-    pub(crate) fn disarm(&mut self, core: &mut Core) {
-        core.set_timer(self.ask.op, self.wake.take(), None);
+    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
+        cx.fx
+            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
     }
 }

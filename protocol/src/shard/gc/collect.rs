@@ -6,12 +6,14 @@
 use bytes::Bytes;
 use torc_ring::Token;
 
-use super::Ages;
 use super::keeper::{Keeper, Pending};
 use crate::io::shard::Event;
 use crate::io::store::{Found, Query, ReadId, StoreError, Sync, Write};
-use crate::shard::core::Core;
-use crate::shard::trees::{self, TreeId};
+use crate::shard::effects::Owner;
+use crate::shard::local::LocalCx;
+use crate::shard::local::floors::Ages;
+use crate::shard::local::trees::{self};
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::wire::Blob;
 use crate::wire::message::{Cursor, RecordKey};
@@ -48,29 +50,29 @@ impl Keeper {
     }
 
     /// Gives up a collection of that partition.
-    pub(super) fn drop_collection(&mut self, core: &mut Core, tree: TreeId) {
+    pub(super) fn drop_collection(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         if self.collect.as_ref().is_some_and(|c| c.tree == tree) {
             self.collect = None;
-            core.floors.unwatch(tree);
-            core.floors.uncounted(tree);
+            cx.floors.unwatch(tree);
+            cx.floors.uncounted(tree);
             self.want_collection(tree);
         }
     }
 
-    pub(super) fn begin_collection(&mut self, core: &mut Core) {
+    pub(super) fn begin_collection(&mut self, cx: &mut LocalCx<'_>) {
         if self.collect.is_some() {
-            self.read_page(core);
+            self.read_page(cx);
             return;
         }
-        if self.budget.wait(core.now.mono) > 0 {
+        if self.budget.wait(cx.now.mono) > 0 {
             return;
         }
-        let Some(tree) = self.next_uncollected(core) else {
+        let Some(tree) = self.next_uncollected(cx) else {
             return;
         };
-        self.budget.take(LOOK, core.now.mono);
-        core.floors.watch(tree);
-        core.floors.begin_count(tree);
+        self.budget.take(LOOK, cx.now.mono);
+        cx.floors.watch(tree);
+        cx.floors.begin_count(tree);
         self.collect = Some(Collect {
             tree,
             reading: None,
@@ -80,21 +82,21 @@ impl Keeper {
             ages: Ages::default(),
         });
         // The barrier: what was written before is on disk when the mark is.
-        let id = core.store_mark(tree);
+        let id = cx.store_mark(tree);
         self.pending.insert(id, Pending::CollectBarrier(tree));
     }
 
     /// The next partition that waits and can be looked through now.
-    fn next_uncollected(&mut self, core: &Core) -> Option<TreeId> {
+    fn next_uncollected(&mut self, cx: &LocalCx<'_>) -> Option<TreeId> {
         for _ in 0..self.uncollected.len() {
             let tree = self.uncollected.pop_front()?;
-            let view = core.view.as_ref();
-            let keeps = view.is_some_and(|view| view.keeps(core.node(), tree.0, tree.1));
+            let view = cx.topo.view.as_ref();
+            let keeps = view.is_some_and(|view| view.keeps(cx.topo.node(), tree.0, tree.1));
             // The end of a rebuild asks for it again.
-            if !keeps || core.floors.is_rebuilding(tree) {
+            if !keeps || cx.floors.is_rebuilding(tree) {
                 continue;
             }
-            if !self.is_rising(core, tree) {
+            if !self.is_rising(cx, tree) {
                 return Some(tree);
             }
             self.uncollected.push_back(tree);
@@ -102,43 +104,46 @@ impl Keeper {
         None
     }
 
-    pub(super) fn collect_on(&mut self, core: &mut Core, tree: TreeId, ok: bool) {
+    pub(super) fn collect_on(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, ok: bool) {
         if self.collect.as_ref().is_none_or(|c| c.tree != tree) {
             return;
         }
         if ok {
-            self.read_page(core);
+            self.read_page(cx);
         } else {
-            self.drop_collection(core, tree);
+            self.drop_collection(cx, tree);
         }
     }
 
-    fn read_page(&mut self, core: &mut Core) {
-        let Some(collect) = self.collect.as_mut().filter(|_| !core.closing) else {
+    fn read_page(&mut self, cx: &mut LocalCx<'_>) {
+        let Some(collect) = self.collect.as_mut().filter(|_| !cx.topo.closing) else {
             return;
         };
         let waits = self
             .pending
             .values()
             .any(|pending| matches!(pending, Pending::CollectBarrier(_) | Pending::Remove(..)));
-        if waits || collect.reading.is_some() || self.budget.wait(core.now.mono) > 0 {
+        if waits || collect.reading.is_some() || self.budget.wait(cx.now.mono) > 0 {
             return;
         }
-        let bits = core.partition_bits();
+        let bits = cx.topo.partition_bits();
         let (bucket, partition) = collect.tree;
-        let id = core.read(Query::Digests {
-            bucket,
-            first: partition.first_token(bits),
-            last: partition.last_token(bits),
-            after: collect.after.clone(),
-            limit: DIGESTS_MAX,
-        });
+        let id = cx.fx.read(
+            Owner::Gc,
+            Query::Digests {
+                bucket,
+                first: partition.first_token(bits),
+                last: partition.last_token(bits),
+                after: collect.after.clone(),
+                limit: DIGESTS_MAX,
+            },
+        );
         collect.reading = Some(id);
     }
 
-    pub(super) fn on_collected(&mut self, core: &mut Core, result: Result<Found, StoreError>) {
+    pub(super) fn on_collected(&mut self, cx: &mut LocalCx<'_>, result: Result<Found, StoreError>) {
         // The node stops: trees that are written down already would not know what is dropped now.
-        let Some(collect) = self.collect.as_mut().filter(|_| !core.closing) else {
+        let Some(collect) = self.collect.as_mut().filter(|_| !cx.topo.closing) else {
             return;
         };
         collect.reading = None;
@@ -149,14 +154,14 @@ impl Keeper {
             bytes,
         }) = result
         else {
-            self.drop_collection(core, tree);
+            self.drop_collection(cx, tree);
             return;
         };
-        let Some(touched) = core.floors.touched(tree) else {
-            self.watch_anew(core, tree);
+        let Some(touched) = cx.floors.touched(tree) else {
+            self.watch_anew(cx, tree);
             return;
         };
-        self.budget.take(bytes, core.now.mono);
+        self.budget.take(bytes, cx.now.mono);
         let mut keys = Vec::new();
         for entry in entries {
             let Some(dead_at) = entry.dead_at else {
@@ -166,7 +171,7 @@ impl Keeper {
                 token: entry.token,
                 key: Blob(entry.key.clone()),
             };
-            if core.floors.is_dead(tree, Some(dead_at)) && !touched.contains_key(&at) {
+            if cx.floors.is_dead(tree, Some(dead_at)) && !touched.contains_key(&at) {
                 keys.push(RecordKey {
                     bucket: tree.0,
                     token: entry.token,
@@ -181,37 +186,37 @@ impl Keeper {
         collect.ended = reached.is_none();
         collect.after = reached;
         if keys.is_empty() {
-            self.next_page(core);
+            self.next_page(cx);
             return;
         }
         let writes = keys.iter().cloned().map(|key| Write::Remove { key });
-        let id = core.commit_all(writes.collect(), Sync::Policy);
+        let id = cx.commit(Owner::Gc, writes.collect(), Sync::Policy);
         self.pending.insert(id, Pending::Remove(tree, keys));
     }
 
     /// More was written than can be remembered: the last page is read again, behind another barrier.
-    fn watch_anew(&mut self, core: &mut Core, tree: TreeId) {
-        if self.is_rising(core, tree) {
-            self.drop_collection(core, tree);
+    fn watch_anew(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
+        if self.is_rising(cx, tree) {
+            self.drop_collection(cx, tree);
             return;
         }
-        core.floors.watch(tree);
-        let id = core.store_mark(tree);
+        cx.floors.watch(tree);
+        let id = cx.store_mark(tree);
         self.pending.insert(id, Pending::CollectBarrier(tree));
     }
 
     pub(super) fn on_removed(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         tree: TreeId,
         keys: &[RecordKey],
         ok: bool,
     ) {
         for key in keys {
-            trees::wrote(core, key);
+            trees::wrote(cx, key);
         }
         if ok {
-            core.event(Event::Collected {
+            cx.fx.event(Event::Collected {
                 count: keys.len() as u64,
             });
         }
@@ -219,15 +224,15 @@ impl Keeper {
             return;
         }
         if ok {
-            self.next_page(core);
+            self.next_page(cx);
         } else {
-            self.drop_collection(core, tree);
+            self.drop_collection(cx, tree);
         }
     }
 
-    fn next_page(&mut self, core: &mut Core) {
+    fn next_page(&mut self, cx: &mut LocalCx<'_>) {
         if self.collect.as_ref().is_some_and(|collect| !collect.ended) {
-            self.read_page(core);
+            self.read_page(cx);
             return;
         }
         let Some(collect) = self.collect.take() else {
@@ -239,11 +244,11 @@ impl Keeper {
             ages,
             ..
         } = collect;
-        core.floors.unwatch(tree);
-        core.floors.counted(tree, earliest, &ages);
+        cx.floors.unwatch(tree);
+        cx.floors.counted(tree, earliest, &ages);
         // With many buckets there are more partitions than housekeeping comes by.
-        if core.may_tend() {
-            self.begin_collection(core);
+        if cx.topo.may_tend() {
+            self.begin_collection(cx);
         }
     }
 }

@@ -16,8 +16,8 @@ use torc_ring::NodeId;
 use super::keeper::{Keeper, Pending};
 use super::owner::Asker;
 use crate::mutant::Mutant;
-use crate::shard::core::Core;
-use crate::shard::trees::TreeId;
+use crate::shard::local::LocalCx;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody};
@@ -44,13 +44,13 @@ pub(super) struct Inherit {
 
 impl Keeper {
     /// In a joint phase: asks about every partition that this node gains.
-    pub(super) fn begin_inheriting(&mut self, core: &mut Core) {
-        let Some(view) = core.view.clone() else {
+    pub(super) fn begin_inheriting(&mut self, cx: &mut LocalCx<'_>) {
+        let Some(view) = cx.topo.view.clone() else {
             return;
         };
-        let node = core.node();
+        let node = cx.topo.node();
         let mut gained = BTreeMap::new();
-        for &tree in core.own_trees().iter() {
+        for &tree in cx.topo.own_trees().iter() {
             let Some(bucket) = view.bucket(tree.0) else {
                 continue;
             };
@@ -59,67 +59,68 @@ impl Keeper {
                 gained.insert(tree, owners.current.to_vec());
             }
         }
-        core.floors.inherit_only(gained.keys().copied().collect());
+        cx.floors.inherit_only(gained.keys().copied().collect());
         for (tree, owners) in gained {
             let need = owners.len() / 2 + 1;
-            self.begin_inherit(core, tree, (owners, need));
+            self.begin_inherit(cx, tree, owners, need);
         }
     }
 
     /// Asks `need` of these owners, or all that were not given up for dead.
     fn begin_inherit(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         tree: TreeId,
-        (mut owners, need): (Vec<NodeId>, usize),
+        mut owners: Vec<NodeId>,
+        need: usize,
     ) {
-        if let Some(view) = &core.view {
-            owners.retain(|&owner| !core.is_abandoned(&view.config, owner));
+        if let Some(view) = &cx.topo.view {
+            owners.retain(|&owner| !cx.topo.is_abandoned(&view.config, owner));
         }
         let need = need.min(owners.len());
         let inherit = Inherit {
-            op: core.new_op(),
+            op: cx.fx.new_op(),
             owners,
             need,
             told: BTreeSet::new(),
             close: Hlc(0),
-            ask_at: core.now.mono,
+            ask_at: cx.now.mono,
             storing: false,
         };
         self.inherits.insert(tree, inherit);
-        self.ask_owners(core, tree);
+        self.ask_owners(cx, tree);
     }
 
     /// Somebody wants this node to stand in for an owner, and it does not know yet how far they have closed.
-    pub(crate) fn ask_role(&mut self, core: &mut Core, tree: TreeId) {
+    pub(crate) fn ask_role(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         if self.inherits.contains_key(&tree) || self.inherits.len() >= INHERITS_MAX {
             return;
         }
-        let Some(view) = core.view.clone() else {
+        let Some(view) = cx.topo.view.clone() else {
             return;
         };
         let Some(bucket) = view.bucket(tree.0) else {
             return;
         };
         let owners = view.ring.owners_of(bucket, tree.1).current.to_vec();
-        self.begin_inherit(core, tree, (owners, 1));
+        self.begin_inherit(cx, tree, owners, 1);
     }
 
     /// Says how far this node has closed: under this ring version no raise of an older one closes any more.
-    pub(super) fn on_inherit(&mut self, core: &mut Core, asker: Asker) {
-        if asker.ring > core.ring_version() && self.early.len() < EARLY_MAX {
+    pub(super) fn on_inherit(&mut self, cx: &mut LocalCx<'_>, asker: Asker) {
+        if asker.ring > cx.topo.ring_version() && self.early.len() < EARLY_MAX {
             self.early.push(asker);
-        } else if asker.ring == core.ring_version() {
-            let upto = core.floors.mark(asker.tree).close;
-            asker.answer(core, FloorAnswer::Closed { upto });
+        } else if asker.ring == cx.topo.ring_version() {
+            let upto = cx.floors.mark(asker.tree).close;
+            asker.answer(cx, FloorAnswer::Closed { upto });
         }
     }
 
-    fn ask_owners(&mut self, core: &mut Core, tree: TreeId) {
+    fn ask_owners(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         let Some(inherit) = self.inherits.get_mut(&tree) else {
             return;
         };
-        inherit.ask_at = core.now.mono.plus(ASK_EVERY);
+        inherit.ask_at = cx.now.mono.plus(ASK_EVERY);
         let op = inherit.op;
         let silent: Vec<NodeId> = inherit
             .owners
@@ -128,12 +129,12 @@ impl Keeper {
             .filter(|owner| !inherit.told.contains(owner))
             .collect();
         for owner in silent {
-            Self::send(core, owner, (op, tree), FloorBody::Ask(FloorAsk::Inherit));
+            Self::send(cx, owner, op, tree, FloorBody::Ask(FloorAsk::Inherit));
         }
     }
 
-    pub(super) fn go_on_inheriting(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    pub(super) fn go_on_inheriting(&mut self, cx: &mut LocalCx<'_>) {
+        let now = cx.now.mono;
         let due = |inherit: &Inherit| !inherit.storing && inherit.ask_at <= now;
         let trees: Vec<TreeId> = self
             .inherits
@@ -142,14 +143,14 @@ impl Keeper {
             .map(|(&tree, _)| tree)
             .collect();
         for tree in trees {
-            self.ask_owners(core, tree);
-            self.store_inherited(core, tree);
+            self.ask_owners(cx, tree);
+            self.store_inherited(cx, tree);
         }
     }
 
     pub(super) fn on_inherited(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         tree: TreeId,
         from: NodeId,
         answer: FloorAnswer,
@@ -162,12 +163,12 @@ impl Keeper {
         {
             inherit.told.insert(from);
             inherit.close = inherit.close.max(upto);
-            self.store_inherited(core, tree);
+            self.store_inherited(cx, tree);
         }
     }
 
-    fn store_inherited(&mut self, core: &mut Core, tree: TreeId) {
-        if self.is_rising(core, tree) {
+    fn store_inherited(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
+        if self.is_rising(cx, tree) {
             // It is tried again.
             return;
         }
@@ -179,21 +180,21 @@ impl Keeper {
         }
         inherit.storing = true;
         let close = inherit.close;
-        if !core.has(Mutant::CloseNotInherited) {
-            core.floors.close(tree, close);
-            core.floors.promise(tree, close);
+        if !cx.topo.has(Mutant::CloseNotInherited) {
+            cx.floors.close(tree, close);
+            cx.floors.promise(tree, close);
         }
-        let id = core.store_mark(tree);
+        let id = cx.store_mark(tree);
         self.pending.insert(id, Pending::Inherit(tree));
     }
 
-    pub(super) fn on_inherit_stored(&mut self, core: &mut Core, tree: TreeId, ok: bool) {
+    pub(super) fn on_inherit_stored(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, ok: bool) {
         let Some(inherit) = self.inherits.get_mut(&tree) else {
             return;
         };
         if ok {
             self.inherits.remove(&tree);
-            core.floors.inherited(tree);
+            cx.floors.inherited(tree);
         } else {
             inherit.storing = false;
         }

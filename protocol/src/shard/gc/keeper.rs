@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use torc_ring::{BucketId, NodeId, PartitionId};
+use torc_ring::{NodeId, PartitionId};
 
 use super::collect::Collect;
 use super::inherit::Inherit;
@@ -14,16 +14,18 @@ use super::owner::{Asker, Compare, Scan};
 use super::raise::Raise;
 use super::rebuild::Rebuild;
 use super::status::Held;
-use super::{Over, Why};
 use crate::io::shard::{Event, View};
 use crate::io::store::{CommitId, Found, ReadId, StateKey, StoreError, Sync, Write};
 use crate::mutant::Mutant;
-use crate::shard::core::Core;
+use crate::shard::effects::Owner;
 use crate::shard::handoff::Hints;
-use crate::shard::trees::TreeId;
+use crate::shard::local::LocalCx;
+use crate::shard::local::floors::{Over, Why};
+use crate::shard::settings::ShardSettings;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::rng::Rng;
-use crate::types::time::{Mono, SECOND};
+use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody, FloorMessage, FloorRefusal};
 use crate::wire::message::{OpId, PeerBody};
 
@@ -99,7 +101,7 @@ impl Pending {
 }
 
 impl Keeper {
-    pub(crate) fn new(core: &Core) -> Self {
+    pub(crate) fn new(settings: &ShardSettings, now: Now) -> Self {
         Self {
             raises: BTreeMap::new(),
             held: BTreeMap::new(),
@@ -113,28 +115,28 @@ impl Keeper {
             collect: None,
             uncollected: VecDeque::new(),
             pending: BTreeMap::new(),
-            budget: crate::shard::budget::Budget::new(core.settings.repair_rate),
-            rng: Rng::new(core.settings.seed ^ 0x666c_6f6f),
-            reported: core.now.mono,
-            lost: core.settings.lost,
+            budget: crate::shard::budget::Budget::new(settings.repair_rate),
+            rng: Rng::new(settings.seed ^ 0x666c_6f6f),
+            reported: now.mono,
+            lost: settings.lost,
         }
     }
 
-    pub(super) fn send(core: &mut Core, to: NodeId, (op, tree): (OpId, TreeId), body: FloorBody) {
+    pub(super) fn send(cx: &mut LocalCx<'_>, to: NodeId, op: OpId, tree: TreeId, body: FloorBody) {
         let message = FloorMessage {
             op,
-            ring: core.ring_version(),
+            ring: cx.topo.ring_version(),
             bucket: tree.0,
             partition: tree.1,
-            floor: core.floors.floor(tree),
+            floor: cx.floors.floor(tree),
             body,
         };
-        core.send(to, PeerBody::Floor(message));
+        cx.fx.send(to, PeerBody::Floor(message));
     }
 
     // ---- what happens
 
-    pub(crate) fn on_message(&mut self, core: &mut Core, from: NodeId, message: FloorMessage) {
+    pub(crate) fn on_message(&mut self, cx: &mut LocalCx<'_>, from: NodeId, message: FloorMessage) {
         let FloorMessage {
             op,
             ring,
@@ -143,18 +145,18 @@ impl Keeper {
             floor,
             body,
         } = message;
-        let mine = usize::from(partition.0) & (usize::from(core.settings.count) - 1)
-            == usize::from(core.settings.index);
-        let known = core
+        let mine = cx.topo.is_in_shard(partition);
+        let known = cx
+            .topo
             .view
             .as_ref()
             .is_some_and(|view| view.bucket(bucket).is_some());
         let tree = (bucket, partition);
-        if !mine || (!known && ring == core.ring_version()) {
+        if !mine || (!known && ring == cx.topo.ring_version()) {
             return;
         }
-        if ring == core.ring_version() {
-            Self::hear(core, tree, from, floor);
+        if ring == cx.topo.ring_version() {
+            Self::hear(cx, tree, from, floor);
         }
         match body {
             FloorBody::Ask(ask) => {
@@ -164,115 +166,115 @@ impl Keeper {
                     ring,
                     tree,
                 };
-                if ring > core.ring_version() {
+                if ring > cx.topo.ring_version() {
                     let version = torc_ring::ConfigVersion(ring.0);
-                    core.out
-                        .push_back(crate::io::shard::Output::NewerConfig(from, version));
+                    cx.fx
+                        .emit(crate::io::shard::Output::NewerConfig(from, version));
                 }
                 if ask == FloorAsk::Inherit {
-                    self.on_inherit(core, asker);
+                    self.on_inherit(cx, asker);
                     return;
                 }
-                let refusal = if ring != core.ring_version() {
+                let refusal = if ring != cx.topo.ring_version() {
                     Some(FloorRefusal::RingVersion)
-                } else if !core.may_tend() {
+                } else if !cx.topo.may_tend() {
                     Some(FloorRefusal::NotReady)
                 } else {
                     None
                 };
                 match refusal {
-                    Some(refusal) => asker.refuse(core, refusal),
-                    None => self.on_ask(core, asker, floor, ask),
+                    Some(refusal) => asker.refuse(cx, refusal),
+                    None => self.on_ask(cx, asker, floor, ask),
                 }
             }
-            FloorBody::Answer(answer) if ring == core.ring_version() => {
-                self.on_answer(core, from, (op, tree, floor), answer);
+            FloorBody::Answer(answer) if ring == cx.topo.ring_version() => {
+                self.on_answer(cx, from, op, tree, floor, answer);
             }
             FloorBody::Answer(_) => {}
         }
     }
 
-    fn on_ask(&mut self, core: &mut Core, asker: Asker, floor: Hlc, ask: FloorAsk) {
+    fn on_ask(&mut self, cx: &mut LocalCx<'_>, asker: Asker, floor: Hlc, ask: FloorAsk) {
         match ask {
-            FloorAsk::Limit => Self::on_limit(core, asker),
-            FloorAsk::Confirm { to } => self.on_confirm(core, asker, to),
-            FloorAsk::Close { to } => self.on_close(core, asker, floor, to),
-            FloorAsk::Compare { to } => self.on_compare(core, asker, floor, to),
-            FloorAsk::Raise { to } => self.on_raise(core, asker, floor, to),
-            FloorAsk::Inherit => self.on_inherit(core, asker),
+            FloorAsk::Limit => Self::on_limit(cx, asker),
+            FloorAsk::Confirm { to } => self.on_confirm(cx, asker, to),
+            FloorAsk::Close { to } => self.on_close(cx, asker, floor, to),
+            FloorAsk::Compare { to } => self.on_compare(cx, asker, floor, to),
+            FloorAsk::Raise { to } => self.on_raise(cx, asker, floor, to),
+            FloorAsk::Inherit => self.on_inherit(cx, asker),
         }
     }
 
     fn on_answer(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         from: NodeId,
-        (op, tree, floor): (OpId, TreeId, Hlc),
+        op: OpId,
+        tree: TreeId,
+        floor: Hlc,
         answer: FloorAnswer,
     ) {
         if self.inherits.get(&tree).is_some_and(|i| i.op == op) {
-            self.on_inherited(core, tree, from, answer);
+            self.on_inherited(cx, tree, from, answer);
         } else if self.raises.get(&tree).is_some_and(|raise| raise.op == op) {
-            self.on_step(core, tree, (from, floor), answer);
+            self.on_step(cx, tree, from, floor, answer);
         }
     }
 
     /// An owner has said which floor it has.
-    pub(crate) fn hear(core: &mut Core, tree: TreeId, from: NodeId, floor: Hlc) {
-        if core.owns_both(tree, from) {
-            core.floors.hear(tree, from, floor);
+    pub(crate) fn hear(cx: &mut LocalCx<'_>, tree: TreeId, from: NodeId, floor: Hlc) {
+        if cx.topo.owns_both(tree, from) {
+            cx.floors.hear(tree, from, floor);
         }
     }
 
-    /// A commit ended; answers whether it was one of ours.
+    /// Handles the result of a commit.
     pub(crate) fn on_committed(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         hints: &Hints,
-        (id, ok): (CommitId, bool),
-    ) -> bool {
+        id: CommitId,
+        ok: bool,
+    ) {
         let Some(pending) = self.pending.remove(&id) else {
-            return false;
+            return;
         };
         match pending {
-            Pending::Promise(asker, to) if ok => self.scan_hints(core, hints, asker, to),
-            Pending::Close(asker) if ok => asker.answer(core, FloorAnswer::Done),
+            Pending::Promise(asker, to) if ok => self.scan_hints(cx, hints, asker, to),
+            Pending::Close(asker) if ok => asker.answer(cx, FloorAnswer::Done),
             Pending::Promise(asker, _) | Pending::Close(asker) => {
-                asker.refuse(core, FloorRefusal::Failed);
+                asker.refuse(cx, FloorRefusal::Failed);
             }
-            Pending::Raise(asker, to) => self.on_raised(core, asker, to, ok),
+            Pending::Raise(asker, to) => self.on_raised(cx, asker, to, ok),
             // What could not be written now is written with the next mark; it is right in memory.
             Pending::Cleared => {}
-            Pending::Inherit(tree) => self.on_inherit_stored(core, tree, ok),
-            Pending::Barrier(tree) => self.on_barrier(core, tree, ok),
-            Pending::Rebuild(tree, floor, keys) => self.on_rebuilt(core, (tree, floor), &keys, ok),
-            Pending::CollectBarrier(tree) => self.collect_on(core, tree, ok),
-            Pending::Remove(tree, keys) => self.on_removed(core, tree, &keys, ok),
+            Pending::Inherit(tree) => self.on_inherit_stored(cx, tree, ok),
+            Pending::Barrier(tree) => self.on_barrier(cx, tree, ok),
+            Pending::Rebuild(tree, floor, keys) => self.on_rebuilt(cx, tree, floor, &keys, ok),
+            Pending::CollectBarrier(tree) => self.collect_on(cx, tree, ok),
+            Pending::Remove(tree, keys) => self.on_removed(cx, tree, &keys, ok),
         }
-        true
     }
 
-    /// The disk answered; hands the result back when it was no question of ours.
+    /// Handles the result of a read.
     pub(crate) fn on_read(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         id: ReadId,
         result: Result<Found, StoreError>,
-    ) -> Option<Result<Found, StoreError>> {
+    ) {
         if let Some(scan) = self.scans.remove(&id) {
-            self.on_scanned(core, scan, &result);
-            return None;
+            self.on_scanned(cx, scan, &result);
+            return;
         }
         if self.collect.as_ref().is_some_and(|c| c.reads(id)) {
-            self.on_collected(core, result);
-            return None;
+            self.on_collected(cx, result);
         }
-        Some(result)
     }
 
     /// Another config holds; `before` is the one until now. Whatever belonged to another ring version is over.
-    pub(crate) fn on_config(&mut self, core: &mut Core, before: Option<&Arc<View>>) {
-        let Some(view) = core.view.clone() else {
+    pub(crate) fn on_config(&mut self, cx: &mut LocalCx<'_>, before: Option<&Arc<View>>) {
+        let Some(view) = cx.topo.view.clone() else {
             return;
         };
         let same = before.is_some_and(|b| b.config.ring_version == view.config.ring_version);
@@ -285,49 +287,49 @@ impl Keeper {
             self.pauses.clear();
             let rebuilding: Vec<TreeId> = self.rebuilds.keys().copied().collect();
             for tree in rebuilding {
-                self.end_rebuild(core, tree);
+                self.end_rebuild(cx, tree);
             }
-            core.floors.wanted.clear();
-            core.floors.over.clear();
-            core.floors.unhear_all();
+            cx.floors.wanted.clear();
+            cx.floors.over.clear();
+            cx.floors.unhear_all();
         }
-        Self::take_roles(core, before);
-        self.clear_lost(core, &view);
+        Self::take_roles(cx, before);
+        self.clear_lost(cx, &view);
         if !same {
-            self.begin_inheriting(core);
+            self.begin_inheriting(cx);
             for asker in std::mem::take(&mut self.early) {
-                self.on_inherit(core, asker);
+                self.on_inherit(cx, asker);
             }
         }
-        self.lead(core);
+        self.lead(cx);
     }
 
     /// Looks from time to time at the partitions of which this node is the first owner. What it has led before keeps
     /// its moment: configs may come more often than such moments do.
-    fn lead(&mut self, core: &Core) {
-        if core.settings.floor_interval == 0 {
+    fn lead(&mut self, cx: &LocalCx<'_>) {
+        if cx.topo.settings.floor_interval == 0 {
             return;
         }
         let leads = |tree: &TreeId| {
-            let owners = core.steady_owners(*tree);
-            owners.is_some_and(|owners| owners.first() == Some(&core.node()))
+            let owners = cx.topo.steady_owners(*tree);
+            owners.is_some_and(|owners| owners.first() == Some(&cx.topo.node()))
         };
-        let all = core.own_trees();
+        let all = cx.topo.own_trees();
         let mut new: BTreeSet<TreeId> = all.iter().copied().filter(leads).collect();
         self.due.retain(|(_, tree)| new.remove(tree));
         for tree in new {
-            self.look_again(core, tree);
+            self.look_again(cx, tree);
         }
     }
 
     /// From the moment at which this node becomes a stand-in for a partition it takes only later writes.
-    fn take_roles(core: &mut Core, before: Option<&Arc<View>>) {
-        let Some(view) = core.view.clone() else {
+    fn take_roles(cx: &mut LocalCx<'_>, before: Option<&Arc<View>>) {
+        let Some(view) = cx.topo.view.clone() else {
             return;
         };
-        let since = core.clock.peek(core.now.wall);
-        let (node, first) = (core.node(), u32::from(core.settings.index));
-        let step = usize::from(core.settings.count);
+        let since = cx.fx.clock.peek(cx.now.wall);
+        let (node, first) = (cx.topo.node(), u32::from(cx.topo.settings.index));
+        let step = usize::from(cx.topo.settings.count);
         for bucket in &view.config.buckets {
             for index in (first..view.ring.partitions()).step_by(step) {
                 let partition = PartitionId(index as u16);
@@ -342,33 +344,35 @@ impl Keeper {
                         .is_some_and(|bucket| stands_in(before, bucket.n))
                 });
                 if !held {
-                    core.floors.take_role((bucket.id, partition), since);
+                    cx.floors.take_role((bucket.id, partition), since);
                 }
             }
         }
     }
 
     /// What this node does not own, or may lack records of, has no floor here; its closes and promises stay.
-    fn clear_lost(&mut self, core: &mut Core, view: &View) {
-        let node = core.node();
+    fn clear_lost(&mut self, cx: &mut LocalCx<'_>, view: &View) {
+        let node = cx.topo.node();
         let lost = std::mem::take(&mut self.lost);
         let exists = |tree: &TreeId| view.bucket(tree.0).is_some();
-        core.floors.inheriting.retain(exists);
+        cx.floors.inheriting.retain(exists);
         self.inherits.retain(|tree, _| exists(tree));
         self.held.retain(|tree, _| exists(tree));
-        for tree in core.floors.trees() {
+        for tree in cx.floors.trees() {
             let exists = view.bucket(tree.0).is_some();
             if !exists {
                 // It would store the mark again.
-                self.drop_collection(core, tree);
-                core.floors.forget(tree);
+                self.drop_collection(cx, tree);
+                cx.floors.forget(tree);
                 let key = StateKey::Floor(tree.0, tree.1);
-                let id = core.commit(Write::StateDelete { key }, Sync::Fsync);
+                let id = cx
+                    .fx
+                    .commit(Owner::Gc, Write::StateDelete { key }, Sync::Fsync);
                 self.pending.insert(id, Pending::Cleared);
             } else if (lost || !view.keeps(node, tree.0, tree.1))
-                && (core.floors.fall(tree) || self.pending.values().any(|p| p.raises(tree)))
+                && (cx.floors.fall(tree) || self.pending.values().any(|p| p.raises(tree)))
             {
-                let id = core.store_mark(tree);
+                let id = cx.store_mark(tree);
                 self.pending.insert(id, Pending::Cleared);
             }
         }
@@ -384,8 +388,8 @@ impl Keeper {
 
     /// Whether a higher floor of that partition is on its way to disk. Until it is there the mark in memory has the
     /// old one, and may not be stored: it would come after the new one and take its place.
-    pub(super) fn is_rising(&self, core: &Core, tree: TreeId) -> bool {
-        !core.has(Mutant::FloorOverwritten)
+    pub(super) fn is_rising(&self, cx: &LocalCx<'_>, tree: TreeId) -> bool {
+        !cx.topo.has(Mutant::FloorOverwritten)
             && self.pending.values().any(|pending| pending.raises(tree))
     }
 
@@ -395,35 +399,35 @@ impl Keeper {
     }
 
     /// What has come to be possible: called whenever something happened.
-    pub(crate) fn settle(&mut self, core: &mut Core) {
-        while let Some(Over { wanted, found }) = core.floors.over.pop_front() {
+    pub(crate) fn settle(&mut self, cx: &mut LocalCx<'_>) {
+        while let Some(Over { wanted, found }) = cx.floors.over.pop_front() {
             match wanted.why {
-                Why::Raise(..) => self.on_compared(core, wanted, found.is_some()),
-                Why::Rebuild(floor) => self.on_session(core, wanted.tree, floor, found),
+                Why::Raise(..) => self.on_compared(cx, wanted, found.is_some()),
+                Why::Rebuild(floor) => self.on_session(cx, wanted.tree, floor, found),
             }
         }
     }
 
-    pub(crate) fn housekeeping(&mut self, core: &mut Core) {
-        self.go_on_inheriting(core);
-        if core.clock_is_fit() {
-            let wall = core.now.wall.0;
-            let latest = Hlc::from_micros(wall.saturating_add(core.settings.drift_max));
-            core.floors.mend_roles(Hlc::from_micros(wall), latest);
+    pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
+        self.go_on_inheriting(cx);
+        if cx.topo.clock_fit {
+            let wall = cx.now.wall.0;
+            let latest = Hlc::from_micros(wall.saturating_add(cx.topo.settings.drift_max));
+            cx.floors.mend_roles(Hlc::from_micros(wall), latest);
         }
-        if !core.may_tend() {
+        if !cx.topo.may_tend() {
             return;
         }
-        self.ask_again(core);
-        self.compare_again(core);
-        self.begin_raises(core);
-        self.begin_rebuilds(core);
-        self.begin_collection(core);
-        self.report(core);
+        self.ask_again(cx);
+        self.compare_again(cx);
+        self.begin_raises(cx);
+        self.begin_rebuilds(cx);
+        self.begin_collection(cx);
+        self.report(cx);
     }
 
-    fn report(&mut self, core: &mut Core) {
-        let (now, trees) = (core.now.mono, core.own_trees());
+    fn report(&mut self, cx: &mut LocalCx<'_>) {
+        let (now, trees) = (cx.now.mono, cx.topo.own_trees());
         let every = REPORT_EVERY * (1 + (trees.len() / REPORT_TREES) as u64);
         if now.since(self.reported) < every {
             return;
@@ -431,26 +435,17 @@ impl Keeper {
         self.reported = now;
         for &tree in trees.iter() {
             // It was written to while the rest was collected, or a crash came between raise and collection.
-            let floor = core.floors.floor(tree);
+            let floor = cx.floors.floor(tree);
             if floor == Hlc(0) {
                 continue;
             }
-            let dying = core.floors.dying(tree);
+            let dying = cx.floors.dying(tree);
             let left = !dying.known || dying.earliest.is_some_and(|at| at <= floor);
             if left {
                 self.want_collection(tree);
             }
         }
-        let status = self.status(core);
-        core.event(Event::Floors(status));
-    }
-}
-
-/// Names a tree in messages of the shell.
-impl Keeper {
-    pub(crate) fn restore(core: &mut Core, bucket: BucketId, partition: PartitionId, bytes: &[u8]) {
-        if let Some((tree, mark)) = super::parse_mark(bucket, partition, bytes) {
-            core.floors.restore(tree, mark);
-        }
+        let status = self.status(cx.floors, cx.topo, cx.now);
+        cx.fx.event(Event::Floors(status));
     }
 }

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use torc_ring::{NodeId, RingVersion};
 
 use super::keeper::{Keeper, Pending};
-use super::{Wanted, Why};
 use crate::io::shard::Event;
 use crate::io::store::{Found, HINT_SLOTS, Query, StoreError};
 use crate::mutant::Mutant;
-use crate::shard::core::Core;
+use crate::shard::effects::Owner;
 use crate::shard::handoff::Hints;
-use crate::shard::trees::TreeId;
+use crate::shard::local::LocalCx;
+use crate::shard::local::floors::{Wanted, Why};
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::wire::floor::{FloorAnswer, FloorBody, FloorRefusal};
 use crate::wire::message::OpId;
@@ -31,13 +32,12 @@ pub(super) struct Asker {
 }
 
 impl Asker {
-    pub(super) fn answer(self, core: &mut Core, answer: FloorAnswer) {
-        let what = (self.op, self.tree);
-        Keeper::send(core, self.node, what, FloorBody::Answer(answer));
+    pub(super) fn answer(self, cx: &mut LocalCx<'_>, answer: FloorAnswer) {
+        Keeper::send(cx, self.node, self.op, self.tree, FloorBody::Answer(answer));
     }
 
-    pub(super) fn refuse(self, core: &mut Core, refusal: FloorRefusal) {
-        self.answer(core, FloorAnswer::Refused(refusal));
+    pub(super) fn refuse(self, cx: &mut LocalCx<'_>, refusal: FloorRefusal) {
+        self.answer(cx, FloorAnswer::Refused(refusal));
     }
 }
 
@@ -64,12 +64,12 @@ pub(super) struct Scan {
 }
 
 /// Whether an owner can take part in a raise that starts from `floor`.
-fn fit(core: &Core, tree: TreeId, floor: Hlc) -> Result<(), FloorRefusal> {
-    if core.steady_owners(tree).is_none() {
+fn fit(cx: &LocalCx<'_>, tree: TreeId, floor: Hlc) -> Result<(), FloorRefusal> {
+    if cx.topo.steady_owners(tree).is_none() {
         Err(FloorRefusal::NotOwner)
-    } else if core.floors.is_rebuilding(tree) || !core.clock_is_fit() {
+    } else if cx.floors.is_rebuilding(tree) || !cx.topo.clock_fit {
         Err(FloorRefusal::NotReady)
-    } else if core.floors.floor(tree) != floor {
+    } else if cx.floors.floor(tree) != floor {
         Err(FloorRefusal::Uneven)
     } else {
         Ok(())
@@ -77,29 +77,29 @@ fn fit(core: &Core, tree: TreeId, floor: Hlc) -> Result<(), FloorRefusal> {
 }
 
 impl Keeper {
-    pub(super) fn on_limit(core: &mut Core, asker: Asker) {
+    pub(super) fn on_limit(cx: &mut LocalCx<'_>, asker: Asker) {
         // Uneven floors are the leader's to see: the answer carries this one.
-        let floor = core.floors.floor(asker.tree);
-        match fit(core, asker.tree, floor) {
+        let floor = cx.floors.floor(asker.tree);
+        match fit(cx, asker.tree, floor) {
             Ok(()) => {
-                let upto = core.limit(asker.tree);
-                asker.answer(core, FloorAnswer::Limit { upto });
+                let upto = cx.limit(asker.tree);
+                asker.answer(cx, FloorAnswer::Limit { upto });
             }
-            Err(refusal) => asker.refuse(core, refusal),
+            Err(refusal) => asker.refuse(cx, refusal),
         }
     }
 
     /// Promises durably to take no counted hint up to `to`, and looks whether it holds any.
-    pub(super) fn on_confirm(&mut self, core: &mut Core, asker: Asker, to: Hlc) {
+    pub(super) fn on_confirm(&mut self, cx: &mut LocalCx<'_>, asker: Asker, to: Hlc) {
         if self.is_asked(asker) {
             return;
         }
-        if self.is_rising(core, asker.tree) {
-            asker.refuse(core, FloorRefusal::NotReady);
+        if self.is_rising(cx, asker.tree) {
+            asker.refuse(cx, FloorRefusal::NotReady);
             return;
         }
-        core.floors.promise(asker.tree, to);
-        let id = core.store_mark(asker.tree);
+        cx.floors.promise(asker.tree, to);
+        let id = cx.store_mark(asker.tree);
         self.pending.insert(id, Pending::Promise(asker, to));
     }
 
@@ -115,14 +115,20 @@ impl Keeper {
     }
 
     /// Hints that were taken before the promise are on disk by now.
-    pub(super) fn scan_hints(&mut self, core: &mut Core, hints: &Hints, asker: Asker, to: Hlc) {
+    pub(super) fn scan_hints(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        hints: &Hints,
+        asker: Asker,
+        to: Hlc,
+    ) {
         let slot = (asker.tree.1.0 % u16::from(HINT_SLOTS)) as u8;
         let mut targets = hints.targets_of(slot);
-        if core.has(Mutant::FloorSkipsHints) {
+        if cx.topo.has(Mutant::FloorSkipsHints) {
             targets.clear();
         }
         let Some(target) = targets.pop() else {
-            asker.answer(core, FloorAnswer::Done);
+            asker.answer(cx, FloorAnswer::Done);
             return;
         };
         let scan = Scan {
@@ -133,27 +139,30 @@ impl Keeper {
             after: 0,
             targets,
         };
-        self.scan(core, scan);
+        self.scan(cx, scan);
     }
 
-    fn scan(&mut self, core: &mut Core, scan: Scan) {
-        let id = core.read(Query::Hints {
-            target: scan.target,
-            slot: scan.slot,
-            after: scan.after,
-            limit: HINTS_AT_ONCE,
-        });
+    fn scan(&mut self, cx: &mut LocalCx<'_>, scan: Scan) {
+        let id = cx.fx.read(
+            Owner::Gc,
+            Query::Hints {
+                target: scan.target,
+                slot: scan.slot,
+                after: scan.after,
+                limit: HINTS_AT_ONCE,
+            },
+        );
         self.scans.insert(id, scan);
     }
 
     pub(super) fn on_scanned(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         mut scan: Scan,
         result: &Result<Found, StoreError>,
     ) {
         let Ok(Found::Hints(found)) = result else {
-            scan.asker.refuse(core, FloorRefusal::Failed);
+            scan.asker.refuse(cx, FloorRefusal::Failed);
             return;
         };
         // One that cannot be read may be of any partition.
@@ -161,11 +170,11 @@ impl Keeper {
             hint.as_ref().is_none_or(|hint| {
                 hint.counted
                     && hint.record.version().hlc <= scan.to
-                    && core.tree_of(&hint.key) == scan.asker.tree
+                    && cx.topo.tree_of(&hint.key) == scan.asker.tree
             })
         });
         if held {
-            scan.asker.refuse(core, FloorRefusal::Hints);
+            scan.asker.refuse(cx, FloorRefusal::Hints);
             return;
         }
         match (found.last(), scan.targets.pop()) {
@@ -173,38 +182,38 @@ impl Keeper {
                 // The disk may stop early: only an empty answer is the end.
                 scan.targets.extend(next);
                 scan.after = at.seq;
-                self.scan(core, scan);
+                self.scan(cx, scan);
             }
             (None, Some(target)) => {
                 (scan.target, scan.after) = (target, 0);
-                self.scan(core, scan);
+                self.scan(cx, scan);
             }
-            (None, None) => scan.asker.answer(core, FloorAnswer::Done),
+            (None, None) => scan.asker.answer(cx, FloorAnswer::Done),
         }
     }
 
     /// From now on versions up to `to` come from other owners only. What was admitted before is on its way to
     /// disk before the mark, and so committed or refused when the mark is.
-    pub(super) fn on_close(&mut self, core: &mut Core, asker: Asker, floor: Hlc, to: Hlc) {
+    pub(super) fn on_close(&mut self, cx: &mut LocalCx<'_>, asker: Asker, floor: Hlc, to: Hlc) {
         if self.is_asked(asker) {
             return;
         }
-        let young = to > core.limit(asker.tree);
-        match fit(core, asker.tree, floor) {
-            Ok(()) if young => asker.refuse(core, FloorRefusal::TooYoung),
-            Ok(()) if self.is_rising(core, asker.tree) => {
-                asker.refuse(core, FloorRefusal::NotReady);
+        let young = to > cx.limit(asker.tree);
+        match fit(cx, asker.tree, floor) {
+            Ok(()) if young => asker.refuse(cx, FloorRefusal::TooYoung),
+            Ok(()) if self.is_rising(cx, asker.tree) => {
+                asker.refuse(cx, FloorRefusal::NotReady);
             }
             Ok(()) => {
-                core.floors.close(asker.tree, to);
-                let id = core.store_mark(asker.tree);
+                cx.floors.close(asker.tree, to);
+                let id = cx.store_mark(asker.tree);
                 self.pending.insert(id, Pending::Close(asker));
             }
-            Err(refusal) => asker.refuse(core, refusal),
+            Err(refusal) => asker.refuse(cx, refusal),
         }
     }
 
-    pub(super) fn on_compare(&mut self, core: &mut Core, asker: Asker, floor: Hlc, to: Hlc) {
+    pub(super) fn on_compare(&mut self, cx: &mut LocalCx<'_>, asker: Asker, floor: Hlc, to: Hlc) {
         if self
             .compares
             .get(&asker.tree)
@@ -212,17 +221,17 @@ impl Keeper {
         {
             return;
         }
-        if let Err(refusal) = fit(core, asker.tree, floor) {
-            asker.refuse(core, refusal);
+        if let Err(refusal) = fit(cx, asker.tree, floor) {
+            asker.refuse(cx, refusal);
             return;
         }
-        let closed = core.floors.mark(asker.tree).close >= to;
-        if !closed && !core.has(Mutant::FloorBeforeCloses) {
-            asker.refuse(core, FloorRefusal::NotReady);
+        let closed = cx.floors.mark(asker.tree).close >= to;
+        if !closed && !cx.topo.has(Mutant::FloorBeforeCloses) {
+            asker.refuse(cx, FloorRefusal::NotReady);
             return;
         }
-        let node = core.node();
-        let owners = core.steady_owners(asker.tree).unwrap_or_default();
+        let node = cx.topo.node();
+        let owners = cx.topo.steady_owners(asker.tree).unwrap_or_default();
         let left: BTreeSet<NodeId> = owners.iter().copied().filter(|&o| o > node).collect();
         for &peer in &left {
             let wanted = Wanted {
@@ -230,7 +239,7 @@ impl Keeper {
                 tree: asker.tree,
                 peer,
             };
-            core.floors.wanted.push_back(wanted);
+            cx.floors.wanted.push_back(wanted);
         }
         let compare = Compare {
             asker,
@@ -240,12 +249,12 @@ impl Keeper {
             tries: 0,
         };
         self.compares.insert(asker.tree, compare);
-        self.end_compare(core, asker.tree);
+        self.end_compare(cx, asker.tree);
     }
 
     /// A session of a raise is over. One that was begun for an earlier raise says nothing about what was written
     /// since.
-    pub(super) fn on_compared(&mut self, core: &mut Core, wanted: Wanted, ok: bool) {
+    pub(super) fn on_compared(&mut self, cx: &mut LocalCx<'_>, wanted: Wanted, ok: bool) {
         let Some(compare) = self.compares.get_mut(&wanted.tree) else {
             return;
         };
@@ -258,36 +267,36 @@ impl Keeper {
             compare.tries += 1;
             compare.again.insert(wanted.peer);
         }
-        self.end_compare(core, wanted.tree);
+        self.end_compare(cx, wanted.tree);
     }
 
-    fn end_compare(&mut self, core: &mut Core, tree: TreeId) {
+    fn end_compare(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         let Some(compare) = self.compares.get(&tree) else {
             return;
         };
         let asker = compare.asker;
         if compare.left.is_empty() {
             self.compares.remove(&tree);
-            asker.answer(core, FloorAnswer::Done);
+            asker.answer(cx, FloorAnswer::Done);
         } else if compare.tries >= TRIES {
             self.compares.remove(&tree);
-            asker.refuse(core, FloorRefusal::Failed);
+            asker.refuse(cx, FloorRefusal::Failed);
         }
     }
 
     /// Failed comparisons are tried again.
-    pub(super) fn compare_again(&mut self, core: &mut Core) {
+    pub(super) fn compare_again(&mut self, cx: &mut LocalCx<'_>) {
         for (&tree, compare) in &mut self.compares {
             for peer in std::mem::take(&mut compare.again) {
                 let why = Why::Raise(compare.asker.op, compare.to);
-                core.floors.wanted.push_back(Wanted { why, tree, peer });
+                cx.floors.wanted.push_back(Wanted { why, tree, peer });
             }
         }
     }
 
-    pub(super) fn on_raise(&mut self, core: &mut Core, asker: Asker, floor: Hlc, to: Hlc) {
-        if core.floors.floor(asker.tree) >= to {
-            asker.answer(core, FloorAnswer::Done);
+    pub(super) fn on_raise(&mut self, cx: &mut LocalCx<'_>, asker: Asker, floor: Hlc, to: Hlc) {
+        if cx.floors.floor(asker.tree) >= to {
+            asker.answer(cx, FloorAnswer::Done);
             return;
         }
         if self.is_asked(asker) {
@@ -295,41 +304,41 @@ impl Keeper {
         }
         // The leader may have raised its own floor already.
         let from = if floor == to {
-            core.floors.floor(asker.tree)
+            cx.floors.floor(asker.tree)
         } else {
             floor
         };
-        if let Err(refusal) = fit(core, asker.tree, from) {
-            asker.refuse(core, refusal);
+        if let Err(refusal) = fit(cx, asker.tree, from) {
+            asker.refuse(cx, refusal);
             return;
         }
-        let mut mark = core.floors.mark(asker.tree);
-        let closed = mark.close >= to || core.has(Mutant::FloorBeforeCloses);
-        if !closed || self.is_rising(core, asker.tree) {
-            asker.refuse(core, FloorRefusal::NotReady);
+        let mut mark = cx.floors.mark(asker.tree);
+        let closed = mark.close >= to || cx.topo.has(Mutant::FloorBeforeCloses);
+        if !closed || self.is_rising(cx, asker.tree) {
+            asker.refuse(cx, FloorRefusal::NotReady);
             return;
         }
         mark.floor = to;
         mark.close = mark.close.max(to);
-        let id = core.store_mark_as(asker.tree, mark, Vec::new());
+        let id = cx.store_mark_as(asker.tree, mark, Vec::new());
         self.pending.insert(id, Pending::Raise(asker, to));
     }
 
     /// The floor is on disk: from here on what is dead by it is not there any more.
-    pub(super) fn on_raised(&mut self, core: &mut Core, asker: Asker, to: Hlc, ok: bool) {
+    pub(super) fn on_raised(&mut self, cx: &mut LocalCx<'_>, asker: Asker, to: Hlc, ok: bool) {
         // A node that has lost the partition meanwhile has no floor, and has written so after this.
-        let view = core.view.as_ref();
-        let owns = view.is_some_and(|view| view.keeps(core.node(), asker.tree.0, asker.tree.1));
+        let view = cx.topo.view.as_ref();
+        let owns = view.is_some_and(|view| view.keeps(cx.topo.node(), asker.tree.0, asker.tree.1));
         if !ok || !owns {
-            asker.refuse(core, FloorRefusal::Failed);
+            asker.refuse(cx, FloorRefusal::Failed);
             return;
         }
-        core.floors.raise(asker.tree, to);
-        core.event(Event::FloorRaised {
+        cx.floors.raise(asker.tree, to);
+        cx.fx.event(Event::FloorRaised {
             partition: asker.tree.1,
             floor_micros: to.micros(),
         });
         self.want_collection(asker.tree);
-        asker.answer(core, FloorAnswer::Done);
+        asker.answer(cx, FloorAnswer::Done);
     }
 }

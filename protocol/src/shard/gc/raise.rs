@@ -13,8 +13,8 @@ use torc_ring::NodeId;
 use super::keeper::{Keeper, RAISES_MAX};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
-use crate::shard::core::Core;
-use crate::shard::trees::TreeId;
+use crate::shard::local::LocalCx;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody};
@@ -64,77 +64,77 @@ impl Step {
 
 impl Keeper {
     /// Looks at that partition again after about the interval, spread so that not all are raised at once.
-    pub(super) fn look_again(&mut self, core: &Core, tree: TreeId) {
-        let interval = core.settings.floor_interval;
+    pub(super) fn look_again(&mut self, cx: &LocalCx<'_>, tree: TreeId) {
+        let interval = cx.topo.settings.floor_interval;
         let wait = self.rng.between(interval / 2, interval + interval / 2 + 1);
-        let at = core.now.mono.plus(wait);
+        let at = cx.now.mono.plus(wait);
         self.due.insert((at, tree));
     }
 
     /// Begins the raises that are due and worth it.
-    pub(super) fn begin_raises(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    pub(super) fn begin_raises(&mut self, cx: &mut LocalCx<'_>) {
+        let now = cx.now.mono;
         while self.raises.len() < RAISES_MAX
             && let Some(&(at, tree)) = self.due.first()
             && at <= now
         {
             self.due.pop_first();
-            self.look_again(core, tree);
-            let dying = core.floors.dying(tree);
+            self.look_again(cx, tree);
+            let dying = cx.floors.dying(tree);
             if !dying.known {
                 self.want_collection(tree);
                 continue;
             }
-            if dying.earliest.is_none_or(|at| at > core.limit(tree)) {
+            if dying.earliest.is_none_or(|at| at > cx.limit(tree)) {
                 continue;
             }
-            self.begin_raise(core, tree);
+            self.begin_raise(cx, tree);
         }
     }
 
-    fn begin_raise(&mut self, core: &mut Core, tree: TreeId) {
-        let Some(owners) = core.steady_owners(tree).map(<[NodeId]>::to_vec) else {
-            self.hold(core, tree, ("begin", "moving"), vec![core.node()]);
+    fn begin_raise(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
+        let Some(owners) = cx.topo.steady_owners(tree).map(<[NodeId]>::to_vec) else {
+            self.hold(cx, tree, "begin", "moving", vec![cx.topo.node()]);
             return;
         };
-        let Some(view) = core.view.clone() else {
+        let Some(view) = cx.topo.view.clone() else {
             return;
         };
         let members: Vec<NodeId> = view.config.all_members().map(|member| member.id).collect();
-        let dead = members.iter().filter(|node| core.dead.contains(node));
+        let dead = members.iter().filter(|node| cx.topo.dead.contains(node));
         let dead: Vec<NodeId> = dead.copied().collect();
         if !dead.is_empty() {
             // It waits until all are there.
-            self.hold(core, tree, ("begin", "dead"), dead);
+            self.hold(cx, tree, "begin", "dead", dead);
             return;
         }
-        if core.floors.is_rebuilding(tree) {
-            self.hold(core, tree, ("begin", "rebuilding"), vec![core.node()]);
+        if cx.floors.is_rebuilding(tree) {
+            self.hold(cx, tree, "begin", "rebuilding", vec![cx.topo.node()]);
             return;
         }
         if self.raises.contains_key(&tree) {
             return;
         }
         let mut asked = owners.clone();
-        if core.has(Mutant::FloorSkipsOwner) && asked.len() > 1 {
+        if cx.topo.has(Mutant::FloorSkipsOwner) && asked.len() > 1 {
             asked.pop();
         }
         let raise = Raise {
-            op: core.new_op(),
+            op: cx.fx.new_op(),
             step: Step::Limit,
             owners: asked,
             members,
             waiting: BTreeSet::new(),
             to: Hlc(u64::MAX),
-            ask_at: core.now.mono,
-            deadline: core.now.mono,
+            ask_at: cx.now.mono,
+            deadline: cx.now.mono,
         };
         self.raises.insert(tree, raise);
-        self.step(core, tree, Step::Limit);
+        self.step(cx, tree, Step::Limit);
     }
 
-    fn step(&mut self, core: &mut Core, tree: TreeId, step: Step) {
-        let op = core.new_op();
+    fn step(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, step: Step) {
+        let op = cx.fx.new_op();
         let Some(raise) = self.raises.get_mut(&tree) else {
             return;
         };
@@ -150,15 +150,15 @@ impl Keeper {
         } else {
             STEP_MAX
         };
-        raise.deadline = core.now.mono.plus(most);
-        self.ask(core, tree);
+        raise.deadline = cx.now.mono.plus(most);
+        self.ask(cx, tree);
     }
 
-    fn ask(&mut self, core: &mut Core, tree: TreeId) {
+    fn ask(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         let Some(raise) = self.raises.get_mut(&tree) else {
             return;
         };
-        raise.ask_at = core.now.mono.plus(ASK_EVERY);
+        raise.ask_at = cx.now.mono.plus(ASK_EVERY);
         let to = raise.to;
         let ask = match raise.step {
             Step::Limit => FloorAsk::Limit,
@@ -169,30 +169,31 @@ impl Keeper {
         };
         let (op, waiting) = (raise.op, raise.waiting.clone());
         for node in waiting {
-            Self::send(core, node, (op, tree), FloorBody::Ask(ask));
+            Self::send(cx, node, op, tree, FloorBody::Ask(ask));
         }
     }
 
     /// Somebody has answered the present step.
     pub(super) fn on_step(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         tree: TreeId,
-        (from, floor): (NodeId, Hlc),
+        from: NodeId,
+        floor: Hlc,
         answer: FloorAnswer,
     ) {
-        let ours = core.floors.floor(tree);
+        let ours = cx.floors.floor(tree);
         let Some(raise) = self.raises.get_mut(&tree) else {
             return;
         };
         match (raise.step, answer) {
             (_, FloorAnswer::Refused(refusal)) => {
-                self.give_up(core, tree, refusal.name(), vec![from]);
+                self.give_up(cx, tree, refusal.name(), vec![from]);
                 return;
             }
             (Step::Limit, FloorAnswer::Limit { upto }) => {
                 if floor != ours {
-                    self.give_up(core, tree, "uneven", vec![from]);
+                    self.give_up(cx, tree, "uneven", vec![from]);
                     return;
                 }
                 raise.to = raise.to.min(upto);
@@ -209,19 +210,19 @@ impl Keeper {
         let (step, to) = (raise.step, raise.to);
         match step {
             Step::Limit => {
-                let earliest = core.floors.dying(tree).earliest;
+                let earliest = cx.floors.dying(tree).earliest;
                 if to > ours && earliest.is_some_and(|at| at <= to) {
-                    self.step(core, tree, Step::Confirm);
+                    self.step(cx, tree, Step::Confirm);
                 } else {
                     self.raises.remove(&tree);
                 }
             }
-            Step::Confirm if core.has(Mutant::FloorBeforeCloses) => {
-                self.step(core, tree, Step::Compare);
+            Step::Confirm if cx.topo.has(Mutant::FloorBeforeCloses) => {
+                self.step(cx, tree, Step::Compare);
             }
-            Step::Confirm => self.step(core, tree, Step::Close),
-            Step::Close => self.step(core, tree, Step::Compare),
-            Step::Compare => self.step(core, tree, Step::Raise),
+            Step::Confirm => self.step(cx, tree, Step::Close),
+            Step::Close => self.step(cx, tree, Step::Compare),
+            Step::Compare => self.step(cx, tree, Step::Raise),
             Step::Raise => {
                 self.raises.remove(&tree);
                 self.held.remove(&tree);
@@ -229,10 +230,16 @@ impl Keeper {
         }
     }
 
-    fn give_up(&mut self, core: &mut Core, tree: TreeId, reason: &'static str, who: Vec<NodeId>) {
+    fn give_up(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        tree: TreeId,
+        reason: &'static str,
+        who: Vec<NodeId>,
+    ) {
         if let Some(raise) = self.raises.remove(&tree) {
-            self.hold(core, tree, (raise.step.name(), reason), who);
-            core.event(Event::FloorGivenUp {
+            self.hold(cx, tree, raise.step.name(), reason, who);
+            cx.fx.event(Event::FloorGivenUp {
                 partition: tree.1,
                 step: raise.step.name(),
                 reason,
@@ -241,22 +248,22 @@ impl Keeper {
     }
 
     /// Repeats questions that were not answered, and gives up what takes too long or has lost a member.
-    pub(super) fn ask_again(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    pub(super) fn ask_again(&mut self, cx: &mut LocalCx<'_>) {
+        let now = cx.now.mono;
         let trees: Vec<TreeId> = self.raises.keys().copied().collect();
         for tree in trees {
             let Some(raise) = self.raises.get(&tree) else {
                 continue;
             };
             let waiting = raise.waiting.iter().copied();
-            let dead: Vec<NodeId> = waiting.filter(|node| core.dead.contains(node)).collect();
+            let dead: Vec<NodeId> = waiting.filter(|node| cx.topo.dead.contains(node)).collect();
             if !dead.is_empty() {
-                self.give_up(core, tree, "dead", dead);
+                self.give_up(cx, tree, "dead", dead);
             } else if raise.deadline <= now {
                 let silent = raise.waiting.iter().copied().collect();
-                self.give_up(core, tree, "timeout", silent);
+                self.give_up(cx, tree, "timeout", silent);
             } else if raise.ask_at <= now {
-                self.ask(core, tree);
+                self.ask(cx, tree);
             }
         }
     }

@@ -9,18 +9,17 @@
 use torc_ring::NodeId;
 
 use super::keeper::{Keeper, Pending, REBUILDS_MAX};
-use super::{Doom, Wanted, Why};
 use crate::io::shard::Event;
 use crate::io::store::Write;
 use crate::mutant::Mutant;
-use crate::shard::core::Core;
-use crate::shard::trees::{self, TreeId};
+use crate::shard::local::LocalCx;
+use crate::shard::local::floors::{Doom, Wanted, Why};
+use crate::shard::local::trees::{self};
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 use crate::wire::message::RecordKey;
 
-/// Keys that one rebuild may drop.
-pub(crate) const DOOMED_MAX: usize = 262_144;
 /// After a failed rebuild it is tried again after so long, in microseconds.
 const PAUSE: u64 = SECOND;
 
@@ -31,84 +30,84 @@ pub(super) struct Rebuild {
 }
 
 impl Keeper {
-    pub(super) fn begin_rebuilds(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    pub(super) fn begin_rebuilds(&mut self, cx: &mut LocalCx<'_>) {
+        let now = cx.now.mono;
         self.pauses.retain(|_, until| *until > now);
-        for (tree, (floor, peer)) in core.floors.behind() {
+        for (tree, (floor, peer)) in cx.floors.behind() {
             if self.rebuilds.len() >= REBUILDS_MAX {
                 return;
             }
             let busy = self.rebuilds.contains_key(&tree)
                 || self.pauses.contains_key(&tree)
                 || self.inherits.contains_key(&tree)
-                || core.floors.covering.contains(&tree)
+                || cx.floors.covering.contains(&tree)
                 || self
                     .pending
                     .values()
                     .any(|pending| pending.tree() == Some(tree));
             let keeps = |node| {
-                let view = core.view.as_ref();
+                let view = cx.topo.view.as_ref();
                 view.is_some_and(|view| view.keeps(node, tree.0, tree.1))
             };
             // Whoever may have lost records is nobody's source of absence.
             let recovers = |node| {
-                let view = core.view.as_ref();
+                let view = cx.topo.view.as_ref();
                 view.is_some_and(|view| view.config.recovers(node))
             };
-            if !keeps(core.node()) || !keeps(peer) || recovers(peer) {
-                core.floors.unhear(tree);
+            if !keeps(cx.topo.node()) || !keeps(peer) || recovers(peer) {
+                cx.floors.unhear(tree);
                 continue;
             }
-            if busy || core.dead.contains(&peer) {
+            if busy || cx.topo.dead.contains(&peer) {
                 continue;
             }
-            self.begin_rebuild(core, tree, (floor, peer));
+            self.begin_rebuild(cx, tree, floor, peer);
         }
     }
 
-    fn begin_rebuild(&mut self, core: &mut Core, tree: TreeId, (floor, peer): (Hlc, NodeId)) {
-        self.drop_collection(core, tree);
-        core.floors.begin_rebuild(tree, floor);
-        if core.has(Mutant::RebuildRaisesFirst) {
-            core.floors.raise(tree, floor);
+    fn begin_rebuild(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, floor: Hlc, peer: NodeId) {
+        self.drop_collection(cx, tree);
+        cx.floors.begin_rebuild(tree, floor);
+        if cx.topo.has(Mutant::RebuildRaisesFirst) {
+            cx.floors.raise(tree, floor);
         }
         self.rebuilds.insert(tree, Rebuild { floor, peer });
-        let id = core.store_mark(tree);
+        let id = cx.store_mark(tree);
         self.pending.insert(id, Pending::Barrier(tree));
     }
 
     /// Everything that was taken before the rebuild began is on disk.
-    pub(super) fn on_barrier(&mut self, core: &mut Core, tree: TreeId, ok: bool) {
+    pub(super) fn on_barrier(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, ok: bool) {
         let Some(&Rebuild { floor, peer }) = self.rebuilds.get(&tree) else {
             return;
         };
         if !ok {
-            self.fail_rebuild(core, tree, "storage");
+            self.fail_rebuild(cx, tree, "storage");
             return;
         }
         let why = Why::Rebuild(floor);
-        core.floors.wanted.push_back(Wanted { why, tree, peer });
+        cx.floors.wanted.push_back(Wanted { why, tree, peer });
     }
 
     /// The comparison is over.
     pub(super) fn on_session(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         tree: TreeId,
         floor: Hlc,
         found: Option<Doom>,
     ) {
-        if core.closing || self.rebuilds.get(&tree).is_none_or(|r| r.floor != floor) {
+        if cx.topo.closing || self.rebuilds.get(&tree).is_none_or(|r| r.floor != floor) {
             return;
         }
         let Some(doom) = found else {
             // Whoever had that floor may have lost it since: who has one says so again.
-            core.floors.unhear(tree);
-            self.fail_rebuild(core, tree, "session");
+            cx.floors.unhear(tree);
+            self.fail_rebuild(cx, tree, "session");
             return;
         };
-        let Some(touched) = core.floors.touched(tree) else {
-            self.fail_rebuild(core, tree, "busy");
+        let Some(touched) = cx.floors.touched(tree) else {
+            self.fail_rebuild(cx, tree, "busy");
             return;
         };
         let (mut writes, mut keys) = (Vec::new(), Vec::new());
@@ -117,7 +116,7 @@ impl Keeper {
                 // Something newer has taken its place.
                 Some(&version) if version > floor => continue,
                 Some(_) => {
-                    self.fail_rebuild(core, tree, "busy");
+                    self.fail_rebuild(cx, tree, "busy");
                     return;
                 }
                 None => {}
@@ -135,63 +134,64 @@ impl Keeper {
         }
         for write in &writes {
             if let Write::Merge { key, record, .. } = write {
-                core.floors.touch(tree, key, record);
+                cx.floors.touch(tree, key, record);
             }
         }
-        let mut mark = core.floors.mark(tree);
+        let mut mark = cx.floors.mark(tree);
         mark.floor = mark.floor.max(floor);
-        let id = core.store_mark_as(tree, mark, writes);
+        let id = cx.store_mark_as(tree, mark, writes);
         self.pending.insert(id, Pending::Rebuild(tree, floor, keys));
     }
 
     pub(super) fn on_rebuilt(
         &mut self,
-        core: &mut Core,
-        (tree, floor): (TreeId, Hlc),
+        cx: &mut LocalCx<'_>,
+        tree: TreeId,
+        floor: Hlc,
         keys: &[RecordKey],
         ok: bool,
     ) {
         for key in keys {
-            trees::wrote(core, key);
+            trees::wrote(cx, key);
         }
         let ours = self.rebuilds.get(&tree).is_some_and(|r| r.floor == floor);
         if !ok {
             if ours {
-                self.fail_rebuild(core, tree, "storage");
+                self.fail_rebuild(cx, tree, "storage");
             }
             return;
         }
         // What was dropped is gone: the floor that says so holds, also when the ring has changed meanwhile.
-        let view = core.view.as_ref();
-        if view.is_some_and(|view| view.keeps(core.node(), tree.0, tree.1)) {
-            core.floors.raise(tree, floor);
+        let view = cx.topo.view.as_ref();
+        if view.is_some_and(|view| view.keeps(cx.topo.node(), tree.0, tree.1)) {
+            cx.floors.raise(tree, floor);
         }
         if ours {
-            self.end_rebuild(core, tree);
+            self.end_rebuild(cx, tree);
         }
-        core.event(Event::Rebuilt {
+        cx.fx.event(Event::Rebuilt {
             partition: tree.1,
             dropped: keys.len() as u64,
         });
         self.want_collection(tree);
         // Each copy that a change of the ring brings needs one. Not for every single one: it looks at all partitions.
-        if core.may_tend() && self.rebuilds.len() <= REBUILDS_MAX / 2 {
-            self.begin_rebuilds(core);
+        if cx.topo.may_tend() && self.rebuilds.len() <= REBUILDS_MAX / 2 {
+            self.begin_rebuilds(cx);
         }
     }
 
-    fn fail_rebuild(&mut self, core: &mut Core, tree: TreeId, reason: &'static str) {
-        self.end_rebuild(core, tree);
+    fn fail_rebuild(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, reason: &'static str) {
+        self.end_rebuild(cx, tree);
         let wait = PAUSE + self.rng.between(0, PAUSE);
-        self.pauses.insert(tree, core.now.mono.plus(wait));
-        core.event(Event::RebuildFailed {
+        self.pauses.insert(tree, cx.now.mono.plus(wait));
+        cx.fx.event(Event::RebuildFailed {
             partition: tree.1,
             reason,
         });
     }
 
-    pub(super) fn end_rebuild(&mut self, core: &mut Core, tree: TreeId) {
+    pub(super) fn end_rebuild(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         self.rebuilds.remove(&tree);
-        core.floors.end_rebuild(tree);
+        cx.floors.end_rebuild(tree);
     }
 }

@@ -3,9 +3,12 @@
 use torc_ring::NodeId;
 
 use crate::io::shard::Event;
-use crate::shard::core::{Ask, Core};
+use crate::mutant::Mutant;
+use crate::shard::effects::{Ask, Cx};
+use crate::shard::local::LocalCx;
 use crate::shard::replica;
-use crate::wire::message::{Refusal, ReplyKind};
+use crate::types::hlc::Hlc;
+use crate::wire::message::{Refusal, ReplyKind, Request, RequestKind, WritePurpose};
 
 /// A coordinator that waits for this node to stand in.
 #[derive(Debug)]
@@ -15,19 +18,67 @@ pub(crate) struct StandIn {
 }
 
 impl StandIn {
-    pub(super) fn refuse(&self, core: &mut Core, refusal: Refusal) {
-        self.tell(core, replica::outcome_of(refusal));
+    pub(super) fn refuse(&self, cx: &mut Cx<'_>, refusal: Refusal) {
+        self.tell(cx, replica::outcome_of(refusal));
         let kind = ReplyKind::Refused(refusal);
-        core.answer(self.node, self.ask.op, self.ask.ring, kind);
+        cx.fx.answer(self.node, self.ask.op, self.ask.ring, kind);
     }
 
-    pub(super) fn tell(&self, core: &mut Core, outcome: &'static str) {
+    pub(super) fn tell(&self, cx: &mut Cx<'_>, outcome: &'static str) {
         let trace = self.ask.trace.clone();
-        core.event(Event::Replica {
+        cx.fx.event(Event::Replica {
             op: "stand_in",
             outcome,
             from: self.node,
             trace,
         });
+    }
+}
+
+/// Returns why this node cannot keep a counted hint for the request, if it cannot.
+pub(crate) fn stand_in_refusal(cx: &LocalCx<'_>, request: &Request) -> Option<Refusal> {
+    let RequestKind::StandIn {
+        target,
+        key,
+        record,
+    } = &request.kind
+    else {
+        return None;
+    };
+    if request.ring != cx.topo.ring_version() || cx.topo.is_to_come(key.bucket) {
+        return Some(replica::stale(cx));
+    }
+    if !cx.topo.serving {
+        return Some(Refusal::Overloaded);
+    }
+    if request.remaining_us == 0 {
+        return Some(Refusal::Expired);
+    }
+    let allowed = cx.topo.view.as_ref().is_some_and(|view| {
+        view.bucket(key.bucket).is_some_and(|bucket| {
+            let partition = cx.topo.partition(key);
+            let owners = view.ring.owners_of(bucket, partition);
+            let stand_ins = view.ring.stand_ins(bucket.n, partition);
+            owners.target.is_none()
+                && owners.current.contains(target)
+                && stand_ins.contains(&cx.topo.settings.node)
+                && view.may_stand_in(cx.topo.settings.node)
+        })
+    });
+    if !allowed {
+        return Some(Refusal::NotOwner);
+    }
+    let tree = cx.topo.tree_of(key);
+    if cx.floors.is_role_unasked(tree) && !cx.topo.has(Mutant::RoleWithoutCloses) {
+        return Some(Refusal::Inheriting);
+    }
+    if !cx.may_promise(tree, record.version()) {
+        return Some(Refusal::Closed);
+    }
+
+    // Closes are of owners; a node that stands in has only its promise.
+    match replica::admit_write(cx, tree, record, WritePurpose::Client, Hlc(0)) {
+        Err(Refusal::Closed | Refusal::Inheriting) | Ok(()) => None,
+        Err(refusal) => Some(refusal),
     }
 }

@@ -1,21 +1,24 @@
-use super::*;
+use bytes::Bytes;
 
+use super::*;
 use crate::fixture::{START, config, key, node_two, tombstone};
 use crate::io::shard::View;
+use crate::shard::effects::Ask;
+use crate::types::hlc::Hlc;
 
 const TARGET: NodeId = NodeId(3);
 
-fn store(hints: &mut Hints, core: &mut Core, partition: u64, counted: bool) -> CommitId {
+fn store(hints: &mut Hints, cx: &mut Cx<'_>, partition: u64, counted: bool) -> CommitId {
     let stand_in = counted.then(|| StandIn {
         node: NodeId(1),
         ask: Ask {
-            op: core.new_op(),
-            ring: core.ring_version(),
+            op: cx.fx.new_op(),
+            ring: cx.topo.ring_version(),
             deadline: START.mono.plus(SECOND),
             trace: Bytes::new(),
         },
     });
-    hints.store(core, TARGET, (key(partition), tombstone(1)), stand_in);
+    hints.store(cx, TARGET, key(partition), tombstone(1), stand_in);
     *hints
         .commits
         .keys()
@@ -34,10 +37,10 @@ fn weight() -> u64 {
 
 #[test]
 fn hints_lie_in_the_slots_of_their_partitions_in_the_order_in_which_they_came() {
-    let (mut core, mut hints) = (node_two(3), Hints::default());
+    let (mut cx, mut hints) = (node_two(3), Hints::default());
     assert!(!hints.has_writes());
     for partition in [0, 1, 3, 3] {
-        store(&mut hints, &mut core, partition, false);
+        store(&mut hints, &mut cx, partition, false);
     }
     assert!(hints.has_writes());
     let places: Vec<HintKey> = hints.commits.values().map(Pending::at).collect();
@@ -49,10 +52,12 @@ fn hints_lie_in_the_slots_of_their_partitions_in_the_order_in_which_they_came() 
 
 #[test]
 fn the_room_for_hints_can_be_filled_to_the_last_byte() {
-    let (mut core, mut hints) = (node_two(3), Hints::default());
-    core.settings.hint_bytes_max = 2 * weight();
+    let (mut cx, mut hints) = (node_two(3), Hints::default());
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.settings.hint_bytes_max = 2 * weight();
+    });
     for _ in 0..3 {
-        store(&mut hints, &mut core, 0, false);
+        store(&mut hints, &mut cx, 0, false);
     }
     let target = &hints.targets[&TARGET];
     assert_eq!((target.waiting, target.bytes), (2, 2 * weight()));
@@ -60,9 +65,9 @@ fn the_room_for_hints_can_be_filled_to_the_last_byte() {
 
 #[test]
 fn those_that_counted_towards_a_write_are_counted() {
-    let (mut core, mut hints) = (node_two(3), Hints::default());
+    let (mut cx, mut hints) = (node_two(3), Hints::default());
     for counted in [true, false, true, true] {
-        store(&mut hints, &mut core, 0, counted);
+        store(&mut hints, &mut cx, 0, counted);
     }
     let at = HintKey {
         target: TARGET,
@@ -71,9 +76,9 @@ fn those_that_counted_towards_a_write_are_counted() {
     };
     for (counted, left) in [(true, 2), (false, 2), (true, 1)] {
         let weight = weight();
-        hints.forget(&mut core, at, Size { weight, counted });
+        hints.forget(&mut cx, at, Size { weight, counted });
         assert_eq!(
-            (hints.targets[&TARGET].counted, core.counted_hints),
+            (hints.targets[&TARGET].counted, hints.counted),
             (left, left)
         );
     }
@@ -82,9 +87,9 @@ fn those_that_counted_towards_a_write_are_counted() {
 #[test]
 fn a_hint_for_which_there_was_no_room_is_forgotten_and_one_that_may_be_there_is_not() {
     for (error, waiting) in [(StoreError::Full, 0), (StoreError::Failed, 1)] {
-        let (mut core, mut hints) = (node_two(3), Hints::default());
-        let id = store(&mut hints, &mut core, 0, false);
-        assert!(hints.on_committed(&mut core, id, Err(error)));
+        let (mut cx, mut hints) = (node_two(3), Hints::default());
+        let id = store(&mut hints, &mut cx, 0, false);
+        assert!(hints.on_committed(&mut cx, id, Err(error)));
         assert_eq!(hints.targets[&TARGET].waiting, waiting);
     }
 }
@@ -138,9 +143,9 @@ fn the_next_batch_is_read_when_the_last_one_is_over_and_paid() {
 
 #[test]
 fn what_is_on_its_way_to_disk_may_be_missed_by_a_look() {
-    let (mut core, mut hints) = (node_two(3), Hints::default());
-    store(&mut hints, &mut core, 0, false);
-    hints.deliver(&mut core, TARGET);
+    let (mut cx, mut hints) = (node_two(3), Hints::default());
+    store(&mut hints, &mut cx, 0, false);
+    hints.deliver(&mut cx, TARGET);
     assert!(
         hints
             .reads
@@ -152,7 +157,7 @@ fn what_is_on_its_way_to_disk_may_be_missed_by_a_look() {
 
 #[test]
 fn a_slot_that_turns_out_to_be_empty_is_counted_anew() {
-    let mut core = node_two(3);
+    let mut cx = node_two(3);
     let mut hints = waiting(7, &[(1, 4), (2, 3)], Delivery::Idle);
     // One more has come to the second slot since it was looked at.
     for (slot, settled, left, slots) in [(1, 4, 3, 1), (2, 2, 1, 1), (2, 1, 0, 0)] {
@@ -163,7 +168,7 @@ fn a_slot_that_turns_out_to_be_empty_is_counted_anew() {
         };
         hints.reads.insert(ReadId(u64::from(slot)), question);
         let nothing = Ok(Found::Hints(Vec::new()));
-        assert!(hints.on_read(&mut core, ReadId(u64::from(slot)), &nothing));
+        assert!(hints.on_read(&mut cx, ReadId(u64::from(slot)), &nothing));
         let target = &hints.targets[&TARGET];
         assert_eq!((target.waiting, target.slots.len()), (left, slots));
     }
@@ -171,39 +176,41 @@ fn a_slot_that_turns_out_to_be_empty_is_counted_anew() {
 
 #[test]
 fn a_disk_that_does_not_answer_is_asked_again_after_a_pause() {
-    let mut core = node_two(3);
+    let mut cx = node_two(3);
     let mut hints = waiting(1, &[(1, 1)], Delivery::Idle);
-    hints.deliver(&mut core, TARGET);
+    hints.deliver(&mut cx, TARGET);
     let id = *hints.reads.keys().next().expect("a question");
-    hints.on_read(&mut core, id, &Err(StoreError::Failed));
-    hints.deliver(&mut core, TARGET);
+    hints.on_read(&mut cx, id, &Err(StoreError::Failed));
+    hints.deliver(&mut cx, TARGET);
     assert!(hints.reads.is_empty());
-    core.now.mono = core.now.mono.plus(BACKOFF);
-    hints.deliver(&mut core, TARGET);
+    cx.now.mono = cx.now.mono.plus(BACKOFF);
+    hints.deliver(&mut cx, TARGET);
     assert_eq!(hints.reads.len(), 1);
 }
 
 #[test]
 fn who_has_left_and_has_no_hints_is_forgotten() {
-    let mut core = node_two(3);
-    core.dead.insert(TARGET);
-    let is_kept = |core: &mut Core, node: u64, waits, slots: &[(u8, u64)], delivery| {
+    let mut cx = node_two(3);
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.dead.insert(TARGET);
+    });
+    let is_kept = |cx: &mut Cx<'_>, node: u64, waits, slots: &[(u8, u64)], delivery| {
         let mut hints = waiting(waits, slots, delivery);
         let target = hints.targets.remove(&TARGET).expect("it is there");
         hints.targets.insert(NodeId(node), target);
-        hints.housekeeping(core);
+        hints.housekeeping(cx);
         !hints.targets.is_empty()
     };
     let later = Delivery::Backoff(START.mono.plus(1));
-    assert!(is_kept(&mut core, 3, 0, &[], Delivery::Idle), "a member");
-    assert!(!is_kept(&mut core, 9, 0, &[], Delivery::Idle));
-    assert!(is_kept(&mut core, 9, 1, &[], Delivery::Idle));
-    assert!(is_kept(&mut core, 9, 0, &[(1, 1)], Delivery::Idle));
-    assert!(is_kept(&mut core, 9, 0, &[], later), "it still moves");
+    assert!(is_kept(&mut cx, 3, 0, &[], Delivery::Idle), "a member");
+    assert!(!is_kept(&mut cx, 9, 0, &[], Delivery::Idle));
+    assert!(is_kept(&mut cx, 9, 1, &[], Delivery::Idle));
+    assert!(is_kept(&mut cx, 9, 0, &[(1, 1)], Delivery::Idle));
+    assert!(is_kept(&mut cx, 9, 0, &[], later), "it still moves");
 }
 
 /// Hints of these versions are found on disk, and are sent.
-fn sent(core: &mut Core, found: &[(u64, bool)]) -> Hints {
+fn sent(cx: &mut Cx<'_>, found: &[(u64, bool)]) -> Hints {
     let mut hints = waiting(
         found.len() as u64,
         &[(0, found.len() as u64)],
@@ -225,24 +232,28 @@ fn sent(core: &mut Core, found: &[(u64, bool)]) -> Hints {
             (at, Some(hint))
         })
         .collect();
-    hints.send(core, TARGET, &found);
+    hints.send(cx, TARGET, &found);
     hints
 }
 
 #[test]
 fn old_hints_are_dropped_unless_they_counted_and_the_next_batch_waits_for_its_turn() {
-    let mut core = node_two(3);
-    core.settings.hint_rate = weight();
+    let mut cx = node_two(3);
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.settings.hint_rate = weight();
+    });
     let recent = Hlc::from_micros(START.wall.0).0;
-    let hints = sent(&mut core, &[(1, false), (1, true), (recent, false)]);
+    let hints = sent(&mut cx, &[(1, false), (1, true), (recent, false)]);
     assert_eq!((hints.flights.len(), hints.commits.len()), (2, 1));
     let dropped = hints.commits.values().next();
     assert!(matches!(dropped, Some(Pending::Delete { at, .. }) if at.seq == 1));
     let delivery = hints.targets[&TARGET].delivery;
     let due = START.mono.plus(2 * SECOND);
     assert!(matches!(delivery, Delivery::Flying { left: 2, resume, .. } if resume == due));
-    core.clock_trusted = false;
-    let hints = sent(&mut core, &[(1, false)]);
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.clock_fit = false;
+    });
+    let hints = sent(&mut cx, &[(1, false)]);
     assert_eq!(
         hints.flights.len(),
         1,
@@ -258,10 +269,10 @@ fn a_closed_partition_drops_what_did_not_count_and_other_refusals_nothing() {
         (true, Refusal::Closed, false),
         (false, Refusal::Overloaded, false),
     ] {
-        let mut core = node_two(3);
-        let mut hints = sent(&mut core, &[(recent, counted)]);
+        let mut cx = node_two(3);
+        let mut hints = sent(&mut cx, &[(recent, counted)]);
         let op = *hints.flights.keys().next().expect("on its way");
-        assert!(hints.on_reply(&mut core, op, TARGET, &ReplyKind::Refused(refusal)));
+        assert!(hints.on_reply(&mut cx, op, TARGET, &ReplyKind::Refused(refusal)));
         assert_eq!(hints.commits.len(), usize::from(dropped), "{refusal:?}");
         assert!(hints.flights.is_empty());
     }
@@ -269,34 +280,36 @@ fn a_closed_partition_drops_what_did_not_count_and_other_refusals_nothing() {
 
 #[test]
 fn a_batch_is_over_with_its_last_hint_and_a_failure_makes_a_pause() {
-    let mut core = node_two(3);
+    let mut cx = node_two(3);
     let recent = Hlc::from_micros(START.wall.0).0;
-    let mut hints = sent(&mut core, &[(recent, false), (recent, false)]);
+    let mut hints = sent(&mut cx, &[(recent, false), (recent, false)]);
     let ops: Vec<OpId> = hints.flights.keys().copied().collect();
-    assert!(hints.on_timer(&mut core, ops[0]));
-    assert!(!hints.on_timer(&mut core, ops[0]), "it is over");
+    assert!(hints.on_timer(&mut cx, ops[0]));
+    assert!(!hints.on_timer(&mut cx, ops[0]), "it is over");
     let delivery = |hints: &Hints| hints.targets[&TARGET].delivery;
     assert!(matches!(delivery(&hints), Delivery::Flying { left: 1, .. }));
     // The other one is given up when its time has come.
-    core.now.mono = START.mono.plus(DELIVERY_DEADLINE - 1);
-    hints.housekeeping(&mut core);
+    cx.now.mono = START.mono.plus(DELIVERY_DEADLINE - 1);
+    hints.housekeeping(&mut cx);
     assert_eq!(hints.flights.len(), 1);
-    core.now.mono = START.mono.plus(DELIVERY_DEADLINE);
-    hints.housekeeping(&mut core);
+    cx.now.mono = START.mono.plus(DELIVERY_DEADLINE);
+    hints.housekeeping(&mut cx);
     assert_eq!(hints.flights.len(), 0);
-    let until = core.now.mono.plus(BACKOFF);
+    let until = cx.now.mono.plus(BACKOFF);
     assert!(matches!(delivery(&hints), Delivery::Backoff(at) if at == until));
 }
 
 #[test]
 fn what_a_dead_member_that_is_removed_missed_goes_to_the_other_owners() {
-    let mut core = node_two(3);
-    assert_eq!(recipients(&core, TARGET, &key(0)), [TARGET]);
+    let mut cx = node_two(3);
+    assert_eq!(recipients(&cx, TARGET, &key(0)), [TARGET]);
     let mut removal = config(3);
     removal.target = Some(removal.current[..2].to_vec());
     removal.abandoned = vec![TARGET];
-    core.view = Some(View::new(removal));
-    let mut found = recipients(&core, TARGET, &key(0));
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.view = Some(View::new(removal));
+    });
+    let mut found = recipients(&cx, TARGET, &key(0));
     found.sort_unstable();
     assert_eq!(found, [NodeId(1), NodeId(2)]);
 }

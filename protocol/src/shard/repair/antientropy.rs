@@ -12,10 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::{Bucket, BucketId, NodeId, PartitionId, RingVersion};
 
+use crate::conflict;
 use crate::io::shard::Event;
 use crate::shard::budget::Budget;
-use crate::shard::core::Core;
-use crate::shard::trees::{Ended, Refresher, TreeId};
+use crate::shard::local::LocalCx;
+use crate::shard::local::trees::{Ended, Refresher};
+use crate::shard::settings::ShardSettings;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::message::{OpId, PeerBody};
@@ -55,6 +58,8 @@ pub(crate) struct Schedule {
     /// Doubts by time, the newest last, so that it is found at once.
     doubts: BTreeSet<(Mono, PairId)>,
     notices: BTreeMap<(PartitionId, NodeId, NodeId), Notice>,
+    /// Replicas for which a hint was dropped since the last housekeeping.
+    pub(super) dropped_hints: BTreeSet<PairId>,
     last_start: Mono,
     /// Sessions so far.
     turn: u32,
@@ -89,21 +94,22 @@ struct Scrub {
 }
 
 impl Schedule {
-    pub(crate) fn new(core: &Core) -> Self {
-        let rate = core.settings.scrub_rate;
+    pub(crate) fn new(settings: &ShardSettings, now: Now) -> Self {
+        let rate = settings.scrub_rate;
         Self {
             pairs: BTreeMap::new(),
             busy: BTreeSet::new(),
             doubts: BTreeSet::new(),
             notices: BTreeMap::new(),
-            last_start: core.now.mono,
+            last_start: now.mono,
+            dropped_hints: BTreeSet::new(),
             turn: 0,
-            reported: core.now.mono,
+            reported: now.mono,
             scrub: Scrub {
                 budget: Budget::new(rate),
                 on: rate > 0,
                 at: (FIRST_TREE, 0),
-                round: core.now.mono,
+                round: now.mono,
                 reading: None,
             },
         }
@@ -111,14 +117,14 @@ impl Schedule {
 
     /// Takes over the pairs of the present config. In a ring change, partitions that move are left to its
     /// coverage.
-    pub(crate) fn rebuild(&mut self, core: &Core) {
-        let Some(view) = core.view.as_ref() else {
+    pub(crate) fn rebuild(&mut self, cx: &LocalCx<'_>) {
+        let Some(view) = cx.topo.view.as_ref() else {
             return;
         };
-        let (node, now) = (core.node(), core.now.mono);
+        let (node, now) = (cx.topo.node(), cx.now.mono);
         let mut before = std::mem::take(&mut self.pairs);
-        let shard = u32::from(core.settings.index);
-        let step = usize::from(core.settings.count);
+        let shard = u32::from(cx.topo.settings.index);
+        let step = usize::from(cx.topo.settings.count);
         // One of those that have the same owners everywhere.
         let kinds: BTreeMap<(u8, u8), &Bucket> = view
             .config
@@ -176,11 +182,11 @@ impl Schedule {
     /// This node has started. A crash takes along writes that were on their way, and the hints that would have made
     /// up for them. Peers that have missed this node compare at once; where all went down together, nobody has
     /// missed anybody, and then one of each two begins.
-    pub(crate) fn doubt_at_start(&mut self, core: &Core) {
-        self.doubt_all(core.now);
+    pub(crate) fn doubt_at_start(&mut self, cx: &LocalCx<'_>) {
+        self.doubt_all(cx.now);
         for ((_, peer), pair) in &mut self.pairs {
-            let patience = if core.node() < *peer { 1 } else { 2 };
-            pair.not_before = core.now.mono.plus(patience * START_PATIENCE);
+            let patience = if cx.topo.node() < *peer { 1 } else { 2 };
+            pair.not_before = cx.now.mono.plus(patience * START_PATIENCE);
         }
     }
 
@@ -195,8 +201,8 @@ impl Schedule {
     }
 
     /// The other side has compared.
-    pub(crate) fn verified(&mut self, core: &Core, id: PairId, age_us: u64) {
-        let since = Mono(core.now.mono.0.saturating_sub(age_us));
+    pub(crate) fn verified(&mut self, cx: &LocalCx<'_>, id: PairId, age_us: u64) {
+        let since = Mono(cx.now.mono.0.saturating_sub(age_us));
         self.settle(id, since);
     }
 
@@ -215,42 +221,42 @@ impl Schedule {
     // ---- sessions
 
     /// The pair that is to be compared next, and the buckets that both own there.
-    pub(crate) fn next(&mut self, core: &Core) -> Option<(PairId, Vec<BucketId>)> {
-        let now = core.now.mono;
+    pub(crate) fn next(&mut self, cx: &LocalCx<'_>) -> Option<(PairId, Vec<BucketId>)> {
+        let now = cx.now.mono;
         let may = |id: PairId, pair: &Pair| {
-            !self.busy.contains(&id.0) && pair.not_before <= now && !core.dead.contains(&id.1)
+            !self.busy.contains(&id.0) && pair.not_before <= now && !cx.topo.dead.contains(&id.1)
         };
         let free = |&(_, id): &(Mono, PairId)| {
             let pair = self.pairs.get(&id);
             pair.is_some_and(|pair| may(id, pair)).then_some(id)
         };
         let id = if self.turn % TURNS == TURNS - 1 {
-            let longest = self.longest_unverified(core, 0, may);
+            let longest = self.longest_unverified(cx, 0, may);
             longest.or_else(|| self.doubts.iter().find_map(free))?
         } else {
             let newest = self.doubts.iter().rev().find_map(free);
-            newest.or_else(|| self.longest_unverified(core, self.pace(core), may))?
+            newest.or_else(|| self.longest_unverified(cx, self.pace(cx), may))?
         };
         self.turn = self.turn.wrapping_add(1);
-        let buckets = shared_buckets(core, id);
+        let buckets = shared_buckets(cx, id);
         self.busy.insert(id.0);
         self.last_start = now;
         Some((id, buckets))
     }
 
     /// Time between two sessions that spreads a round, in microseconds.
-    fn pace(&self, core: &Core) -> u64 {
-        core.settings.antientropy_age_target / ROUNDS / (self.pairs.len() as u64 + 1)
+    fn pace(&self, cx: &LocalCx<'_>) -> u64 {
+        cx.topo.settings.antientropy_age_target / ROUNDS / (self.pairs.len() as u64 + 1)
     }
 
     fn longest_unverified(
         &self,
-        core: &Core,
+        cx: &LocalCx<'_>,
         pace: u64,
         may: impl Fn(PairId, &Pair) -> bool,
     ) -> Option<PairId> {
-        let target = core.settings.antientropy_age_target;
-        let now = core.now.mono;
+        let target = cx.topo.settings.antientropy_age_target;
+        let now = cx.now.mono;
         if now.since(self.last_start) < pace {
             return None;
         }
@@ -259,7 +265,7 @@ impl Schedule {
             .iter()
             .filter(|&(&id, pair)| {
                 // The greater of the two begins only what the lesser has not.
-                let patience = if core.node() < id.1 { 4 } else { 2 };
+                let patience = if cx.topo.node() < id.1 { 4 } else { 2 };
                 now.since(pair.verified) >= target / patience && may(id, pair)
             })
             .min_by_key(|(_, pair)| pair.verified)?;
@@ -267,7 +273,7 @@ impl Schedule {
     }
 
     /// A session ended; `started` when both sides agree since then.
-    pub(crate) fn ended(&mut self, core: &Core, id: PairId, started: Option<Mono>) {
+    pub(crate) fn ended(&mut self, cx: &LocalCx<'_>, id: PairId, started: Option<Mono>) {
         self.busy.remove(&id.0);
         if let Some(pair) = self.pairs.get_mut(&id) {
             if started.is_some() {
@@ -275,7 +281,7 @@ impl Schedule {
             } else {
                 let wait = (BACKOFF << pair.failures.min(8)).min(BACKOFF_MAX);
                 pair.failures += 1;
-                pair.not_before = core.now.mono.plus(wait);
+                pair.not_before = cx.now.mono.plus(wait);
             }
         }
         if let Some(started) = started {
@@ -285,16 +291,16 @@ impl Schedule {
 
     // ---- from time to time
 
-    pub(crate) fn housekeeping(&mut self, core: &mut Core) {
-        self.take_doubts(core);
-        self.send_notices(core);
-        let now = core.now.mono;
+    pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
+        self.take_doubts(cx);
+        self.send_notices(cx);
+        let now = cx.now.mono;
         if now.since(self.reported) < REPORT_EVERY {
             return;
         }
         self.reported = now;
         let oldest = self.pairs.values().map(|pair| pair.verified).min();
-        core.event(Event::Agreement {
+        cx.fx.event(Event::Agreement {
             age_us: oldest.map_or(0, |verified| now.since(verified)),
             pairs: self.pairs.len() as u64,
             doubts: self.doubts.len() as u64,
@@ -302,12 +308,12 @@ impl Schedule {
     }
 
     /// Hints were dropped: the copy of their target is compared with each other owner's.
-    fn take_doubts(&mut self, core: &mut Core) {
-        let Some(view) = core.view.clone() else {
+    fn take_doubts(&mut self, cx: &mut LocalCx<'_>) {
+        let Some(view) = cx.topo.view.clone() else {
             return;
         };
-        let now = core.now;
-        for (partition, target) in std::mem::take(&mut core.doubts) {
+        let now = cx.now;
+        for (partition, target) in std::mem::take(&mut self.dropped_hints) {
             let owners: BTreeSet<NodeId> = view
                 .ring
                 .replica_counts()
@@ -318,7 +324,7 @@ impl Schedule {
                 continue;
             }
             for &owner in owners.iter().filter(|&&owner| owner != target) {
-                if owner == core.node() {
+                if owner == cx.topo.node() {
                     self.doubt(now, (partition, target));
                     continue;
                 }
@@ -326,7 +332,7 @@ impl Schedule {
                     self.notices.pop_first();
                 }
                 let notice = Notice {
-                    session: core.new_op(),
+                    session: cx.fx.new_op(),
                     due: now.mono,
                     tries: 0,
                 };
@@ -335,8 +341,8 @@ impl Schedule {
         }
     }
 
-    fn send_notices(&mut self, core: &mut Core) {
-        let now = core.now.mono;
+    fn send_notices(&mut self, cx: &mut LocalCx<'_>) {
+        let now = cx.now.mono;
         let due: Vec<_> = self
             .notices
             .iter()
@@ -354,7 +360,7 @@ impl Schedule {
             let message = SyncMessage {
                 session: notice.session,
                 number: 0,
-                ring: core.ring_version(),
+                ring: cx.topo.ring_version(),
                 partition,
                 floor: Hlc(0),
                 body: SyncBody::Ask {
@@ -365,7 +371,7 @@ impl Schedule {
             if notice.tries >= NOTICE_TRIES {
                 self.notices.remove(&id);
             }
-            core.send(owner, PeerBody::Sync(message));
+            cx.fx.send(owner, PeerBody::Sync(message));
         }
     }
 
@@ -379,45 +385,45 @@ impl Schedule {
 
     /// Has the next leaves read from disk although nothing was written to them: what is lost or rotten there
     /// shows in the sums, or as an error.
-    pub(crate) fn scrub(&mut self, core: &mut Core, refresher: &mut Refresher) {
+    pub(crate) fn scrub(&mut self, cx: &mut LocalCx<'_>, refresher: &mut Refresher) {
         let scrub = &mut self.scrub;
         if !scrub.on
-            || core.ring_version() == RingVersion(0)
+            || cx.topo.ring_version() == RingVersion(0)
             || scrub.reading.is_some()
-            || scrub.budget.wait(core.now.mono) > 0
+            || scrub.budget.wait(cx.now.mono) > 0
         {
             return;
         }
         let (id, first) = scrub.at;
-        let leaves = core.trees.leaves(id);
+        let leaves = cx.trees.leaves(id);
         if first >= leaves {
-            if let Some(next) = core.trees.after(id) {
+            if let Some(next) = cx.trees.after(id) {
                 scrub.at = (next, 0);
                 return;
             }
-            let least = core.settings.antientropy_age_target * SCRUB_ROUND;
-            if core.now.mono.since(scrub.round) >= least {
-                (scrub.at, scrub.round) = ((FIRST_TREE, 0), core.now.mono);
+            let least = cx.topo.settings.antientropy_age_target * SCRUB_ROUND;
+            if cx.now.mono.since(scrub.round) >= least {
+                (scrub.at, scrub.round) = ((FIRST_TREE, 0), cx.now.mono);
             }
             return;
         }
         let end = (first + SCRUB_LEAVES).min(leaves);
         for leaf in first..end {
-            core.trees.distrust(id, leaf);
+            cx.trees.distrust(id, leaf);
         }
         scrub.at.1 = end;
-        scrub.reading = refresher.refresh(core, id).map(|round| (id, round));
+        scrub.reading = refresher.refresh(cx, id).map(|round| (id, round));
     }
 
     /// A tree was brought up to date.
-    pub(crate) fn on_tree(&mut self, core: &Core, ended: &Ended) {
+    pub(crate) fn on_tree(&mut self, cx: &LocalCx<'_>, ended: &Ended) {
         if self
             .scrub
             .reading
             .is_some_and(|(id, round)| id == ended.id && round <= ended.round)
         {
             self.scrub.reading = None;
-            self.scrub.budget.take(ended.bytes, core.now.mono);
+            self.scrub.budget.take(ended.bytes, cx.now.mono);
         }
     }
 }
@@ -425,15 +431,15 @@ impl Schedule {
 const FIRST_TREE: TreeId = (BucketId(0), PartitionId(0));
 
 /// The buckets of which both this node and the other one own the partition.
-fn shared_buckets(core: &Core, (partition, peer): PairId) -> Vec<BucketId> {
-    let Some(view) = core.view.as_ref() else {
+fn shared_buckets(cx: &LocalCx<'_>, (partition, peer): PairId) -> Vec<BucketId> {
+    let Some(view) = cx.topo.view.as_ref() else {
         return Vec::new();
     };
     let shared = view.config.buckets.iter().filter(|bucket| {
         let owners = view.ring.owners_of(bucket, partition);
-        crate::shard::repair::is_merged(bucket.conflict)
+        conflict::is_merged(bucket.conflict)
             && owners.target.is_none()
-            && owners.contains(core.node())
+            && owners.contains(cx.topo.node())
             && owners.contains(peer)
     });
     shared.map(|bucket| bucket.id).collect()
@@ -442,53 +448,53 @@ fn shared_buckets(core: &Core, (partition, peer): PairId) -> Vec<BucketId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::{START, events, node_two, outputs};
+    use crate::fixture::{START, events, local_cx, outputs};
     use crate::io::shard::Output;
 
     const TARGET: u64 = 600 * SECOND;
 
-    fn schedule(core: &Core) -> Schedule {
-        let mut schedule = Schedule::new(core);
-        schedule.rebuild(core);
+    fn schedule(cx: &LocalCx<'_>) -> Schedule {
+        let mut schedule = Schedule::new(&cx.topo.settings, cx.now);
+        schedule.rebuild(cx);
         schedule
     }
 
     /// The next pair, whose session then ends well.
-    fn compared(schedule: &mut Schedule, core: &Core) -> Option<PairId> {
-        let (id, _) = schedule.next(core)?;
-        schedule.ended(core, id, Some(core.now.mono));
+    fn compared(schedule: &mut Schedule, cx: &LocalCx<'_>) -> Option<PairId> {
+        let (id, _) = schedule.next(cx)?;
+        schedule.ended(cx, id, Some(cx.now.mono));
         Some(id)
     }
 
     #[test]
     fn a_pair_is_a_partition_that_two_nodes_own() {
-        assert_eq!(schedule(&node_two(3)).pairs.len(), 4 * 2);
-        let core = node_two(5);
-        let mut schedule = schedule(&core);
-        let ring = &core.view.as_ref().expect("a config").ring;
+        assert_eq!(schedule(&local_cx(3)).pairs.len(), 4 * 2);
+        let cx = local_cx(5);
+        let mut schedule = schedule(&cx);
+        let ring = &cx.topo.view.as_ref().expect("a config").ring;
         let owned = |index: &u32| {
             ring.owners(3, PartitionId(*index as u16))
                 .contains(&NodeId(2))
         };
         assert_eq!(schedule.pairs.len(), (0..4).filter(owned).count() * 2);
-        schedule.doubt_all(core.now);
-        while let Some((id, buckets)) = schedule.next(&core) {
+        schedule.doubt_all(cx.now);
+        while let Some((id, buckets)) = schedule.next(&cx) {
             assert_eq!(buckets, [BucketId(1)], "the other bucket has one owner");
-            schedule.ended(&core, id, Some(core.now.mono));
+            schedule.ended(&cx, id, Some(cx.now.mono));
         }
     }
 
     #[test]
     fn the_newest_doubt_comes_first_and_every_fourth_time_the_oldest() {
-        let mut core = node_two(3);
-        let mut schedule = schedule(&core);
-        assert_eq!(schedule.next(&core), None, "all is well");
+        let mut cx = local_cx(3);
+        let mut schedule = schedule(&cx);
+        assert_eq!(schedule.next(&cx), None, "all is well");
         let pairs: Vec<PairId> = schedule.pairs.keys().copied().collect();
         for &pair in &pairs {
-            core.now.mono = core.now.mono.plus(1);
-            schedule.doubt(core.now, pair);
+            cx.now.mono = cx.now.mono.plus(1);
+            schedule.doubt(cx.now, pair);
         }
-        let order: Vec<usize> = std::iter::from_fn(|| compared(&mut schedule, &core))
+        let order: Vec<usize> = std::iter::from_fn(|| compared(&mut schedule, &cx))
             .map(|id| pairs.iter().position(|pair| *pair == id).expect("a pair"))
             .collect();
         assert_eq!(order, [7, 6, 5, 0, 4, 3, 2, 1]);
@@ -496,24 +502,24 @@ mod tests {
 
     #[test]
     fn a_round_is_spread_over_time_and_the_lesser_node_begins() {
-        let mut core = node_two(3);
-        let mut schedule = schedule(&core);
+        let mut cx = local_cx(3);
+        let mut schedule = schedule(&cx);
         let pace = TARGET / ROUNDS / 9;
         let mut found = Vec::new();
         for (due, peer) in [(TARGET / 4, NodeId(3)), (TARGET / 2, NodeId(1))] {
-            core.now.mono = START.mono.plus(due - 1);
-            assert_eq!(schedule.next(&core), None);
-            core.now.mono = START.mono.plus(due);
+            cx.now.mono = START.mono.plus(due - 1);
+            assert_eq!(schedule.next(&cx), None);
+            cx.now.mono = START.mono.plus(due);
             for _ in 0..4 {
-                let id = compared(&mut schedule, &core).expect("it is due");
+                let id = compared(&mut schedule, &cx).expect("it is due");
                 assert_eq!(id.1, peer);
                 found.push(id);
-                core.now.mono = core.now.mono.plus(pace - 1);
+                cx.now.mono = cx.now.mono.plus(pace - 1);
                 // Each fourth one waits for no turn.
                 if schedule.turn % TURNS != TURNS - 1 {
-                    assert_eq!(schedule.next(&core), None, "not so soon");
+                    assert_eq!(schedule.next(&cx), None, "not so soon");
                 }
-                core.now.mono = core.now.mono.plus(1);
+                cx.now.mono = cx.now.mono.plus(1);
             }
         }
         found.sort_unstable();
@@ -522,56 +528,56 @@ mod tests {
 
     #[test]
     fn after_each_failure_a_pair_waits_twice_as_long() {
-        let mut core = node_two(3);
-        let mut schedule = schedule(&core);
+        let mut cx = local_cx(3);
+        let mut schedule = schedule(&cx);
         let pair = (PartitionId(0), NodeId(3));
-        schedule.doubt(core.now, pair);
+        schedule.doubt(cx.now, pair);
         for wait in [1, 2, 4, 8, 16, 32, 60, 60].map(|halves| halves * SECOND / 2) {
-            assert_eq!(schedule.next(&core).expect("in doubt").0, pair);
-            schedule.ended(&core, pair, None);
-            core.now.mono = core.now.mono.plus(wait - 1);
-            assert_eq!(schedule.next(&core), None);
-            core.now.mono = core.now.mono.plus(1);
+            assert_eq!(schedule.next(&cx).expect("in doubt").0, pair);
+            schedule.ended(&cx, pair, None);
+            cx.now.mono = cx.now.mono.plus(wait - 1);
+            assert_eq!(schedule.next(&cx), None);
+            cx.now.mono = cx.now.mono.plus(1);
         }
     }
 
     #[test]
     fn what_the_other_side_has_compared_is_in_doubt_no_more() {
-        let mut core = node_two(3);
-        let mut schedule = schedule(&core);
+        let mut cx = local_cx(3);
+        let mut schedule = schedule(&cx);
         let pair = (PartitionId(0), NodeId(3));
-        schedule.doubt(core.now, pair);
-        core.now.mono = core.now.mono.plus(SECOND);
-        schedule.verified(&core, pair, SECOND + 1);
+        schedule.doubt(cx.now, pair);
+        cx.now.mono = cx.now.mono.plus(SECOND);
+        schedule.verified(&cx, pair, SECOND + 1);
         assert_eq!(schedule.doubts.len(), 1, "that was before the doubt");
-        schedule.verified(&core, pair, SECOND);
-        assert_eq!(schedule.next(&core), None);
+        schedule.verified(&cx, pair, SECOND);
+        assert_eq!(schedule.next(&cx), None);
     }
 
     #[test]
     fn a_node_that_has_started_waits_for_its_peers_and_longer_for_the_lesser() {
-        let mut core = node_two(3);
-        let mut schedule = schedule(&core);
-        schedule.doubt_at_start(&core);
+        let mut cx = local_cx(3);
+        let mut schedule = schedule(&cx);
+        schedule.doubt_at_start(&cx);
         for (wait, peer) in [(START_PATIENCE, NodeId(3)), (2 * START_PATIENCE, NodeId(1))] {
-            core.now.mono = START.mono.plus(wait - 1);
-            assert_eq!(schedule.next(&core), None);
-            core.now.mono = START.mono.plus(wait);
+            cx.now.mono = START.mono.plus(wait - 1);
+            assert_eq!(schedule.next(&cx), None);
+            cx.now.mono = START.mono.plus(wait);
             for _ in 0..4 {
-                assert_eq!(compared(&mut schedule, &core).map(|id| id.1), Some(peer));
+                assert_eq!(compared(&mut schedule, &cx).map(|id| id.1), Some(peer));
             }
         }
     }
 
     #[test]
     fn the_age_is_told_every_second() {
-        let mut core = node_two(3);
-        let mut schedule = schedule(&core);
+        let mut cx = local_cx(3);
+        let mut schedule = schedule(&cx);
         let mut told = Vec::new();
         for _ in 0..25 {
-            core.now.mono = core.now.mono.plus(SECOND / 10);
-            schedule.housekeeping(&mut core);
-            for event in events(&mut core) {
+            cx.now.mono = cx.now.mono.plus(SECOND / 10);
+            schedule.housekeeping(&mut cx);
+            for event in events(cx.fx) {
                 if let Event::Agreement { age_us, pairs, .. } = event {
                     told.push((age_us, pairs));
                 }
@@ -582,21 +588,23 @@ mod tests {
 
     #[test]
     fn owners_are_told_of_a_dropped_hint_until_they_have_taken_note() {
-        let mut core = node_two(5);
-        let mut schedule = schedule(&core);
-        let view = core.view.clone().expect("a config");
+        let mut cx = local_cx(5);
+        let mut schedule = schedule(&cx);
+        let view = cx.topo.view.clone().expect("a config");
         let others = (0..4).map(|index| view.ring.owners(3, PartitionId(index)).to_vec());
         let mut others = others
             .enumerate()
             .filter(|(_, owners)| !owners.contains(&NodeId(2)));
         let (index, owners) = others.next().expect("a partition of others");
-        core.doubts.insert((PartitionId(index as u16), owners[0]));
+        schedule
+            .dropped_hints
+            .insert((PartitionId(index as u16), owners[0]));
         // Who was told, and in which exchange.
-        let tell = |schedule: &mut Schedule, core: &mut Core, after: u64| {
-            core.now.mono = core.now.mono.plus(after);
-            schedule.housekeeping(core);
+        let tell = |schedule: &mut Schedule, cx: &mut LocalCx<'_>, after: u64| {
+            cx.now.mono = cx.now.mono.plus(after);
+            schedule.housekeeping(cx);
             let mut told = Vec::new();
-            for output in outputs(core) {
+            for output in outputs(cx.fx) {
                 if let Output::Send(to, message) = output
                     && let PeerBody::Sync(message) = message.body
                 {
@@ -606,17 +614,17 @@ mod tests {
             told.sort_unstable();
             told
         };
-        let first = tell(&mut schedule, &mut core, 0);
+        let first = tell(&mut schedule, &mut cx, 0);
         let mut expected = vec![owners[1], owners[2]];
         expected.sort_unstable();
         assert!(first.iter().map(|(to, _)| *to).eq(expected));
-        assert_eq!(tell(&mut schedule, &mut core, NOTICE_EVERY - 1), []);
-        assert_eq!(tell(&mut schedule, &mut core, 1), first, "again");
+        assert_eq!(tell(&mut schedule, &mut cx, NOTICE_EVERY - 1), []);
+        assert_eq!(tell(&mut schedule, &mut cx, 1), first, "again");
         // One of them takes note; the other one never does.
         schedule.noted(first[0].1, first[0].0);
         for _ in 2..NOTICE_TRIES {
-            assert_eq!(tell(&mut schedule, &mut core, NOTICE_EVERY), first[1..]);
+            assert_eq!(tell(&mut schedule, &mut cx, NOTICE_EVERY), first[1..]);
         }
-        assert_eq!(tell(&mut schedule, &mut core, NOTICE_EVERY), [], "given up");
+        assert_eq!(tell(&mut schedule, &mut cx, NOTICE_EVERY), [], "given up");
     }
 }

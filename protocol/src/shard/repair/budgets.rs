@@ -2,7 +2,8 @@
 
 use super::Purpose;
 use crate::shard::budget::{Budget, LEAST};
-use crate::shard::core::Core;
+use crate::shard::foreground::Foreground;
+use crate::shard::local::LocalCx;
 
 /// While partitions move, so many bytes may be read to compare them for each one that may be moved: what is read is
 /// neither sent nor written.
@@ -18,6 +19,8 @@ pub(super) struct Budgets {
     given: Budget,
     /// Read to compare copies while partitions move.
     read: Budget,
+    /// Client latency, which throttles transfers.
+    pub(super) foreground: Foreground,
 }
 
 impl Budgets {
@@ -29,6 +32,7 @@ impl Budgets {
             rate => rate.max(LEAST * READ_OF_MOVED),
         };
         Self {
+            foreground: Foreground::default(),
             repair: Budget::new(repair_rate),
             taken: Budget::new(transfer_rate),
             given: Budget::new(transfer_rate),
@@ -37,10 +41,10 @@ impl Budgets {
     }
 
     /// Sees how clients are served, and what that leaves for a transfer.
-    pub(super) fn keep_pace(&mut self, core: &mut Core) {
-        let now = core.now.mono;
-        core.foreground.set_moving(now, core.is_moving());
-        let share = core.foreground.share(now);
+    pub(super) fn keep_pace(&mut self, cx: &mut LocalCx<'_>) {
+        let now = cx.now.mono;
+        self.foreground.set_moving(now, cx.topo.is_moving());
+        let share = self.foreground.share(now);
         for budget in [&mut self.taken, &mut self.given, &mut self.read] {
             budget.set_share(share);
         }
@@ -55,8 +59,8 @@ impl Budgets {
     }
 
     /// For what this node reads to compare copies.
-    pub(super) fn reading(&mut self, core: &Core) -> &mut Budget {
-        if core.is_moving() {
+    pub(super) fn reading(&mut self, cx: &LocalCx<'_>) -> &mut Budget {
+        if cx.topo.is_moving() {
             &mut self.read
         } else {
             &mut self.repair
@@ -64,8 +68,8 @@ impl Budgets {
     }
 
     /// For what this node answers others.
-    pub(super) fn handing_out(&mut self, core: &Core) -> &mut Budget {
-        if core.is_moving() {
+    pub(super) fn handing_out(&mut self, cx: &LocalCx<'_>) -> &mut Budget {
+        if cx.topo.is_moving() {
             &mut self.given
         } else {
             &mut self.repair

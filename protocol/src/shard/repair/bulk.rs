@@ -2,7 +2,7 @@
 
 use torc_ring::BucketId;
 
-use super::Cx;
+use super::SessionCx;
 use super::session::{Flow, Session, Stage};
 use crate::types::hlc::Hlc;
 use crate::wire::message::Cursor;
@@ -28,7 +28,12 @@ impl Session {
         }
     }
 
-    pub(super) fn take_all(&mut self, cx: &mut Cx<'_>, bucket: BucketId, counts: bool) -> Flow {
+    pub(super) fn take_all(
+        &mut self,
+        cx: &mut SessionCx<'_, '_>,
+        bucket: BucketId,
+        counts: bool,
+    ) -> Flow {
         self.stage = Stage::Bulk(Bulk {
             bucket,
             counts,
@@ -42,9 +47,10 @@ impl Session {
 
     pub(super) fn on_page(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut SessionCx<'_, '_>,
         floor: Hlc,
-        (entries, reached): (Vec<SyncEntry>, Option<Cursor>),
+        entries: Vec<SyncEntry>,
+        reached: Option<Cursor>,
     ) -> Flow {
         let Stage::Bulk(bulk) = &mut self.stage else {
             return Flow::Failed("peer");
@@ -56,7 +62,7 @@ impl Session {
         }
         bulk.after = reached;
         let tree = (bulk.bucket, self.partition);
-        cx.core.floors.hear(tree, self.peer, floor);
+        cx.local.floors.hear(tree, self.peer, floor);
         if bulk.storing {
             bulk.held = Some((floor, entries));
             return Flow::Going;
@@ -65,7 +71,12 @@ impl Session {
     }
 
     /// Stores a page, and asks for the next one.
-    fn store_page(&mut self, cx: &mut Cx<'_>, floor: Hlc, entries: Vec<SyncEntry>) -> Flow {
+    fn store_page(
+        &mut self,
+        cx: &mut SessionCx<'_, '_>,
+        floor: Hlc,
+        entries: Vec<SyncEntry>,
+    ) -> Flow {
         let Stage::Bulk(bulk) = &mut self.stage else {
             return Flow::Failed("peer");
         };
@@ -78,7 +89,7 @@ impl Session {
         }
     }
 
-    pub(super) fn on_page_stored(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn on_page_stored(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         let Stage::Bulk(bulk) = &mut self.stage else {
             return Flow::Failed("peer");
         };
@@ -88,7 +99,7 @@ impl Session {
             None if bulk.after.is_none() => {
                 // Whatever comes from now on may be here already.
                 let tree = (bulk.bucket, self.partition);
-                cx.core.trees.stop_counting(tree);
+                cx.local.trees.stop_counting(tree);
                 self.next_bucket(cx)
             }
             None => Flow::Going,

@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use torc_ring::{BucketId, Token};
 
-use super::{Cx, Reader};
+use super::{Reader, SessionCx};
 use crate::io::store::{DigestEntry, Query};
-use crate::shard::gc::{DOOMED_MAX, Doom, Doomed};
+use crate::shard::effects::Owner;
+use crate::shard::local::floors::{DOOMED_MAX, Doom, Doomed};
 use crate::types::hlc::Hlc;
 use crate::types::version::Digest;
 use crate::wire::Blob;
@@ -256,7 +257,7 @@ impl Diff {
     }
 
     /// What comes next; asks this side's disk itself.
-    pub(super) fn next(&mut self, cx: &mut Cx<'_>, session: OpId) -> Next {
+    pub(super) fn next(&mut self, cx: &mut SessionCx<'_, '_>, session: OpId) -> Next {
         if !matches!(self.moving, Moving::Nothing) {
             return Next::Wait;
         }
@@ -321,7 +322,7 @@ impl Diff {
     }
 
     /// The next page of each side that has been used up.
-    fn read_on(&mut self, cx: &mut Cx<'_>, session: OpId) -> Next {
+    fn read_on(&mut self, cx: &mut SessionCx<'_, '_>, session: OpId) -> Next {
         let Some(&(first, last)) = self.ranges.front() else {
             return Next::Done;
         };
@@ -335,7 +336,7 @@ impl Diff {
                 after: self.ours.after.clone().map(|at| (at.token, at.key.0)),
                 limit: DIGESTS_MAX,
             };
-            let read = cx.core.read(query);
+            let read = cx.local.fx.read(Owner::Repair, query);
             cx.shared.reads.insert(read, Reader::Ours(session));
         }
         if wanted(&self.theirs) {
@@ -349,13 +350,13 @@ impl Diff {
         Next::Wait
     }
 
-    fn read_for_push(&self, cx: &mut Cx<'_>, session: OpId, keys: &[Cursor]) {
+    fn read_for_push(&self, cx: &mut SessionCx<'_, '_>, session: OpId, keys: &[Cursor]) {
         let keys = keys.iter().map(|at| record_key(self.bucket, at));
         let query = Query::Keys {
             keys: keys.collect(),
             bytes: SYNC_BYTES_MAX,
         };
-        let read = cx.core.read(query);
+        let read = cx.local.fx.read(Owner::Repair, query);
         cx.shared.reads.insert(read, Reader::Push(session));
     }
 

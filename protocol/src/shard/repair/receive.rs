@@ -3,48 +3,45 @@
 use bytes::Bytes;
 use torc_ring::{BucketId, ConflictMode, NodeId, PartitionId};
 
-use super::{Cx, Storing, Then, diff};
+use super::{SessionCx, Storing, Then, diff};
+use crate::conflict;
 use crate::io::store::{Sync, Write};
-use crate::shard::core::Step;
-use crate::shard::trees;
+use crate::shard::effects::{Owner, Step};
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
-use crate::types::record::{KEY_LEN_MAX, Kind, Record};
+use crate::types::record::{KEY_LEN_MAX, Record};
 use crate::wire::message::RecordKey;
 use crate::wire::sync::{Root, SyncEntry};
 
-impl Cx<'_> {
+impl SessionCx<'_, '_> {
     pub(super) fn mode(&self, bucket: BucketId) -> Option<ConflictMode> {
-        let view = self.core.view.as_ref()?;
+        let view = self.local.topo.view.as_ref()?;
         view.bucket(bucket).map(|bucket| bucket.conflict)
     }
 
     /// Whether this node owns the partition of that bucket, in either ring.
     pub(super) fn owns(&self, bucket: BucketId, partition: PartitionId) -> bool {
-        let view = self.core.view.as_ref();
-        view.is_some_and(|view| view.keeps(self.core.node(), bucket, partition))
+        let view = self.local.topo.view.as_ref();
+        view.is_some_and(|view| view.keeps(self.local.topo.node(), bucket, partition))
     }
 
     /// The root of a tree, with what the other side must know of the copy.
-    pub(super) fn root(&self, tree: trees::TreeId) -> Option<Root> {
-        let mut root = self.core.trees.root(tree)?;
-        root.floor = self.core.floors.floor(tree);
-        root.whole = !self.covering.contains(&tree) && !self.core.floors.is_rebuilding(tree);
+    pub(super) fn root(&self, tree: TreeId) -> Option<Root> {
+        let mut root = self.local.trees.root(tree)?;
+        root.floor = self.local.floors.floor(tree);
+        root.whole = !self.covering.contains(&tree) && !self.local.floors.is_rebuilding(tree);
         Some(root)
     }
 
     /// What was read, without what is dead by the floor.
-    pub(super) fn entries(
-        &self,
-        tree: trees::TreeId,
-        found: Vec<(RecordKey, Record)>,
-    ) -> Vec<SyncEntry> {
+    pub(super) fn entries(&self, tree: TreeId, found: Vec<(RecordKey, Record)>) -> Vec<SyncEntry> {
         let alive =
-            |(_, record): &(RecordKey, Record)| !self.core.floors.is_dead(tree, record.dead_at());
+            |(_, record): &(RecordKey, Record)| !self.local.floors.is_dead(tree, record.dead_at());
         found.into_iter().filter(alive).map(entry).collect()
     }
 
     pub(super) fn may_store(&self) -> bool {
-        !self.core.closing
+        !self.local.topo.closing
     }
 
     /// Merges records that another owner has. They are fsynced, except in a transfer, which asks for one
@@ -52,17 +49,20 @@ impl Cx<'_> {
     /// not of this partition or may not be stored now; nothing is stored then.
     pub(super) fn store(
         &mut self,
-        ((bucket, partition, from), floor): ((BucketId, PartitionId, NodeId), Hlc),
+        tree: TreeId,
+        from: NodeId,
+        floor: Hlc,
         transfer: bool,
         entries: Vec<SyncEntry>,
         then: Then,
     ) -> Step {
-        let bits = self.core.partition_bits();
-        let siblings = self.mode(bucket) == Some(ConflictMode::Siblings);
+        let bits = self.local.topo.partition_bits();
+        let (bucket, partition) = tree;
+        let mode = self.mode(bucket).unwrap_or(ConflictMode::Lww);
         let sound = entries.iter().all(|entry| {
             entry.at.token.partition(bits) == partition
                 && is_key(&entry.at.key.0)
-                && (entry.record.kind() == Kind::Siblings) == siblings
+                && conflict::accepts(mode, &entry.record)
         });
         if !sound || !self.may_store() {
             return Step::Done;
@@ -70,22 +70,22 @@ impl Cx<'_> {
         let bytes: usize = entries.iter().map(SyncEntry::weight).sum();
         let mut keys = Vec::with_capacity(entries.len());
         let mut writes = Vec::with_capacity(entries.len());
-        let tree = (bucket, partition);
+
         for SyncEntry { at, record } in entries {
             let key = diff::record_key(bucket, &at);
-            if !self.core.takes(tree, record.version(), floor) {
+            if !self.local.takes(tree, record.version(), floor) {
                 continue;
             }
-            self.core.floors.touch(tree, &key, &record);
+            self.local.floors.touch(tree, &key, &record);
             keys.push((key.clone(), record.digest()));
             writes.push(Write::merge(key, record));
         }
         let sync = if transfer { Sync::Policy } else { Sync::Fsync };
-        let id = self.core.commit_all(writes, sync);
+        let id = self.local.commit(Owner::Repair, writes, sync);
         self.shared.commits.insert(
             id,
             Storing {
-                ring: self.core.ring_version(),
+                ring: self.local.topo.ring_version(),
                 from,
                 keys,
                 bytes: bytes as u64,

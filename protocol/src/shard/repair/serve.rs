@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use torc_ring::{BucketId, ConflictMode, NodeId, PartitionId, RingVersion, Token};
+use torc_ring::{BucketId, NodeId, PartitionId, RingVersion, Token};
 
 use super::diff::{cursor, record_key};
-use super::{Asker, Cx, Reader, Then};
+use super::{Asker, Reader, SessionCx, Then};
 use crate::io::store::{DigestEntry, Found, Query, StoreError};
-use crate::shard::core::{Core, Step};
-use crate::shard::trees::Ended;
+use crate::shard::effects::{Owner, Step};
+use crate::shard::local::LocalCx;
+use crate::shard::local::trees::Ended;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::time::{MS, SECOND};
@@ -52,7 +53,7 @@ pub(super) struct Question {
 }
 
 impl Asker {
-    fn new(core: &Core, question: &Question) -> Self {
+    fn new(cx: &LocalCx<'_>, question: &Question) -> Self {
         Self {
             node: question.from,
             session: question.session,
@@ -60,20 +61,20 @@ impl Asker {
             ring: question.ring,
             partition: question.partition,
             bucket: question.ask.bucket(),
-            deadline: core.now.mono.plus(u64::from(question.remaining_us)),
+            deadline: cx.now.mono.plus(u64::from(question.remaining_us)),
             reckoned: 0,
             floor: Hlc(0),
         }
     }
 
     /// This side's floor in the bucket that was asked about.
-    fn floor_now(&self, core: &Core) -> Hlc {
-        let floor = |bucket| core.floors.floor((bucket, self.partition));
+    fn floor_now(&self, cx: &LocalCx<'_>) -> Hlc {
+        let floor = |bucket| cx.floors.floor((bucket, self.partition));
         self.bucket.map_or(Hlc(0), floor)
     }
 
-    pub(super) fn answer(&self, core: &mut Core, answer: SyncAnswer) {
-        let floor = self.floor_now(core);
+    pub(super) fn answer(&self, cx: &mut LocalCx<'_>, answer: SyncAnswer) {
+        let floor = self.floor_now(cx);
         let message = SyncMessage {
             session: self.session,
             number: self.number,
@@ -82,15 +83,19 @@ impl Asker {
             floor,
             body: SyncBody::Answer(answer),
         };
-        core.send(self.node, PeerBody::Sync(message));
+        cx.fx.send(self.node, PeerBody::Sync(message));
     }
 }
 
 /// Takes a question; answers a question that has to wait for trees.
-pub(super) fn on_question(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, question: Question) {
-    let asker = Asker::new(cx.core, &question);
+pub(super) fn on_question(
+    cx: &mut SessionCx<'_, '_>,
+    waiters: &mut Vec<Waiter>,
+    question: Question,
+) {
+    let asker = Asker::new(cx.local, &question);
     if let Err(refusal) = admit(cx, &question) {
-        asker.answer(cx.core, SyncAnswer::Refused(refusal));
+        asker.answer(cx.local, SyncAnswer::Refused(refusal));
         return;
     }
     let partition = question.partition;
@@ -98,7 +103,7 @@ pub(super) fn on_question(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, question: 
         SyncAsk::Roots { buckets } => {
             let mut missing = BTreeMap::new();
             for &bucket in &buckets {
-                if let Some(round) = cx.shared.refresher.refresh(cx.core, (bucket, partition)) {
+                if let Some(round) = cx.shared.refresher.refresh(cx.local, (bucket, partition)) {
                     missing.insert(bucket, round);
                 }
             }
@@ -112,7 +117,7 @@ pub(super) fn on_question(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, question: 
             } else if waiters.len() < WAITERS_MAX {
                 waiters.push(waiter);
             } else {
-                asker_of(waiter).answer(cx.core, busy(SECOND));
+                asker_of(waiter).answer(cx.local, busy(SECOND));
             }
         }
         SyncAsk::Sums {
@@ -121,10 +126,10 @@ pub(super) fn on_question(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, question: 
             nodes,
         } => {
             let id = (bucket, partition);
-            let answer = match cx.core.trees.root(id) {
+            let answer = match cx.local.trees.root(id) {
                 None => SyncAnswer::Refused(SyncRefusal::Failed),
                 Some(root) => {
-                    let sum = |&node: &u16| cx.core.trees.sum(id, depth, usize::from(node));
+                    let sum = |&node: &u16| cx.local.trees.sum(id, depth, usize::from(node));
                     let sums: Option<Vec<u128>> = nodes.iter().map(sum).collect();
                     SyncAnswer::Sums {
                         depth: root.depth,
@@ -132,7 +137,7 @@ pub(super) fn on_question(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, question: 
                     }
                 }
             };
-            asker.answer(cx.core, answer);
+            asker.answer(cx.local, answer);
         }
         SyncAsk::Digests {
             bucket,
@@ -151,30 +156,30 @@ pub(super) fn on_question(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, question: 
         SyncAsk::Pull { bucket, keys } => {
             let query = Query::Keys {
                 keys: keys.iter().map(|at| record_key(bucket, at)).collect(),
-                bytes: cx.shared.budgets.handing_out(cx.core).piece() as usize,
+                bytes: cx.shared.budgets.handing_out(cx.local).piece() as usize,
             };
             read(cx, asker, query);
         }
         SyncAsk::Page { bucket, after } => {
-            let bits = cx.core.partition_bits();
+            let bits = cx.local.topo.partition_bits();
             let query = Query::Page {
                 bucket,
                 first: partition.first_token(bits),
                 last: partition.last_token(bits),
                 after: after.map(|at| (at.token, at.key.0)),
-                bytes: cx.shared.budgets.handing_out(cx.core).piece() as usize,
+                bytes: cx.shared.budgets.handing_out(cx.local).piece() as usize,
             };
             read(cx, asker, query);
         }
         SyncAsk::Push { bucket, entries } => {
-            let place = ((bucket, partition, asker.node), question.floor);
-            if let Step::Done = cx.store(place, false, entries, Then::Answer(asker.clone())) {
-                asker.answer(cx.core, SyncAnswer::Refused(SyncRefusal::Failed));
+            let (tree, then) = ((bucket, partition), Then::Answer(asker.clone()));
+            if let Step::Done = cx.store(tree, asker.node, question.floor, false, entries, then) {
+                asker.answer(cx.local, SyncAnswer::Refused(SyncRefusal::Failed));
             }
         }
         // The schedule has taken note of these.
         SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } => {
-            asker.answer(cx.core, SyncAnswer::Noted);
+            asker.answer(cx.local, SyncAnswer::Noted);
         }
     }
 }
@@ -189,36 +194,38 @@ fn busy(after: u64) -> SyncAnswer {
     })
 }
 
-fn read(cx: &mut Cx<'_>, mut asker: Asker, query: Query) {
-    let budget = cx.shared.budgets.handing_out(cx.core);
+fn read(cx: &mut SessionCx<'_, '_>, mut asker: Asker, query: Query) {
+    let budget = cx.shared.budgets.handing_out(cx.local);
     asker.reckoned = budget.piece();
-    budget.take(asker.reckoned, cx.core.now.mono);
-    asker.floor = asker.floor_now(cx.core);
-    let id = cx.core.read(query);
+    budget.take(asker.reckoned, cx.local.now.mono);
+    asker.floor = asker.floor_now(cx.local);
+    let id = cx.local.fx.read(Owner::Repair, query);
     cx.shared.reads.insert(id, Reader::Answer(asker));
 }
 
 /// Whether a question is of this ring version, about what this node owns, and can be answered now.
-fn admit(cx: &mut Cx<'_>, question: &Question) -> Result<(), SyncRefusal> {
+fn admit(cx: &mut SessionCx<'_, '_>, question: &Question) -> Result<(), SyncRefusal> {
     if matches!(question.ask, SyncAsk::Doubt { .. }) {
         return Ok(());
     }
-    let core = &*cx.core;
-    if question.ring != core.ring_version() {
-        let config = core
+
+    if question.ring != cx.local.topo.ring_version() {
+        let config = cx
+            .local
+            .topo
             .view
             .as_ref()
             .map(|view| view.config.version)
             .unwrap_or_default();
         return Err(SyncRefusal::RingVersion { config });
     }
-    if !core.is_settled() {
+    if !cx.local.topo.is_settled() {
         return Err(SyncRefusal::NotDrained);
     }
     let later = |us: u64| SyncRefusal::Busy {
         after_us: us.min(5 * SECOND) as u32,
     };
-    if !core.serving {
+    if !cx.local.topo.serving {
         return Err(later(SECOND));
     }
     let partition = question.partition;
@@ -235,7 +242,7 @@ fn admit(cx: &mut Cx<'_>, question: &Question) -> Result<(), SyncRefusal> {
     if !owned {
         return Err(SyncRefusal::NotOwner);
     }
-    let bits = core.partition_bits();
+    let bits = cx.local.topo.partition_bits();
     let inside = |token: Token| token.partition(bits) == partition;
     let sound = match &question.ask {
         SyncAsk::Sums { nodes, .. } => nodes.len() <= SUMS_MAX,
@@ -265,8 +272,8 @@ fn admit(cx: &mut Cx<'_>, question: &Question) -> Result<(), SyncRefusal> {
         if matches!(question.ask, SyncAsk::Push { .. }) && !cx.may_store() {
             return Err(later(SECOND));
         }
-        let now = cx.core.now.mono;
-        let budget = cx.shared.budgets.handing_out(cx.core);
+        let now = cx.local.now.mono;
+        let budget = cx.shared.budgets.handing_out(cx.local);
         if !budget.is_free(now) {
             return Err(later(budget.appoint(now)));
         }
@@ -274,15 +281,15 @@ fn admit(cx: &mut Cx<'_>, question: &Question) -> Result<(), SyncRefusal> {
     Ok(())
 }
 
-fn answer_roots(cx: &mut Cx<'_>, waiter: &Waiter) {
+fn answer_roots(cx: &mut SessionCx<'_, '_>, waiter: &Waiter) {
     let root = |&bucket: &BucketId| cx.root((bucket, waiter.asker.partition));
     let roots: Option<Vec<Root>> = waiter.buckets.iter().map(root).collect();
     let answer = roots.map_or(SyncAnswer::Refused(SyncRefusal::Failed), SyncAnswer::Roots);
-    waiter.asker.answer(cx.core, answer);
+    waiter.asker.answer(cx.local, answer);
 }
 
 /// A tree was brought up to date: answers those who waited for it last.
-pub(super) fn on_tree(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, ended: &Ended) {
+pub(super) fn on_tree(cx: &mut SessionCx<'_, '_>, waiters: &mut Vec<Waiter>, ended: &Ended) {
     let mut still = Vec::with_capacity(waiters.len());
     for mut waiter in std::mem::take(waiters) {
         if !waiter.asker.is_waiting(cx) {
@@ -295,7 +302,7 @@ pub(super) fn on_tree(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, ended: &Ended)
                 .is_some_and(|&round| round <= ended.round);
         if awaited && !ended.ok {
             let refused = SyncAnswer::Refused(SyncRefusal::Failed);
-            waiter.asker.answer(cx.core, refused);
+            waiter.asker.answer(cx.local, refused);
             continue;
         }
         if awaited {
@@ -311,13 +318,17 @@ pub(super) fn on_tree(cx: &mut Cx<'_>, waiters: &mut Vec<Waiter>, ended: &Ended)
 }
 
 /// The disk answered.
-pub(super) fn on_read(cx: &mut Cx<'_>, asker: &Asker, result: Result<Found, StoreError>) {
+pub(super) fn on_read(
+    cx: &mut SessionCx<'_, '_>,
+    asker: &Asker,
+    result: Result<Found, StoreError>,
+) {
     let used = match &result {
-        Ok(Found::Digests { bytes, entries, .. }) if cx.core.is_moving() => {
+        Ok(Found::Digests { bytes, entries, .. }) if cx.local.topo.is_moving() => {
             cx.shared
                 .budgets
-                .reading(cx.core)
-                .take(*bytes, cx.core.now.mono);
+                .reading(cx.local)
+                .take(*bytes, cx.local.now.mono);
             DIGEST_BYTES * entries.len() as u64
         }
         Ok(Found::Digests { bytes, .. }) => *bytes,
@@ -327,14 +338,14 @@ pub(super) fn on_read(cx: &mut Cx<'_>, asker: &Asker, result: Result<Found, Stor
         }
         _ => 0,
     };
-    let budget = cx.shared.budgets.handing_out(cx.core);
-    budget.correct(asker.reckoned, used, cx.core.now.mono);
+    let budget = cx.shared.budgets.handing_out(cx.local);
+    budget.correct(asker.reckoned, used, cx.local.now.mono);
     if !asker.is_waiting(cx) {
         return;
     }
-    if asker.floor != asker.floor_now(cx.core) {
+    if asker.floor != asker.floor_now(cx.local) {
         // What the disk held at the old floor may be dead at the new one.
-        asker.answer(cx.core, busy(0));
+        asker.answer(cx.local, busy(0));
         return;
     }
     let tree = asker.bucket.map(|bucket| (bucket, asker.partition));
@@ -342,7 +353,7 @@ pub(super) fn on_read(cx: &mut Cx<'_>, asker: &Asker, result: Result<Found, Stor
         Ok(Found::Digests {
             entries, reached, ..
         }) => {
-            let floor = tree.map_or(Hlc(0), |tree| cx.core.floors.floor(tree));
+            let floor = tree.map_or(Hlc(0), |tree| cx.local.floors.floor(tree));
             let alive = |entry: &DigestEntry| entry.dead_at.is_none_or(|at| at > floor);
             digests(entries.into_iter().filter(alive).collect(), reached)
         }
@@ -358,7 +369,7 @@ pub(super) fn on_read(cx: &mut Cx<'_>, asker: &Asker, result: Result<Found, Stor
         }
         Ok(_) | Err(_) => SyncAnswer::Refused(SyncRefusal::Failed),
     };
-    asker.answer(cx.core, answer);
+    asker.answer(cx.local, answer);
 }
 
 /// As many as fit into a message.
@@ -378,27 +389,33 @@ fn digests(found: Vec<DigestEntry>, reached: Option<(Token, bytes::Bytes)>) -> S
     SyncAnswer::Digests { entries, reached }
 }
 
-/// Whether the bucket's records are merged at all: registers of consensus are not.
-pub(crate) fn is_merged(mode: ConflictMode) -> bool {
-    mode != ConflictMode::Linearizable
+impl Asker {
+    /// Whether the question is still of this ring version and in time.
+    pub(super) fn is_waiting(&self, cx: &SessionCx<'_, '_>) -> bool {
+        self.ring == cx.local.topo.ring_version() && cx.local.now.mono < self.deadline
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::conflict::is_merged;
+    use torc_ring::ConflictMode;
 
     use std::collections::BTreeSet;
 
-    use crate::fixture::{node_two, tombstone};
+    use crate::fixture::{local_cx, tombstone};
     use crate::io::store::ReadId;
     use crate::shard::repair::Repair;
     use crate::wire::Blob;
 
     /// Why that question about the second of four partitions is refused, while so many others wait for the disk.
     fn refusal(ask: SyncAsk, waiting: u64) -> Option<SyncRefusal> {
-        let mut core = node_two(3);
-        (core.applied, core.drained) = (core.ring_version(), core.ring_version());
-        let mut shared = Repair::new(&core).shared;
+        let mut cx = local_cx(3);
+        crate::fixture::edit(&mut cx.topo, |topo| {
+            (topo.applied, topo.drained) = (topo.ring_version(), topo.ring_version());
+        });
+        let mut shared = Repair::new(&cx.topo.settings, cx.now).shared;
         for id in 0..waiting {
             shared
                 .reads
@@ -408,14 +425,14 @@ mod tests {
             from: NodeId(1),
             session: OpId::new(0, 1),
             number: 1,
-            ring: core.ring_version(),
+            ring: cx.topo.ring_version(),
             partition: PartitionId(1),
             remaining_us: 1_000_000,
             floor: Hlc(0),
             ask,
         };
-        let mut cx = Cx {
-            core: &mut core,
+        let mut cx = SessionCx {
+            local: &mut cx,
             shared: &mut shared,
             covering: &BTreeSet::new(),
         };

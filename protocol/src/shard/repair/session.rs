@@ -10,16 +10,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use torc_ring::{BucketId, ConflictMode, NodeId, PartitionId, RingVersion};
+use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use super::bulk::Bulk;
 use super::diff::{self, Diff, Way};
-use super::{Asker, Cx, Reader, Then};
+use super::{SessionCx, Then};
+use crate::conflict;
 use crate::io::store::{DigestEntry, Found, StoreError};
 use crate::mutant::Mutant;
-use crate::shard::core::Step;
-use crate::shard::gc::{Doom, Why};
-use crate::shard::trees::Ended;
+use crate::shard::effects::{Owner, Step};
+use crate::shard::local::floors::{Doom, Why};
+use crate::shard::local::trees::Ended;
 use crate::types::hlc::Hlc;
 use crate::types::merkle::Span;
 use crate::types::time::{Mono, SECOND};
@@ -136,19 +137,21 @@ impl Session {
     /// A session about these buckets. Of `young` ones all records are taken, and no tree is asked for: this copy has
     /// begun empty, and merges what comes with what clients have written since.
     pub(super) fn new(
-        cx: &mut Cx<'_>,
-        (purpose, peer, partition): (Purpose, NodeId, PartitionId),
+        cx: &mut SessionCx<'_, '_>,
+        purpose: Purpose,
+        peer: NodeId,
+        partition: PartitionId,
         buckets: Vec<BucketId>,
         young: &BTreeSet<BucketId>,
     ) -> Self {
-        let id = cx.core.new_op();
+        let id = cx.local.fx.new_op();
         let mut session = Self {
             id,
             peer,
             partition,
-            ring: cx.core.ring_version(),
+            ring: cx.local.topo.ring_version(),
             purpose,
-            started: cx.core.now.mono,
+            started: cx.local.now.mono,
             compared: buckets
                 .iter()
                 .copied()
@@ -169,7 +172,7 @@ impl Session {
         };
         let mut missing = BTreeMap::new();
         for &bucket in &session.compared {
-            if let Some(round) = cx.shared.refresher.refresh(cx.core, (bucket, partition)) {
+            if let Some(round) = cx.shared.refresher.refresh(cx.local, (bucket, partition)) {
                 missing.insert(bucket, round);
             }
         }
@@ -180,7 +183,7 @@ impl Session {
     }
 
     /// Goes on if nothing is missing.
-    pub(super) fn begin(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn begin(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         match &self.stage {
             Stage::Trees(_) if self.compared.is_empty() => self.next_bucket(cx),
             Stage::Trees(missing) if missing.is_empty() => {
@@ -193,7 +196,7 @@ impl Session {
     }
 
     /// A tree of this side was brought up to date.
-    pub(super) fn on_tree(&mut self, cx: &mut Cx<'_>, ended: &Ended) -> Flow {
+    pub(super) fn on_tree(&mut self, cx: &mut SessionCx<'_, '_>, ended: &Ended) -> Flow {
         let Stage::Trees(missing) = &mut self.stage else {
             return Flow::Going;
         };
@@ -213,8 +216,9 @@ impl Session {
 
     pub(super) fn on_answer(
         &mut self,
-        cx: &mut Cx<'_>,
-        (number, floor): (u32, Hlc),
+        cx: &mut SessionCx<'_, '_>,
+        number: u32,
+        floor: Hlc,
         answer: SyncAnswer,
     ) -> Flow {
         if number != self.number || self.waits || self.open.is_none() {
@@ -225,7 +229,7 @@ impl Session {
             _ => 0,
         };
         let reckoned = std::mem::take(&mut self.reckoned);
-        let (budget, now) = (cx.shared.budgets.of(self.purpose), cx.core.now.mono);
+        let (budget, now) = (cx.shared.budgets.of(self.purpose), cx.local.now.mono);
         budget.correct(reckoned, used as u64, now);
         if let SyncAnswer::Refused(refusal) = answer {
             return self.on_refusal(cx, refusal);
@@ -250,7 +254,7 @@ impl Session {
                 cx.shared
                     .budgets
                     .of(self.purpose)
-                    .take(DIGEST_BYTES * entries.len() as u64, cx.core.now.mono);
+                    .take(DIGEST_BYTES * entries.len() as u64, cx.local.now.mono);
                 diff.on_theirs(entries, reached);
                 self.go_on(cx)
             }
@@ -264,20 +268,20 @@ impl Session {
                 self.go_on(cx)
             }
             (SyncAnswer::Records { entries, reached }, Stage::Bulk(_)) => {
-                self.on_page(cx, floor, (entries, reached))
+                self.on_page(cx, floor, entries, reached)
             }
             (SyncAnswer::Noted, Stage::Closing) => Flow::Over,
             _ => Flow::Failed("peer"),
         }
     }
 
-    fn on_refusal(&mut self, cx: &mut Cx<'_>, refusal: SyncRefusal) -> Flow {
+    fn on_refusal(&mut self, cx: &mut SessionCx<'_, '_>, refusal: SyncRefusal) -> Flow {
         match refusal {
             SyncRefusal::Busy { after_us } if self.patience < PATIENCE => {
                 self.patience += 1;
                 self.waits = true;
                 let wait = u64::from(after_us).clamp(1_000, 5 * SECOND);
-                let due = cx.core.now.mono.plus(wait);
+                let due = cx.local.now.mono.plus(wait);
                 self.arm(cx, Some(due));
                 Flow::Going
             }
@@ -295,7 +299,7 @@ impl Session {
         }
     }
 
-    fn on_roots(&mut self, cx: &mut Cx<'_>, roots: &[Root]) -> Flow {
+    fn on_roots(&mut self, cx: &mut SessionCx<'_, '_>, roots: &[Root]) -> Flow {
         if roots.len() != self.compared.len() {
             return Flow::Failed("peer");
         }
@@ -303,7 +307,7 @@ impl Session {
             let Some(ours) = cx.root((bucket, self.partition)) else {
                 return Flow::Failed("tree");
             };
-            cx.core
+            cx.local
                 .floors
                 .hear((bucket, self.partition), self.peer, theirs.floor);
             self.hear(bucket, theirs.floor);
@@ -330,14 +334,14 @@ impl Session {
 
     /// Whether the other side has a higher floor somewhere. What it holds is no whole copy then: deleted
     /// values of which it has forgotten the tombstones may be here, from another owner.
-    fn is_lower(&self, cx: &Cx<'_>) -> bool {
+    fn is_lower(&self, cx: &SessionCx<'_, '_>) -> bool {
         let lower = |(&bucket, &floor): (&BucketId, &Hlc)| {
-            floor > cx.core.floors.floor((bucket, self.partition))
+            floor > cx.local.floors.floor((bucket, self.partition))
         };
-        self.heard.iter().any(lower) && !cx.core.has(Mutant::CoveredAtLowerFloor)
+        self.heard.iter().any(lower) && !cx.local.topo.has(Mutant::CoveredAtLowerFloor)
     }
 
-    pub(super) fn next_bucket(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn next_bucket(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         let Some((bucket, theirs)) = self.todo.pop_front() else {
             self.stage = Stage::Closing;
             match self.purpose {
@@ -347,16 +351,16 @@ impl Session {
                 Purpose::Compare if self.uneven => return Flow::Failed("floor"),
                 Purpose::Compare => {}
             }
-            let age_us = cx.core.now.mono.since(self.started);
+            let age_us = cx.local.now.mono.since(self.started);
             return self.ask(cx, SyncAsk::Verified { age_us });
         };
         let Some(theirs) = theirs else {
             return self.take_all(cx, bucket, true);
         };
-        let Some(ours) = cx.core.trees.root((bucket, self.partition)) else {
+        let Some(ours) = cx.local.trees.root((bucket, self.partition)) else {
             return Flow::Failed("tree");
         };
-        if ours.keys == 0 && cx.core.trees.is_fresh((bucket, self.partition)) {
+        if ours.keys == 0 && cx.local.trees.is_fresh((bucket, self.partition)) {
             return self.take_all(cx, bucket, false);
         }
         self.descend(
@@ -371,7 +375,7 @@ impl Session {
     }
 
     /// The nodes of that level differ: asks for their children, or compares keys if they are leaves.
-    fn descend(&mut self, cx: &mut Cx<'_>, differing: Descent) -> Flow {
+    fn descend(&mut self, cx: &mut SessionCx<'_, '_>, differing: Descent) -> Flow {
         let Descent {
             bucket,
             deepest,
@@ -384,17 +388,17 @@ impl Session {
         if level >= deepest {
             let span = Span {
                 partition: self.partition,
-                bits: cx.core.partition_bits(),
+                bits: cx.local.topo.partition_bits(),
             };
             let ranges = ranges(span, level, &nodes);
-            let both = cx.mode(bucket) == Some(ConflictMode::Siblings);
+            let both = cx.mode(bucket).is_some_and(conflict::needs_both_states);
             let tree = (bucket, self.partition);
             let push_too = self.purpose != Purpose::Cover;
             let floors = diff::Floors {
-                intake: cx.core.intake(tree),
+                intake: cx.local.intake(tree),
                 // Until it says so.
                 theirs: Hlc(u64::MAX),
-                ours: cx.core.floors.floor(tree),
+                ours: cx.local.floors.floor(tree),
                 rebuild: self.purpose.rebuilds(),
                 upto: self.purpose.upto(),
             };
@@ -424,7 +428,7 @@ impl Session {
         )
     }
 
-    fn on_sums(&mut self, cx: &mut Cx<'_>, depth: u8, sums: &[u128]) -> Flow {
+    fn on_sums(&mut self, cx: &mut SessionCx<'_, '_>, depth: u8, sums: &[u128]) -> Flow {
         let Stage::Sums(descent) = &mut self.stage else {
             return Flow::Failed("peer");
         };
@@ -434,7 +438,7 @@ impl Session {
         }
         let mut differing = Vec::new();
         for (&node, &theirs) in descent.nodes.iter().zip(sums) {
-            match cx.core.trees.sum(id, descent.level, usize::from(node)) {
+            match cx.local.trees.sum(id, descent.level, usize::from(node)) {
                 None => return Flow::Failed("tree"),
                 Some(ours) if ours != theirs => differing.push(node),
                 Some(_) => {}
@@ -448,7 +452,7 @@ impl Session {
     }
 
     /// Does what comes next in a comparison of keys.
-    fn go_on(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn go_on(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         let Stage::Diff(diff) = &mut self.stage else {
             return Flow::Failed("peer");
         };
@@ -474,7 +478,7 @@ impl Session {
     /// This side's disk answered.
     pub(super) fn on_read(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut SessionCx<'_, '_>,
         push: bool,
         result: Result<Found, StoreError>,
     ) -> Flow {
@@ -487,9 +491,9 @@ impl Session {
                 reached,
                 bytes,
             }) if !push => {
-                let now = cx.core.now.mono;
-                cx.shared.budgets.reading(cx.core).take(bytes, now);
-                let floor = cx.core.floors.floor((diff.bucket, self.partition));
+                let now = cx.local.now.mono;
+                cx.shared.budgets.reading(cx.local).take(bytes, now);
+                let floor = cx.local.floors.floor((diff.bucket, self.partition));
                 let alive = |entry: &DigestEntry| entry.dead_at.is_none_or(|at| at > floor);
                 diff.on_ours(entries.into_iter().filter(alive).collect(), reached);
                 if self.open.is_some() {
@@ -507,7 +511,7 @@ impl Session {
                     return self.go_on(cx);
                 }
                 let bytes: usize = entries.iter().map(SyncEntry::weight).sum();
-                let now = cx.core.now.mono;
+                let now = cx.local.now.mono;
                 cx.shared.budgets.of(self.purpose).take(bytes as u64, now);
                 self.ask(cx, SyncAsk::Push { bucket, entries })
             }
@@ -515,7 +519,12 @@ impl Session {
         }
     }
 
-    pub(super) fn store(&mut self, cx: &mut Cx<'_>, floor: Hlc, entries: Vec<SyncEntry>) -> Flow {
+    pub(super) fn store(
+        &mut self,
+        cx: &mut SessionCx<'_, '_>,
+        floor: Hlc,
+        entries: Vec<SyncEntry>,
+    ) -> Flow {
         let bucket = match &self.stage {
             Stage::Diff(diff) => diff.bucket,
             Stage::Bulk(bulk) => bulk.bucket,
@@ -524,16 +533,14 @@ impl Session {
         if entries.is_empty() && matches!(self.stage, Stage::Diff(_)) {
             return self.on_stored(cx, Ok(()));
         }
-        let place = (bucket, self.partition, self.peer);
+        let tree = (bucket, self.partition);
         let transfer = self.purpose == Purpose::Cover;
-        let early = matches!(self.purpose, Purpose::Floor(Why::Raise(..)))
-            && cx.core.has(Mutant::SessionCountedEarly)
-            && matches!(self.stage, Stage::Diff(_));
+        let early = self.counts_early(cx.local.topo);
         let then = match &self.stage {
             Stage::Bulk(bulk) if bulk.counts => Then::Filling(self.id),
             _ => Then::Session(self.id),
         };
-        match cx.store((place, floor), transfer, entries, then) {
+        match cx.store(tree, self.peer, floor, transfer, entries, then) {
             Step::Wait if early => self.on_stored(cx, Ok(())),
             Step::Wait => Flow::Going,
             Step::Done => Flow::Failed("peer"),
@@ -541,7 +548,11 @@ impl Session {
     }
 
     /// What was received is stored: fsynced, but for a transfer.
-    pub(super) fn on_stored(&mut self, cx: &mut Cx<'_>, result: Result<(), StoreError>) -> Flow {
+    pub(super) fn on_stored(
+        &mut self,
+        cx: &mut SessionCx<'_, '_>,
+        result: Result<(), StoreError>,
+    ) -> Flow {
         match result {
             Ok(()) => {}
             Err(StoreError::Full) if self.goes_on_without() => return self.go_on(cx),
@@ -566,7 +577,7 @@ impl Session {
         }
     }
 
-    pub(super) fn on_timer(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn on_timer(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         self.timer = None;
         match self.open.take() {
             Some(ask) if self.waits => {
@@ -579,14 +590,14 @@ impl Session {
     }
 
     /// Asks now, or when the budget allows it.
-    pub(super) fn ask(&mut self, cx: &mut Cx<'_>, ask: SyncAsk) -> Flow {
+    pub(super) fn ask(&mut self, cx: &mut SessionCx<'_, '_>, ask: SyncAsk) -> Flow {
         if let (SyncAsk::Push { .. }, Stage::Diff(diff)) = (&ask, &self.stage)
             && !diff.is_at(self.floor_of(cx, &ask))
         {
             // What was read for it at the old floor may be dead at the new one.
             return Flow::Failed("floor");
         }
-        let now = cx.core.now.mono;
+        let now = cx.local.now.mono;
         let costs = matches!(ask, SyncAsk::Page { .. } | SyncAsk::Pull { .. });
         let budget = cx.shared.budgets.of(self.purpose);
         if costs && !budget.is_free(now) {
@@ -614,23 +625,25 @@ impl Session {
         };
         self.open = Some(ask);
         self.arm(cx, Some(now.plus(ASK_DEADLINE)));
-        cx.core.send(self.peer, PeerBody::Sync(message));
+        cx.local.fx.send(self.peer, PeerBody::Sync(message));
         Flow::Going
     }
 
     /// This side's floor in the bucket that the question is about.
-    fn floor_of(&self, cx: &Cx<'_>, ask: &SyncAsk) -> Hlc {
-        let floor = |bucket: BucketId| cx.core.floors.floor((bucket, self.partition));
+    fn floor_of(&self, cx: &SessionCx<'_, '_>, ask: &SyncAsk) -> Hlc {
+        let floor = |bucket: BucketId| cx.local.floors.floor((bucket, self.partition));
         ask.bucket().map_or(Hlc(0), floor)
     }
 
-    fn arm(&mut self, cx: &mut Cx<'_>, due: Option<Mono>) {
-        cx.core.set_timer(self.id, self.timer, due);
+    fn arm(&mut self, cx: &mut SessionCx<'_, '_>, due: Option<Mono>) {
+        cx.local
+            .fx
+            .set_timer(Owner::Repair, self.id, self.timer, due);
         self.timer = due;
     }
 
     /// Forgets its timer; to be called when it is over.
-    pub(super) fn disarm(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn disarm(&mut self, cx: &mut SessionCx<'_, '_>) {
         self.arm(cx, None);
     }
 }
@@ -647,23 +660,6 @@ fn ranges(span: Span, level: u8, nodes: &[u16]) -> VecDeque<(torc_ring::Token, t
     rows.into_iter()
         .map(|(first, last)| span.tokens(level, usize::from(first), usize::from(last)))
         .collect()
-}
-
-impl Asker {
-    /// Whether the question is still of this ring version and in time.
-    pub(super) fn is_waiting(&self, cx: &Cx<'_>) -> bool {
-        self.ring == cx.core.ring_version() && cx.core.now.mono < self.deadline
-    }
-}
-
-impl Reader {
-    /// The session that it is of.
-    pub(super) fn session(&self) -> Option<OpId> {
-        match self {
-            Self::Ours(id) | Self::Push(id) => Some(*id),
-            Self::Answer(_) => None,
-        }
-    }
 }
 
 #[cfg(test)]

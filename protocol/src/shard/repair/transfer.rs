@@ -22,13 +22,16 @@ use std::sync::Arc;
 
 use torc_ring::{BucketId, Config, NodeId, Owners, PartitionId, RingVersion};
 
+use crate::conflict;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Sync};
 use crate::mutant::Mutant;
-use crate::shard::core::Core;
+use crate::shard::effects::Owner;
+use crate::shard::local::LocalCx;
+use crate::shard::local::trees::{self};
 use crate::shard::repair::antientropy::PairId;
 use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR};
-use crate::shard::trees::{self, TreeId};
+use crate::shard::topology::TreeId;
 use crate::types::time::{Mono, SECOND};
 
 /// After a failed session its source waits so long, in microseconds.
@@ -82,16 +85,16 @@ struct Item {
 impl Coverage {
     /// What there is to do in the present config; `None` when it is not a joint one, and this node lacks
     /// nothing.
-    pub(crate) fn new(core: &mut Core) -> Option<Self> {
-        let view = core.view.clone()?;
-        let node = core.node();
+    pub(crate) fn new(cx: &mut LocalCx<'_>) -> Option<Self> {
+        let view = cx.topo.view.clone()?;
+        let node = cx.topo.node();
         let recovers = view.config.recovers(node);
         if view.config.target.is_none() && !recovers {
             return None;
         }
         let mut items = BTreeMap::new();
-        let shard = u32::from(core.settings.index);
-        let step = usize::from(core.settings.count);
+        let shard = u32::from(cx.topo.settings.index);
+        let step = usize::from(cx.topo.settings.count);
         for index in (shard..view.ring.partitions()).step_by(step) {
             let partition = PartitionId(index as u16);
             for bucket in &view.config.buckets {
@@ -99,11 +102,11 @@ impl Coverage {
                 let owners = view.ring.owners_of(bucket, partition);
                 let gains = owners.target.is_some_and(|target| target.contains(&node));
                 let lacks = recovers && owners.current.contains(&node);
-                if !(gains || lacks) || !crate::shard::repair::is_merged(bucket.conflict) {
+                if !(gains || lacks) || !conflict::is_merged(bucket.conflict) {
                     continue;
                 }
-                let owners = (owners, &view.config);
-                if let Some(item) = Item::new(core, owners, usize::from(partition.0)) {
+
+                if let Some(item) = Item::new(cx, owners, &view.config, usize::from(partition.0)) {
                     items.insert((partition, bucket.id), item);
                 }
             }
@@ -118,9 +121,9 @@ impl Coverage {
             bytes: 0,
             reported: None,
             end: End::Open,
-            sync_at: core.now.mono,
+            sync_at: cx.now.mono,
         };
-        coverage.announce(core);
+        coverage.announce(cx);
         Some(coverage)
     }
 
@@ -131,40 +134,40 @@ impl Coverage {
 
     /// A config of the same ring version holds: nothing has to come of buckets that are gone. (One that is new
     /// has had joint quorums from its first write on.)
-    pub(crate) fn forget_buckets(&mut self, core: &mut Core) {
-        let Some(view) = core.view.clone() else {
+    pub(crate) fn forget_buckets(&mut self, cx: &mut LocalCx<'_>) {
+        let Some(view) = cx.topo.view.clone() else {
             return;
         };
         self.items
             .retain(|(_, bucket), _| view.bucket(*bucket).is_some());
-        self.announce(core);
+        self.announce(cx);
     }
 
     /// The next session: a partition that none is held about, one of its sources, and the buckets that need
     /// it.
     pub(crate) fn next(
         &self,
-        core: &Core,
+        cx: &LocalCx<'_>,
         busy: &BTreeSet<PartitionId>,
     ) -> Option<(PairId, Vec<BucketId>)> {
-        let urgent = self.next_of(core, busy, true);
-        urgent.or_else(|| self.next_of(core, busy, false))
+        let urgent = self.next_of(cx, busy, true);
+        urgent.or_else(|| self.next_of(cx, busy, false))
     }
 
     fn next_of(
         &self,
-        core: &Core,
+        cx: &LocalCx<'_>,
         busy: &BTreeSet<PartitionId>,
         urgent: bool,
     ) -> Option<(PairId, Vec<BucketId>)> {
-        let now = core.now.mono;
+        let now = cx.now.mono;
         let may = |pair: PairId| {
-            !core.dead.contains(&pair.1) && self.backoff.get(&pair).is_none_or(|&at| at <= now)
+            !cx.topo.dead.contains(&pair.1) && self.backoff.get(&pair).is_none_or(|&at| at <= now)
         };
         let rebuilding = |partition: PartitionId| {
             let all = (partition, BucketId(0))..=(partition, BucketId(u32::MAX));
             let mut items = self.items.range(all);
-            items.any(|(&(_, bucket), _)| core.floors.is_rebuilding((bucket, partition)))
+            items.any(|(&(_, bucket), _)| cx.floors.is_rebuilding((bucket, partition)))
         };
         let pauses = |partition| self.pauses.get(&partition).is_some_and(|&at| at > now);
         let is_free =
@@ -204,7 +207,7 @@ impl Coverage {
     /// A session with a source ended.
     pub(crate) fn ended(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         pair: PairId,
         buckets: &[BucketId],
         flow: Flow,
@@ -217,10 +220,10 @@ impl Coverage {
             });
             self.open
                 .retain(|&(bucket, of)| items.contains_key(&(of, bucket)));
-            self.announce(core);
+            self.announce(cx);
         }
         if let Flow::Failed(reason) = flow {
-            let again = core.now.mono.plus(BACKOFF);
+            let again = cx.now.mono.plus(BACKOFF);
             self.backoff.insert(pair, again);
             if reason == HIGHER_FLOOR {
                 // A rebuild comes first, and begins only when nobody brings anything to this copy.
@@ -241,61 +244,61 @@ impl Coverage {
                 self.open.remove(&(bucket, partition));
             }
         }
-        self.announce(core);
+        self.announce(cx);
     }
 
     /// Says once that everything is here, when it is on disk for good.
-    pub(crate) fn announce(&mut self, core: &mut Core) {
+    pub(crate) fn announce(&mut self, cx: &mut LocalCx<'_>) {
         // A write that counted because of a hint may be at no owner: it is delivered, to the target owners
         // too, before any of them calls itself complete by what the others have, and before a leaver goes.
-        if self.end != End::Open || core.now.mono < self.sync_at {
+        if self.end != End::Open || cx.now.mono < self.sync_at {
             return;
         }
-        let owes = core.counted_hints > 0 && !core.has(Mutant::CountedHintsLeft);
-        let inherits = !core.floors.inheriting.is_empty() && !core.has(Mutant::ClosesNotAwaited);
+        let owes = cx.counted_hints > 0 && !cx.topo.has(Mutant::CountedHintsLeft);
+        let inherits = !cx.floors.inheriting.is_empty() && !cx.topo.has(Mutant::ClosesNotAwaited);
         if !self.items.is_empty() || owes || inherits {
             return;
         }
-        if self.total == 0 || core.has(Mutant::CoveredUnsynced) {
-            self.say(core);
+        if self.total == 0 || cx.topo.has(Mutant::CoveredUnsynced) {
+            self.say(cx);
         } else {
-            self.end = End::Syncing(core.commit_all(Vec::new(), Sync::Fsync));
+            self.end = End::Syncing(cx.commit(Owner::Repair, Vec::new(), Sync::Fsync));
         }
     }
 
-    fn say(&mut self, core: &mut Core) {
+    fn say(&mut self, cx: &mut LocalCx<'_>) {
         self.end = End::Announced;
-        self.tell(core);
-        core.out.push_back(Output::Covered(self.ring));
+        self.tell(cx);
+        cx.fx.emit(Output::Covered(self.ring));
     }
 
     /// A commit ended; answers whether it was the one that ends this.
-    pub(crate) fn on_committed(&mut self, core: &mut Core, id: CommitId, ok: bool) -> bool {
+    pub(crate) fn on_committed(&mut self, cx: &mut LocalCx<'_>, id: CommitId, ok: bool) -> bool {
         if self.end != End::Syncing(id) {
             return false;
         }
         if ok {
-            self.say(core);
+            self.say(cx);
         } else {
             self.end = End::Open;
-            self.sync_at = core.now.mono.plus(BACKOFF);
+            self.sync_at = cx.now.mono.plus(BACKOFF);
         }
         true
     }
 
-    pub(crate) fn report(&mut self, core: &mut Core) {
-        self.announce(core);
-        let now = core.now.mono;
+    pub(crate) fn report(&mut self, cx: &mut LocalCx<'_>) {
+        self.announce(cx);
+        let now = cx.now.mono;
         if self.end != End::Announced
             && self.reported.is_none_or(|at| now.since(at) >= REPORT_EVERY)
         {
             self.reported = Some(now);
-            self.tell(core);
+            self.tell(cx);
         }
     }
 
-    fn tell(&self, core: &mut Core) {
-        core.event(Event::Progress {
+    fn tell(&self, cx: &mut LocalCx<'_>) {
+        cx.fx.event(Event::Progress {
             ring: self.ring,
             done: self.total - self.items.len() as u64,
             total: self.total,
@@ -306,11 +309,11 @@ impl Coverage {
 
 impl Item {
     /// `None` when nothing has to come.
-    fn new(core: &Core, (owners, config): (Owners<'_>, &Config), rotation: usize) -> Option<Self> {
-        let node = core.node();
+    fn new(cx: &LocalCx<'_>, owners: Owners<'_>, config: &Config, rotation: usize) -> Option<Self> {
+        let node = cx.topo.node();
         let (current, target) = (owners.current, owners.target.unwrap_or_default());
-        let counts = |o: NodeId| !config.recovers(o) || core.has(Mutant::RecoveringCounts);
-        let is_there = |o: NodeId| !core.is_abandoned(config, o);
+        let counts = |o: NodeId| !config.recovers(o) || cx.topo.has(Mutant::RecoveringCounts);
+        let is_there = |o: NodeId| !cx.topo.is_abandoned(config, o);
         let others = || {
             current
                 .iter()
@@ -329,10 +332,10 @@ impl Item {
             sources = others().copied().collect();
             missing = sources.len();
         }
-        if core.has(Mutant::SingleSource) {
+        if cx.topo.has(Mutant::SingleSource) {
             missing = missing.min(1);
         }
-        if retained && core.has(Mutant::RetainedNotCovered) {
+        if retained && cx.topo.has(Mutant::RetainedNotCovered) {
             missing = 0;
         }
         if !sources.is_empty() {
@@ -361,11 +364,17 @@ pub(crate) struct Young {
 impl Young {
     /// Another config holds than `before`. What this node gains by it holds nothing: it dropped everything that it did
     /// not own before it applied it.
-    pub(crate) fn on_config(&mut self, core: &mut Core, view: &View, before: Option<&Arc<View>>) {
-        let node = core.node();
+    pub(crate) fn on_config(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        view: &View,
+        before: Option<&Arc<View>>,
+    ) {
+        let node = cx.topo.node();
         let keeps = |view: &View, (bucket, partition)| view.keeps(node, bucket, partition);
-        let found = before.is_none() && !core.settings.store_empty;
-        let begun = std::mem::replace(&mut self.begun, found) && !core.has(Mutant::BlankAfterCrash);
+        let found = before.is_none() && !cx.topo.settings.store_empty;
+        let begun =
+            std::mem::replace(&mut self.begun, found) && !cx.topo.has(Mutant::BlankAfterCrash);
         self.trees.retain(|&tree| keeps(view, tree));
         if view.config.target.is_none() {
             // Of a bucket that was made while the ring changed nothing had to be copied.
@@ -376,10 +385,10 @@ impl Young {
             return;
         }
         let had = |tree| before.is_some_and(|before| keeps(before, tree));
-        let own = core.own_trees();
+        let own = cx.topo.own_trees();
         for &tree in own.iter().filter(|&&tree| !had(tree)) {
             self.trees.insert(tree);
-            trees::expect(core, tree);
+            trees::expect(cx, tree);
         }
     }
 
@@ -400,7 +409,7 @@ impl Young {
 mod tests {
     use super::*;
 
-    use crate::fixture::{START, events, node_two};
+    use crate::fixture::{START, events, local_cx};
 
     /// Partition, bucket, where it may come from, and whether it is urgent.
     fn coverage(items: &[(u16, u32, u64, bool)]) -> Coverage {
@@ -430,7 +439,7 @@ mod tests {
 
     #[test]
     fn what_is_urgent_comes_first_and_partitions_that_are_busy_or_pause_do_not() {
-        let core = node_two(3);
+        let cx = local_cx(3);
         let mut coverage = coverage(&[
             (0, 1, 1, false),
             (0, 2, 1, false),
@@ -442,7 +451,7 @@ mod tests {
                 .iter()
                 .map(|&partition| PartitionId(partition))
                 .collect();
-            let (pair, buckets) = coverage.next(&core, &busy)?;
+            let (pair, buckets) = coverage.next(&cx, &busy)?;
             Some((pair.0.0, pair.1.0, buckets.len()))
         };
         assert_eq!(next(&coverage, &[]), Some((1, 3, 1)));
@@ -461,16 +470,16 @@ mod tests {
 
     #[test]
     fn progress_is_told_from_time_to_time() {
-        let mut core = node_two(3);
+        let mut cx = local_cx(3);
         let mut coverage = coverage(&[(0, 1, 1, false)]);
         let mut told = |after: u64| {
-            core.now.mono = core.now.mono.plus(after);
-            coverage.report(&mut core);
+            cx.now.mono = cx.now.mono.plus(after);
+            coverage.report(&mut cx);
             let done = |event| match event {
                 Event::Progress { done, total, .. } => Some((done, total)),
                 _ => None,
             };
-            events(&mut core).into_iter().filter_map(done).last()
+            events(cx.fx).into_iter().filter_map(done).last()
         };
         assert_eq!(told(0), Some((2, 3)));
         assert_eq!(told(REPORT_EVERY - 1), None);

@@ -24,37 +24,39 @@ fn metrics_have_these_labels() {
 
 #[test]
 fn watches_are_counted_answered_once_and_forgotten_in_time() {
-    use crate::fixture::{START, key, node_two, tombstone};
-    let (mut core, mut replica) = (node_two(3), Replica::new());
-    core.settings.watchers_max = 4;
+    use crate::fixture::{START, key, local_cx, tombstone};
+    let (mut cx, mut replica) = (local_cx(3), Replica::new());
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.settings.watchers_max = 4;
+    });
     let known = Some(tombstone(1).digest());
-    let watch = |replica: &mut Replica, core: &mut Core, op: u64, partition: u64| {
+    let watch = |replica: &mut Replica, cx: &mut LocalCx<'_>, op: u64, partition: u64| {
         let from = From {
             node: NodeId(1),
             op: OpId::new(0, op),
-            ring: core.ring_version(),
+            ring: cx.topo.ring_version(),
             deadline: START.mono.plus(op),
             trace: Bytes::new(),
         };
-        replica.watch(core, &from, &key(partition), known);
+        replica.watch(cx, &from, &key(partition), known);
         replica.watch_count
     };
     let counts = [(1, 0), (1, 0), (2, 0), (3, 1), (4, 1), (5, 1)];
-    let counts = counts.map(|(op, partition)| watch(&mut replica, &mut core, op, partition));
+    let counts = counts.map(|(op, partition)| watch(&mut replica, &mut cx, op, partition));
     assert_eq!(
         counts,
         [1, 1, 2, 3, 4, 4],
         "one asked twice, one was too many"
     );
-    replica.fire(&mut core, &key(0), known);
+    replica.fire(&mut cx, &key(0), known);
     assert_eq!(replica.watch_count, 4, "that is what they know");
-    replica.fire(&mut core, &key(0), None);
+    replica.fire(&mut cx, &key(0), None);
     assert_eq!((replica.watch_count, replica.watches.len()), (2, 1));
-    core.now.mono = START.mono.plus(3);
-    replica.expire_watches(&core);
+    cx.now.mono = START.mono.plus(3);
+    replica.expire_watches(cx.now.mono);
     assert_eq!(replica.watch_count, 1);
-    core.now.mono = START.mono.plus(4);
-    replica.expire_watches(&core);
+    cx.now.mono = START.mono.plus(4);
+    replica.expire_watches(cx.now.mono);
     assert_eq!((replica.watch_count, replica.watches.len()), (0, 0));
 }
 

@@ -9,8 +9,10 @@
 use torc_ring::NodeId;
 
 use super::{Answer, Get, Outcome, Phase};
-use crate::shard::core::{Core, Step};
-use crate::types::record::{Kind, Record};
+use crate::conflict;
+use crate::shard::coordinator::OpCx;
+use crate::shard::effects::Step;
+use crate::types::record::Record;
 use crate::types::version::Digest;
 
 impl Phase {
@@ -26,29 +28,29 @@ impl Get {
         let (need, all) = (&self.plan.need, self.plan.repair_need.nodes());
         !need.is_joint()
             && need.nodes().len() == all.len()
-            && merged.is_none_or(|record| record.kind() != Kind::Siblings)
+            && merged.is_none_or(conflict::greatest_wins)
     }
 
     /// Asks all owners for what they have.
-    pub(super) fn ask_all(&mut self, core: &mut Core) -> (Step, Option<Outcome>) {
+    pub(super) fn ask_all(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         self.phase = Phase::All;
-        let since = core.now.mono;
+        let since = cx.now.mono;
         for node in self.plan.need.nodes().to_vec() {
             match self.answers.iter_mut().find(|(of, _)| *of == node) {
                 Some((_, Answer::Full(_))) => continue,
                 Some((_, answer)) => *answer = Answer::Asked { since },
                 None => self.answers.push((node, Answer::Asked { since })),
             }
-            self.send_read(core, node, false);
+            self.send_read(cx, node, false);
         }
-        self.arm(core);
-        self.settle_all(core)
+        self.arm(cx);
+        self.settle_all(cx)
     }
 
-    pub(super) fn settle_all(&mut self, core: &mut Core) -> (Step, Option<Outcome>) {
+    pub(super) fn settle_all(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         let silent = |node: &NodeId, answer: &Answer| match answer {
             Answer::Refused => true,
-            Answer::Asked { .. } => core.dead.contains(node),
+            Answer::Asked { .. } => cx.topo.dead.contains(node),
             Answer::Full(_) | Answer::Digest(_) => false,
         };
         let owners = self.plan.need.nodes().len();
@@ -58,9 +60,9 @@ impl Get {
             .any(|(node, answer)| silent(node, answer))
         {
             let error = super::no_quorum(owners as u8, self.answered().received());
-            return self.finish(core, Err(error));
+            return self.finish(cx, Err(error));
         }
-        let judged = self.judged(core);
+        let judged = self.judged(cx);
         if judged.len() < owners {
             return (Step::Wait, None);
         }
@@ -75,11 +77,11 @@ impl Get {
         let enough = self.plan.repair_need.tally().required();
         if held < usize::from(enough) {
             let error = super::no_quorum(enough, held as u8);
-            return self.finish(core, Err(error));
+            return self.finish(cx, Err(error));
         }
         let record = self
             .fulls(&judged)
             .find(|record| Some(record.digest()) == state);
-        self.finish(core, Ok(record))
+        self.finish(cx, Ok(record))
     }
 }

@@ -1,17 +1,8 @@
 use proptest::prelude::*;
+use torc_ring::{BucketId, ConflictMode, PartitionId};
 
 use super::*;
-
-#[test]
-fn a_margin_covers_deadline_both_clocks_and_the_queue() {
-    assert_eq!(margin(2, 60, 0), 122);
-    assert_eq!(margin(2, 60, 100), 222);
-    assert_eq!(margin(u64::MAX, 1, 1), u64::MAX);
-    assert_eq!(check_margin(122, (2, 60, 0)), Ok(()));
-    let short = check_margin(121, (2, 60, 0)).expect_err("too short");
-    assert_eq!((short.given, short.least), (121, 122));
-    assert!(short.to_string().contains("122"));
-}
+use crate::io::shard::View;
 
 proptest! {
     #[test]
@@ -122,57 +113,61 @@ fn what_dies_is_known_when_everything_was_looked_at() {
 
 #[test]
 fn a_copy_takes_old_versions_from_owners_whose_floor_is_as_high() {
-    let mut core = crate::fixture::node_two(3);
-    core.floors.raise(TREE, Hlc(10));
+    let cx = crate::fixture::local_cx(3);
+    cx.floors.raise(TREE, Hlc(10));
     let version = |hlc| crate::fixture::tombstone(hlc).version();
-    let takes = |hlc, floor| core.takes(TREE, version(hlc), Hlc(floor));
+    let takes = |hlc, floor| cx.takes(TREE, version(hlc), Hlc(floor));
     assert_eq!(
         [takes(10, 9), takes(11, 9), takes(10, 10)],
         [false, true, true]
     );
-    core.floors.take_role(TREE, Hlc(20));
-    assert!(!core.may_promise(TREE, version(20)) && core.may_promise(TREE, version(21)));
-    core.floors.promise(TREE, Hlc(30));
-    assert!(!core.may_promise(TREE, version(30)) && core.may_promise(TREE, version(31)));
+    cx.floors.take_role(TREE, Hlc(20));
+    assert!(!cx.may_promise(TREE, version(20)) && cx.may_promise(TREE, version(21)));
+    cx.floors.promise(TREE, Hlc(30));
+    assert!(!cx.may_promise(TREE, version(30)) && cx.may_promise(TREE, version(31)));
 }
 
 #[test]
 fn a_floor_is_raised_by_owners_that_lack_nothing() {
-    let mut core = crate::fixture::node_two(5);
-    let view = core.view.clone().expect("a config");
+    let mut cx = crate::fixture::local_cx(5);
+    let view = cx.topo.view.clone().expect("a config");
     for index in 0..4 {
         let tree = (BucketId(1), PartitionId(index));
         let owners = view.ring.owners(3, tree.1);
         let owns = |node: u64| owners.contains(&NodeId(node));
-        assert_eq!(core.steady_owners(tree).is_some(), owns(2));
+        assert_eq!(cx.topo.steady_owners(tree).is_some(), owns(2));
         for node in [1, 3, 4, 5] {
-            assert_eq!(core.owns_both(tree, NodeId(node)), owns(2) && owns(node));
+            assert_eq!(cx.topo.owns_both(tree, NodeId(node)), owns(2) && owns(node));
         }
     }
     let mine = (0..4).map(|index| (BucketId(1), PartitionId(index)));
     let mine = mine
         .into_iter()
-        .find(|&tree| core.steady_owners(tree).is_some());
+        .find(|&tree| cx.topo.steady_owners(tree).is_some());
     let mine = mine.expect("a partition of its own");
     let lost = view.config.with_recovering(NodeId(2)).expect("a member");
-    core.view = Some(View::new(lost));
-    assert!(core.steady_owners(mine).is_none());
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.view = Some(View::new(lost));
+    });
+    assert!(cx.topo.steady_owners(mine).is_none());
     let mut siblings = view.config.clone();
     siblings.buckets[0].conflict = ConflictMode::Siblings;
-    core.view = Some(View::new(siblings));
-    assert!(core.steady_owners(mine).is_none());
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.view = Some(View::new(siblings));
+    });
+    assert!(cx.topo.steady_owners(mine).is_none());
 }
 
 #[test]
 fn what_was_refused_for_want_of_room_counts_for_two_intervals() {
     use crate::fixture::START;
-    let mut core = crate::fixture::node_two(3);
-    let open = core.limit(TREE);
-    core.note_full(TREE, Hlc::from_micros(START.wall.0 - 1_000));
-    core.note_full(TREE, Hlc::from_micros(START.wall.0 - 500));
-    assert_eq!(core.limit(TREE).micros(), open.micros() - 1_000);
-    core.now.mono = START.mono.plus(2 * core.settings.floor_interval);
-    assert_eq!(core.limit(TREE).micros(), open.micros() - 1_000);
-    core.now.mono = core.now.mono.plus(1);
-    assert_eq!(core.limit(TREE), open);
+    let mut cx = crate::fixture::local_cx(3);
+    let open = cx.limit(TREE);
+    cx.note_full(TREE, Hlc::from_micros(START.wall.0 - 1_000));
+    cx.note_full(TREE, Hlc::from_micros(START.wall.0 - 500));
+    assert_eq!(cx.limit(TREE).micros(), open.micros() - 1_000);
+    cx.now.mono = START.mono.plus(2 * cx.topo.settings.floor_interval);
+    assert_eq!(cx.limit(TREE).micros(), open.micros() - 1_000);
+    cx.now.mono = cx.now.mono.plus(1);
+    assert_eq!(cx.limit(TREE), open);
 }

@@ -4,10 +4,12 @@
 //! knows one. The store relies on these bounds: a record above its own takes the place of whatever is there, instead
 //! of being merged.
 
+use crate::conflict;
 use crate::io::store::CommitId;
+use crate::shard::settings::ShardSettings;
 use crate::types::hlc::{Hlc, SLOW_AHEAD_MAX};
-use crate::types::record::{Kind, Record};
-use crate::types::time::SECOND;
+use crate::types::record::Record;
+use crate::types::time::{Now, SECOND};
 use crate::wire::message::RecordKey;
 
 /// Number of bounds in a [`Newest`], in rows of so many; powers of two.
@@ -33,6 +35,22 @@ pub(crate) struct Newest {
 }
 
 impl Newest {
+    /// Starts from the bounds that the previous run left on disk.
+    pub(crate) fn restore(settings: &ShardSettings, now: Now) -> Self {
+        Self::new(if settings.store_empty {
+            Hlc(0)
+        } else {
+            // Without a bound, or with one from before a life that knew of none: what was taken came from clocks within
+            // the drift of others that were within the drift of this one.
+            let latest = settings.durable_bound.micros().max(now.wall.0);
+            let usual = Hlc::from_micros(latest.saturating_add(2 * settings.drift_max));
+            let known = settings.newest_bound;
+            known
+                .filter(|bound| *bound >= settings.durable_bound)
+                .unwrap_or(usual)
+        })
+    }
+
     pub(crate) fn new(earlier: Hlc) -> Self {
         Self {
             earlier,
@@ -45,7 +63,7 @@ impl Newest {
 
     /// Whether the record is certainly newer than whatever is stored of the key. Siblings have to be merged.
     pub(crate) fn is_above(&mut self, key: &RecordKey, record: &Record) -> bool {
-        record.version().hlc > *self.of(key) && record.kind() != Kind::Siblings
+        record.version().hlc > *self.of(key) && conflict::greatest_wins(record)
     }
 
     /// The bound for that key, which may be raised.

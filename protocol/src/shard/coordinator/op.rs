@@ -7,7 +7,8 @@ use crate::shard::coordinator::list::List;
 use crate::shard::coordinator::put::Put;
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
-use crate::shard::core::{Ask, Caller, Core};
+use crate::shard::coordinator::{Caller, OpCx};
+use crate::shard::effects::Ask;
 
 #[derive(Debug)]
 pub(super) enum Op {
@@ -59,13 +60,13 @@ impl Op {
         }
     }
 
-    pub(super) fn disarm(&mut self, core: &mut Core) {
+    pub(super) fn disarm(&mut self, cx: &mut OpCx<'_>) {
         match self {
-            Self::Put(put) => put.disarm(core),
-            Self::Get(get) => get.disarm(core),
-            Self::List(list) => list.disarm(core),
-            Self::Watch(watch) => watch.disarm(core),
-            Self::Verify(verify) => verify.disarm(core),
+            Self::Put(put) => put.disarm(cx),
+            Self::Get(get) => get.disarm(cx),
+            Self::List(list) => list.disarm(cx),
+            Self::Watch(watch) => watch.disarm(cx),
+            Self::Verify(verify) => verify.disarm(cx),
         }
     }
 }

@@ -9,14 +9,16 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use torc_ring::{BucketId, PartitionId, Token};
+use torc_ring::{PartitionId, Token};
 
 use crate::io::store::{Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::budget::Budget;
-use crate::shard::core::Core;
+use crate::shard::effects::Owner;
+use crate::shard::local::LocalCx;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
-use crate::types::merkle::{DEPTH_MAX, Span, Tree};
+use crate::types::merkle::{DEPTH_MAX, Span, Tree, TreeKey};
 use crate::types::version::Digest;
 use crate::wire::message::RecordKey;
 use crate::wire::sync::{DIGESTS_MAX, Root};
@@ -28,14 +30,13 @@ const DEPTH_CRAMPED: u8 = 2;
 /// Depth of trees of partitions that are about to be filled: how many keys will come is not known.
 const DEPTH_BLANK: u8 = 5;
 
-/// Names a tree.
-pub(crate) type TreeId = (BucketId, PartitionId);
-
 /// The trees, as far as they are known.
 #[derive(Debug, Default)]
 pub(crate) struct Trees {
-    trees: BTreeMap<TreeId, Slot>,
+    slots: BTreeMap<TreeId, Slot>,
     weight: usize,
+    /// Key of the hashes; known from the first config on.
+    pub(crate) key: Option<TreeKey>,
 }
 
 #[derive(Debug)]
@@ -58,7 +59,7 @@ impl Trees {
     /// A record of that key was, or may have been, stored.
     pub(crate) fn mark(&mut self, key: &RecordKey, bits: u8) {
         let partition = key.token.partition(bits);
-        match self.trees.get_mut(&(key.bucket, partition)) {
+        match self.slots.get_mut(&(key.bucket, partition)) {
             None => {}
             Some(Slot::Full(tree)) => {
                 let span = Span { partition, bits };
@@ -82,14 +83,14 @@ impl Trees {
 
     /// Makes the next reading of the leaf a reading from disk, whether or not it was written to.
     pub(crate) fn distrust(&mut self, id: TreeId, leaf: usize) {
-        if let Some(Slot::Full(tree)) = self.trees.get_mut(&id) {
+        if let Some(Slot::Full(tree)) = self.slots.get_mut(&id) {
             tree.mark(leaf);
         }
     }
 
     /// Number of leaves; 0 where nothing is known or nothing is stored.
     pub(crate) fn leaves(&self, id: TreeId) -> usize {
-        match self.trees.get(&id) {
+        match self.slots.get(&id) {
             Some(Slot::Full(tree)) => tree.leaves(),
             Some(Slot::Empty) | None => 0,
         }
@@ -98,13 +99,13 @@ impl Trees {
     /// The next tree in order that has leaves.
     pub(crate) fn after(&self, id: TreeId) -> Option<TreeId> {
         let next = (id.0, PartitionId(id.1.0.saturating_add(1)));
-        let mut behind = self.trees.range(next..);
+        let mut behind = self.slots.range(next..);
         let full = behind.find(|&(&at, slot)| at != id && matches!(slot, Slot::Full(_)));
         full.map(|(&at, _)| at)
     }
 
     pub(crate) fn is_fresh(&self, id: TreeId) -> bool {
-        match self.trees.get(&id) {
+        match self.slots.get(&id) {
             None => false,
             Some(Slot::Empty) => true,
             Some(Slot::Full(tree)) => tree.dirty() == 0,
@@ -112,12 +113,12 @@ impl Trees {
     }
 
     fn contains(&self, id: TreeId) -> bool {
-        self.trees.contains_key(&id)
+        self.slots.contains_key(&id)
     }
 
     /// As it was last read; `None` when it never was.
     pub(crate) fn root(&self, id: TreeId) -> Option<Root> {
-        Some(match self.trees.get(&id)? {
+        Some(match self.slots.get(&id)? {
             Slot::Empty => Root {
                 sum: 0,
                 depth: 0,
@@ -137,7 +138,7 @@ impl Trees {
 
     /// The sum of a node; `None` where there is none such.
     pub(crate) fn sum(&self, id: TreeId, depth: u8, at: usize) -> Option<u128> {
-        match self.trees.get(&id)? {
+        match self.slots.get(&id)? {
             Slot::Empty => (depth == 0 && at == 0).then_some(0),
             Slot::Full(tree) => tree.sum(depth, at),
         }
@@ -145,13 +146,13 @@ impl Trees {
 
     /// Drops what is not wanted any more.
     pub(crate) fn retain(&mut self, keep: impl Fn(TreeId) -> bool) {
-        self.trees.retain(|&id, _| keep(id));
-        self.weight = self.trees.values().map(Slot::weight).sum();
+        self.slots.retain(|&id, _| keep(id));
+        self.weight = self.slots.values().map(Slot::weight).sum();
     }
 
     /// All trees for the disk.
     pub(crate) fn encode(&self) -> impl Iterator<Item = (TreeId, Bytes)> {
-        self.trees.iter().filter_map(|(&id, slot)| match slot {
+        self.slots.iter().filter_map(|(&id, slot)| match slot {
             Slot::Empty => Some((id, Bytes::new())),
             Slot::Full(tree) => Some((id, tree.encode()?)),
         })
@@ -168,12 +169,12 @@ impl Trees {
 
     fn put(&mut self, id: TreeId, slot: Slot) {
         self.weight += slot.weight();
-        let old = self.trees.insert(id, slot);
+        let old = self.slots.insert(id, slot);
         self.weight -= old.map_or(0, |old| old.weight());
     }
 
     fn full(&mut self, id: TreeId) -> Option<&mut Tree> {
-        match self.trees.get_mut(&id) {
+        match self.slots.get_mut(&id) {
             Some(Slot::Full(tree)) => Some(tree),
             Some(Slot::Empty) | None => None,
         }
@@ -244,13 +245,13 @@ impl Job {
 
 impl Refresher {
     /// Asks for a tree without dirty leaves; `None` when it is so already, else the round to wait for.
-    pub(crate) fn refresh(&mut self, core: &mut Core, id: TreeId) -> Option<u64> {
-        if core.trees.is_fresh(id) && !self.jobs.contains_key(&id) {
+    pub(crate) fn refresh(&mut self, cx: &mut LocalCx<'_>, id: TreeId) -> Option<u64> {
+        if cx.trees.is_fresh(id) && !self.jobs.contains_key(&id) {
             return None;
         }
-        if !core.trees.contains(id) {
-            let tree = Tree::unknown(depth_max(core));
-            core.trees.put(id, Slot::Full(Box::new(tree)));
+        if !cx.trees.contains(id) {
+            let tree = Tree::unknown(depth_max(cx));
+            cx.trees.put(id, Slot::Full(Box::new(tree)));
         }
         if let Some(job) = self.jobs.get_mut(&id) {
             if !job.started {
@@ -269,18 +270,18 @@ impl Refresher {
     }
 
     /// Reads the next pages, as far as the budget allows; answers how long it has to wait otherwise.
-    pub(crate) fn pump(&mut self, core: &mut Core, budget: &Budget) -> Option<u64> {
+    pub(crate) fn pump(&mut self, cx: &mut LocalCx<'_>, budget: &Budget) -> Option<u64> {
         let reads_max = if budget.is_limited() { 1 } else { READS_MAX };
         while self.reads.len() < reads_max {
             if self.queue.is_empty() {
                 return None;
             }
             // As pages of a transfer do, which would always be before it otherwise.
-            if !budget.is_free(core.now.mono) {
-                return Some(budget.wait(core.now.mono));
+            if !budget.is_free(cx.now.mono) {
+                return Some(budget.wait(cx.now.mono));
             }
             if let Some(id) = self.queue.pop_front() {
-                self.read(core, id);
+                self.read(cx, id);
             }
         }
         None
@@ -313,19 +314,19 @@ impl Refresher {
         std::mem::take(&mut self.ended)
     }
 
-    fn read(&mut self, core: &mut Core, id: TreeId) {
+    fn read(&mut self, cx: &mut LocalCx<'_>, id: TreeId) {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
         job.started = true;
-        let span = span(core, id);
-        let Some(tree) = core.trees.full(id) else {
-            self.end(core, id, true);
+        let span = span(cx, id);
+        let Some(tree) = cx.trees.full(id) else {
+            self.end(cx, id, true);
             return;
         };
         if job.last.is_none() {
             let Some((first, last)) = tree.dirty_run(job.leaf) else {
-                self.complete(core, id);
+                self.complete(cx, id);
                 return;
             };
             (job.leaf, job.last) = (first, Some(last));
@@ -342,14 +343,14 @@ impl Refresher {
             after: job.after.clone(),
             limit: DIGESTS_MAX,
         };
-        let (read, round) = (core.read(query), job.round);
+        let (read, round) = (cx.fx.read(Owner::Repair, query), job.round);
         self.reads.insert(read, (id, round));
     }
 
     /// The disk answered; answers how many bytes it read, or `None` when it was no question of ours.
     pub(crate) fn on_read(
         &mut self,
-        core: &mut Core,
+        cx: &mut LocalCx<'_>,
         read: ReadId,
         result: &Result<Found, StoreError>,
     ) -> Option<u64> {
@@ -364,19 +365,19 @@ impl Refresher {
             bytes,
         }) = result
         else {
-            self.end(core, id, false);
+            self.end(cx, id, false);
             return Some(0);
         };
-        let span = span(core, id);
-        let key = core.tree_key.clone();
-        let (Some(job), Some(tree), Some(key)) = (self.jobs.get_mut(&id), core.trees.full(id), key)
+        let span = span(cx, id);
+        let key = cx.trees.key.clone();
+        let (Some(job), Some(tree), Some(key)) = (self.jobs.get_mut(&id), cx.trees.full(id), key)
         else {
-            self.end(core, id, false);
+            self.end(cx, id, false);
             return Some(*bytes);
         };
         job.bytes += *bytes;
         let last = job.last.unwrap_or(job.leaf);
-        let floor = core.floors.floor(id);
+        let floor = cx.floors.floor(id);
         for entry in entries {
             if entry.dead_at.is_some_and(|at| at <= floor) {
                 continue;
@@ -396,14 +397,14 @@ impl Refresher {
     }
 
     /// All dirty leaves have been read: gives the tree the leaves that its keys need.
-    fn complete(&mut self, core: &mut Core, id: TreeId) {
-        let depth_max = depth_max(core);
-        let Some(tree) = core.trees.full(id) else {
-            self.end(core, id, true);
+    fn complete(&mut self, cx: &mut LocalCx<'_>, id: TreeId) {
+        let depth_max = depth_max(cx);
+        let Some(tree) = cx.trees.full(id) else {
+            self.end(cx, id, true);
             return;
         };
         if tree.is_outgrown(depth_max) {
-            core.trees
+            cx.trees
                 .put(id, Slot::Full(Box::new(Tree::unknown(depth_max))));
             if let Some(job) = self.jobs.get_mut(&id) {
                 let (round, next, bytes) = (job.round, job.next, job.bytes);
@@ -420,15 +421,15 @@ impl Refresher {
         let keys = tree.keys();
         let fitting = Tree::fitting(keys.saturating_mul(2), DEPTH_MAX);
         if keys == 0 && tree.dirty() == 0 {
-            core.trees.put(id, Slot::Empty);
+            cx.trees.put(id, Slot::Empty);
         } else if fitting < tree.depth() {
             let folded = tree.folded(fitting);
-            core.trees.put(id, Slot::Full(Box::new(folded)));
+            cx.trees.put(id, Slot::Full(Box::new(folded)));
         }
-        self.end(core, id, true);
+        self.end(cx, id, true);
     }
 
-    fn end(&mut self, core: &mut Core, id: TreeId, ok: bool) {
+    fn end(&mut self, cx: &mut LocalCx<'_>, id: TreeId, ok: bool) {
         let Some(job) = self.jobs.remove(&id) else {
             return;
         };
@@ -439,7 +440,7 @@ impl Refresher {
             bytes: job.bytes,
         });
         if let Some(round) = job.next {
-            if core.trees.is_fresh(id) {
+            if cx.trees.is_fresh(id) {
                 self.ended.push(Ended {
                     id,
                     round,
@@ -454,21 +455,21 @@ impl Refresher {
     }
 }
 
-fn span(core: &Core, id: TreeId) -> Span {
+fn span(cx: &LocalCx<'_>, id: TreeId) -> Span {
     Span {
         partition: id.1,
-        bits: core.partition_bits(),
+        bits: cx.topo.partition_bits(),
     }
 }
 
 /// Half of the memory is for those that come first, so that few large partitions have all the leaves that they need.
 /// All others have an equal share of the other half.
-fn depth_max(core: &Core) -> u8 {
-    let half = core.settings.tree_bytes_max / 2;
-    if core.trees.weight < half {
+fn depth_max(cx: &LocalCx<'_>) -> u8 {
+    let half = cx.topo.settings.tree_bytes_max / 2;
+    if cx.trees.weight < half {
         DEPTH_MAX
     } else {
-        fair_depth(half, core.own_trees().len())
+        fair_depth(half, cx.topo.own_trees().len())
     }
 }
 
@@ -482,42 +483,43 @@ fn fair_depth(bytes: usize, trees: usize) -> u8 {
 }
 
 /// This copy holds nothing, and is about to be filled.
-pub(crate) fn expect(core: &mut Core, id: TreeId) {
-    if !core.trees.contains(id) {
-        let blank = Tree::blank(DEPTH_BLANK.min(depth_max(core)));
-        core.trees.put(id, Slot::Full(Box::new(blank)));
+pub(crate) fn expect(cx: &mut LocalCx<'_>, id: TreeId) {
+    if !cx.trees.contains(id) {
+        let blank = Tree::blank(DEPTH_BLANK.min(depth_max(cx)));
+        cx.trees.put(id, Slot::Full(Box::new(blank)));
     }
 }
 
 /// A write has ended: every way of writing records comes by here, but for [`filled`].
-pub(crate) fn wrote(core: &mut Core, key: &RecordKey) {
-    if core.has(Mutant::LeafForgotten) {
+pub(crate) fn wrote(cx: &mut LocalCx<'_>, key: &RecordKey) {
+    if cx.topo.has(Mutant::LeafForgotten) {
         return;
     }
-    let bits = core.partition_bits();
-    core.trees.mark(key, bits);
+    let bits = cx.topo.partition_bits();
+    cx.trees.mark(key, bits);
 }
 
 /// A record has come with all others of its partition, each once, from the copy of another owner.
-pub(crate) fn filled(core: &mut Core, key: &RecordKey, digest: &Digest) {
-    let bits = core.partition_bits();
+pub(crate) fn filled(cx: &mut LocalCx<'_>, key: &RecordKey, digest: &Digest) {
+    let bits = cx.topo.partition_bits();
     let partition = key.token.partition(bits);
-    if core.has(Mutant::LeafForgotten) {
+    if cx.topo.has(Mutant::LeafForgotten) {
         return;
     }
-    let Some(hash) = core
-        .tree_key
+    let Some(hash) = cx
+        .trees
+        .key
         .as_ref()
         .map(|tree| tree.hash(&key.key, digest))
     else {
-        return wrote(core, key);
+        return wrote(cx, key);
     };
-    match core.trees.full((key.bucket, partition)) {
+    match cx.trees.full((key.bucket, partition)) {
         Some(tree) => {
             let leaf = Span { partition, bits }.leaf(key.token, tree.depth());
             tree.count(leaf, hash);
         }
-        None => wrote(core, key),
+        None => wrote(cx, key),
     }
 }
 
@@ -562,11 +564,10 @@ mod tests {
         assert!(!trees.is_fresh(id), "the same record may have come again");
     }
 
-    use torc_ring::Secret;
+    use torc_ring::{BucketId, Secret};
 
-    use crate::fixture::{node_two, outputs, tombstone};
+    use crate::fixture::{local_cx, outputs, tombstone};
     use crate::io::shard::Output;
-    use crate::types::merkle::TreeKey;
 
     fn id(partition: u16) -> TreeId {
         (BucketId(1), PartitionId(partition))
@@ -574,16 +575,16 @@ mod tests {
 
     /// A node that can read trees, whose disk holds so many keys, one for each token, from the beginning of each
     /// partition on.
-    fn reader() -> (Core, Refresher) {
-        let mut core = node_two(3);
-        core.tree_key = Some(TreeKey::new(&Secret([7; 32])));
-        (core, Refresher::default())
+    fn reader() -> (LocalCx<'static>, Refresher) {
+        let cx = local_cx(3);
+        cx.trees.key = Some(TreeKey::new(&Secret([7; 32])));
+        (cx, Refresher::default())
     }
 
     /// The disk finds these keys in the partition, of which some are dead at floor 5. Answers how many bytes were read.
-    fn answer(refresher: &mut Refresher, core: &mut Core, keys: u64) -> usize {
+    fn answer(refresher: &mut Refresher, cx: &mut LocalCx<'_>, keys: u64) -> usize {
         let mut answered = 0;
-        for output in outputs(core) {
+        for output in outputs(cx.fx) {
             let Output::Read(read, Query::Digests { first, last, .. }) = output else {
                 continue;
             };
@@ -598,7 +599,7 @@ mod tests {
                 reached: None,
                 bytes: 100,
             };
-            refresher.on_read(core, read, &Ok(found));
+            refresher.on_read(cx, read, &Ok(found));
             answered += 1;
         }
         answered
@@ -607,40 +608,34 @@ mod tests {
     #[test]
     fn a_tree_is_read_and_gets_the_leaves_that_it_needs() {
         for (keys, depth) in [(0, 0), (10, 0), (400, 4)] {
-            let (mut core, mut refresher) = reader();
+            let (mut cx, mut refresher) = reader();
             let free = Budget::new(0);
-            let round = refresher
-                .refresh(&mut core, id(0))
-                .expect("nothing is known");
+            let round = refresher.refresh(&mut cx, id(0)).expect("nothing is known");
             assert_eq!(
-                refresher.refresh(&mut core, id(0)),
+                refresher.refresh(&mut cx, id(0)),
                 Some(round),
                 "it has not begun"
             );
-            refresher.pump(&mut core, &free);
+            refresher.pump(&mut cx, &free);
             let next = refresher
-                .refresh(&mut core, id(0))
+                .refresh(&mut cx, id(0))
                 .expect("it may be out of date");
             assert!(next > round);
             assert_eq!(
-                refresher.refresh(&mut core, id(0)),
+                refresher.refresh(&mut cx, id(0)),
                 Some(next),
                 "one more is enough"
             );
-            assert_eq!(answer(&mut refresher, &mut core, keys), 1);
-            refresher.pump(&mut core, &free);
+            assert_eq!(answer(&mut refresher, &mut cx, keys), 1);
+            refresher.pump(&mut cx, &free);
             let ended = refresher.take_ended();
             let rounds: Vec<_> = ended.iter().map(|e| (e.round, e.ok, e.bytes)).collect();
             assert_eq!(rounds, [(round, true, 100), (next, true, 0)]);
-            assert_eq!(
-                refresher.refresh(&mut core, id(0)),
-                None,
-                "it is up to date"
-            );
-            let root = core.trees.root(id(0)).expect("it is known");
+            assert_eq!(refresher.refresh(&mut cx, id(0)), None, "it is up to date");
+            let root = cx.trees.root(id(0)).expect("it is known");
             assert_eq!((root.keys, root.depth), (keys, depth));
             assert_eq!(
-                core.trees.leaves(id(0)),
+                cx.trees.leaves(id(0)),
                 if keys == 0 { 0 } else { 1 << depth }
             );
         }
@@ -648,40 +643,40 @@ mod tests {
 
     #[test]
     fn what_is_dead_by_the_floor_is_no_part_of_a_tree() {
-        let (mut core, mut refresher) = reader();
-        core.floors.restore(
+        let (mut cx, mut refresher) = reader();
+        cx.floors.restore(
             id(0),
-            crate::shard::gc::Mark {
+            crate::shard::local::floors::Mark {
                 floor: Hlc(5),
                 ..Default::default()
             },
         );
-        refresher.refresh(&mut core, id(0));
-        refresher.pump(&mut core, &Budget::new(0));
-        answer(&mut refresher, &mut core, 10);
-        refresher.pump(&mut core, &Budget::new(0));
-        assert_eq!(core.trees.root(id(0)).map(|root| root.keys), Some(5));
+        refresher.refresh(&mut cx, id(0));
+        refresher.pump(&mut cx, &Budget::new(0));
+        answer(&mut refresher, &mut cx, 10);
+        refresher.pump(&mut cx, &Budget::new(0));
+        assert_eq!(cx.trees.root(id(0)).map(|root| root.keys), Some(5));
     }
 
     #[test]
     fn so_many_pages_are_read_at_a_time_and_one_where_the_rate_is_limited() {
         for (rate, reads) in [(0, READS_MAX), (1 << 30, 1)] {
-            let (mut core, mut refresher) = reader();
+            let (mut cx, mut refresher) = reader();
             for partition in 0..READS_MAX as u16 + 2 {
-                refresher.refresh(&mut core, id(partition));
+                refresher.refresh(&mut cx, id(partition));
             }
-            refresher.pump(&mut core, &Budget::new(rate));
+            refresher.pump(&mut cx, &Budget::new(rate));
             assert_eq!(refresher.reads.len(), reads);
         }
     }
 
     #[test]
     fn what_is_read_of_a_copy_that_goes_ends_without_success() {
-        let (mut core, mut refresher) = reader();
-        refresher.refresh(&mut core, id(0));
-        refresher.refresh(&mut core, id(1));
-        core.trees.retain(|tree| tree == id(1));
-        refresher.drop_others(&core.trees);
+        let (mut cx, mut refresher) = reader();
+        refresher.refresh(&mut cx, id(0));
+        refresher.refresh(&mut cx, id(1));
+        cx.trees.retain(|tree| tree == id(1));
+        refresher.drop_others(cx.trees);
         let ended = refresher.take_ended();
         assert!(matches!(ended[..], [Ended { id: gone, ok: false, .. }] if gone == id(0)));
         assert!(refresher.queue.iter().eq([&id(1)]) && refresher.jobs.len() == 1);
@@ -689,12 +684,16 @@ mod tests {
 
     #[test]
     fn the_first_trees_have_all_the_leaves_that_they_need_and_the_others_share_what_is_left() {
-        let mut core = node_two(3);
-        core.own = (0..4).map(id).collect();
-        core.settings.tree_bytes_max = 2 * 4 * Tree::unknown(5).weight();
-        assert_eq!(depth_max(&core), DEPTH_MAX);
-        core.trees.weight = core.settings.tree_bytes_max / 2;
-        assert_eq!(depth_max(&core), 5);
+        let mut cx = local_cx(3);
+        crate::fixture::edit(&mut cx.topo, |topo| {
+            topo.own = (0..4).map(id).collect();
+        });
+        crate::fixture::edit(&mut cx.topo, |topo| {
+            topo.settings.tree_bytes_max = 2 * 4 * Tree::unknown(5).weight();
+        });
+        assert_eq!(depth_max(&cx), DEPTH_MAX);
+        cx.trees.weight = cx.topo.settings.tree_bytes_max / 2;
+        assert_eq!(depth_max(&cx), 5);
     }
 
     #[test]

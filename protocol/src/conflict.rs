@@ -1,0 +1,139 @@
+//! Defines each conflict mode: how its states merge, supersede each other and are collected.
+//!
+//! The shard asks these functions and never tests a mode or a record kind itself.
+
+use torc_ring::ConflictMode;
+
+use crate::types::hlc::Hlc;
+use crate::types::record::{
+    HEADER_LEN, KIND_TOMBSTONE, KIND_VALUE, Kind, Outline, Record, RecordError, check, digest,
+    expiry, u64_at, value_range,
+};
+use crate::types::siblings;
+use crate::types::version::Digest;
+
+pub(crate) mod lww;
+
+/// Whether clients can use buckets of this mode.
+pub(crate) fn is_served(mode: ConflictMode) -> bool {
+    mode == ConflictMode::Lww
+}
+
+/// Whether the bucket's records are merged at all: registers of consensus are not.
+pub(crate) fn is_merged(mode: ConflictMode) -> bool {
+    mode != ConflictMode::Linearizable
+}
+
+/// Whether buckets of this mode have floors, below which dead records are collected.
+pub(crate) fn is_collected(mode: ConflictMode) -> bool {
+    mode == ConflictMode::Lww
+}
+
+/// Whether two replicas that differ each need the other's state, whichever digest is greater.
+pub(crate) fn needs_both_states(mode: ConflictMode) -> bool {
+    mode == ConflictMode::Siblings
+}
+
+/// Whether a bucket of this mode can hold the record.
+pub(crate) fn accepts(mode: ConflictMode, record: &Record) -> bool {
+    match record.kind() {
+        Kind::Value | Kind::Tombstone => mode != ConflictMode::Siblings,
+        Kind::Siblings => mode == ConflictMode::Siblings,
+    }
+}
+
+/// Whether merging records of this kind always yields the one with the greater digest.
+pub(crate) fn greatest_wins(record: &Record) -> bool {
+    match record.kind() {
+        Kind::Value | Kind::Tombstone => true,
+        Kind::Siblings => false,
+    }
+}
+
+/// Whether a stored state with this digest certainly makes writing the record unnecessary.
+pub(crate) fn supersedes(stored: Digest, record: &Record) -> bool {
+    greatest_wins(record) && stored >= record.digest()
+}
+
+impl Record {
+    /// Least upper bound of two states of one key: commutative, associative, idempotent.
+    ///
+    /// # Errors
+    /// When the two can never be of one key (a `siblings` and an `lww` record).
+    pub fn merge(self, other: Self) -> Result<Self, RecordError> {
+        match (self.kind(), other.kind()) {
+            (Kind::Siblings, Kind::Siblings) => siblings::merge(self.as_bytes(), other.as_bytes()),
+            (Kind::Siblings, _) | (_, Kind::Siblings) => Err(RecordError::Incompatible),
+            _ => Ok(
+                if lww::merge_order(self.as_bytes()) >= lww::merge_order(other.as_bytes()) {
+                    self
+                } else {
+                    other
+                },
+            ),
+        }
+    }
+
+    /// Whether a reader at `micros` since 1970 sees a value.
+    #[must_use]
+    pub fn is_visible(&self, micros: u64) -> bool {
+        match self.kind() {
+            Kind::Value => self.expiry().is_none_or(|at| at > micros),
+            Kind::Tombstone => false,
+            Kind::Siblings => siblings::is_visible(self.as_bytes(), micros),
+        }
+    }
+
+    /// The least floor at which this state is dead, so that it may be dropped: a tombstone once its version is
+    /// not above the floor, a value once its expiry is not above it either. `None` for what never dies:
+    /// values without expiry, and siblings.
+    #[must_use]
+    pub fn dead_at(&self) -> Option<Hlc> {
+        dead_at(self.as_bytes())
+    }
+
+    /// What it says of itself without its value.
+    #[must_use]
+    pub fn outline(&self) -> Outline {
+        outline(self.as_bytes())
+    }
+}
+
+/// [`Record::dead_at`] of encoded bytes that passed [`Record::parse`] at some time.
+#[must_use]
+pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
+    if bytes.len() < HEADER_LEN {
+        return None;
+    }
+    let version = Hlc(u64_at(bytes, 2));
+    match (bytes[1], u64_at(bytes, 26)) {
+        (KIND_TOMBSTONE, _) => Some(version),
+        (KIND_VALUE, expiry) if expiry != 0 => {
+            // An expiry beyond what a timestamp can hold never comes.
+            let expiry = (expiry <= u64::MAX >> crate::types::hlc::COUNTER_BITS)
+                .then(|| Hlc::from_micros(expiry))?;
+            Some(version.max(expiry))
+        }
+        _ => None,
+    }
+}
+
+/// The outline of encoded bytes, after a look at their form and checksum; copies nothing.
+///
+/// # Errors
+/// Says what is wrong with them.
+pub fn check_outline(bytes: &[u8]) -> Result<Outline, RecordError> {
+    check(bytes)?;
+    Ok(outline(bytes))
+}
+
+/// Of bytes that passed [`check`].
+fn outline(bytes: &[u8]) -> Outline {
+    Outline {
+        digest: digest(bytes),
+        live: bytes[1] != KIND_TOMBSTONE,
+        expiry: expiry(bytes),
+        dead_at: dead_at(bytes),
+        value_len: value_range(bytes).len() as u64,
+    }
+}

@@ -1,0 +1,73 @@
+//! The client that waits for an operation.
+
+use crate::io::client::{ClientReply, RequestId};
+use crate::io::shard::Event;
+use crate::shard::coordinator::OpCx;
+use crate::shard::effects::{Ask, Notice};
+use crate::types::time::Mono;
+
+/// Who asked, since when, and whether they are still waiting.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    /// Taken when the answer is given.
+    pub(crate) request: Option<RequestId>,
+    pub(crate) started: Mono,
+    /// `put`, `delete`, `prepare`, `store`, `get`, `watch`, `verify`, `list`.
+    pub(crate) op: &'static str,
+    /// Copies differed, and were made equal before the answer.
+    pub(crate) mended: bool,
+}
+
+impl Caller {
+    /// Answers once; later answers go nowhere.
+    pub(crate) fn answer(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        ask: &Ask,
+        required: u8,
+        reply: ClientReply,
+    ) {
+        let Some(request) = self.request.take() else {
+            return;
+        };
+        let outcome = outcome_of(&reply);
+        let micros = cx.now.mono.since(self.started);
+        cx.fx.event(Event::Coordinated {
+            op: self.op,
+            required,
+            outcome,
+            micros,
+            trace: ask.trace.clone(),
+        });
+        // While partitions move, new owners lack values: a transfer that gave way to such reads would have more of them.
+        let is_measure = !(self.mended && cx.topo.is_moving());
+        if is_measure && matches!(self.op, "put" | "delete" | "get" | "store" | "prepare") {
+            match outcome {
+                "ok" => cx.fx.notify(Notice::ClientLatency(micros)),
+                "quorum" | "overloaded" => cx.fx.notify(Notice::ClientLatency(u64::MAX)),
+                _ => {}
+            }
+        }
+        cx.fx.reply(request, reply);
+    }
+}
+
+fn outcome_of(reply: &ClientReply) -> &'static str {
+    use crate::io::client::ClientError as E;
+    match reply {
+        ClientReply::Failed(error) => match error {
+            E::Quorum { .. } => "quorum",
+            E::Unavailable { .. } => "unavailable",
+            E::QuorumTooLarge { .. } | E::Mode | E::NoBucket | E::ContextFromFuture => "invalid",
+            E::DiskFull { .. } => "disk_full",
+            E::ClockDrift => "clock",
+            E::Overloaded => "overloaded",
+            E::NotReady => "not_ready",
+        },
+        ClientReply::Stored { .. }
+        | ClientReply::Prepared { .. }
+        | ClientReply::Found { .. }
+        | ClientReply::Verified { .. }
+        | ClientReply::Listed { .. } => "ok",
+    }
+}

@@ -1,0 +1,135 @@
+//! Chooses the replicas and quorums of an operation.
+
+use std::cmp::Reverse;
+
+use bytes::Bytes;
+use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, Token};
+
+use crate::io::client::ClientError;
+use crate::shard::coordinator::put::PutChoice;
+use crate::shard::coordinator::{OpCx, get, put};
+use crate::types::quorum::Need;
+use crate::wire::message::RecordKey;
+
+impl OpCx<'_> {
+    pub(super) fn record_key(&self, bucket: BucketId, key: Bytes) -> RecordKey {
+        let seed = self.topo.view.as_ref().map_or(0, |view| view.config.seed);
+        RecordKey {
+            bucket,
+            token: Token::of(seed, bucket, &key),
+            key,
+        }
+    }
+
+    pub(super) fn put_plan(
+        &self,
+        bucket: &Bucket,
+        key: &RecordKey,
+        choice: PutChoice,
+    ) -> put::Plan {
+        let partition = self.topo.partition(key);
+        let w = choice.w.unwrap_or(bucket.w);
+        let need = self.topo.need(bucket, partition, |n| w.required(n));
+        let mut stand_ins = Vec::new();
+        // Nobody stands in for the owners of a partition that moves: what a stand-in holds is not where
+        // those that cover the partition look for it.
+        if choice.sloppy.unwrap_or(bucket.sloppy)
+            && !need.is_joint()
+            && let Some(view) = self.topo.view.as_ref()
+        {
+            let next = view.ring.stand_ins(bucket.n, partition);
+            let owners = need.nodes();
+            let dead_owners = owners.len() - self.alive(owners);
+            let alive = next
+                .iter()
+                .copied()
+                .filter(|&node| !self.topo.dead.contains(&node) && view.may_stand_in(node));
+            stand_ins = alive.take(dead_owners).collect();
+        }
+        put::Plan { need, stand_ins }
+    }
+
+    pub(super) fn alive(&self, owners: &[NodeId]) -> usize {
+        owners
+            .iter()
+            .filter(|node| !self.topo.dead.contains(node))
+            .count()
+    }
+
+    /// Fails if too few are alive, in either ring, together with `extra` that stand in.
+    pub(super) fn check_available(&self, need: &Need, extra: usize) -> Result<(), ClientError> {
+        let able = |node| !self.topo.dead.contains(&node);
+        match need.shortage(able, extra) {
+            Some((required, alive)) => Err(ClientError::Unavailable { required, alive }),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn get_plan(
+        &self,
+        bucket: &Bucket,
+        key: &RecordKey,
+        r: Option<Quorum>,
+    ) -> get::Plan {
+        let partition = self.topo.partition(key);
+        let (r, w) = (r.unwrap_or(bucket.r), bucket.w);
+        let need = self.topo.need_to_read(bucket, partition, |n| r.required(n));
+        let repair_need = self.topo.need_to_repair(bucket, partition, |n| {
+            let rest = (n + 1).saturating_sub(r.required(n));
+            w.required(n).max(rest).min(n)
+        });
+        get::Plan {
+            order: self.best_first(&need),
+            need,
+            repair: bucket.read_repair,
+            repair_need,
+        }
+    }
+
+    /// Owners in the order in which they are asked: this node, the same zone, low latency; last those that are silent,
+    /// and the dead. While the ring changes, those that stay owners come before all others: fewer of them are
+    /// enough, and they have what new ones may not have yet, which would have to be written back before the read is
+    /// answered.
+    pub(super) fn best_first(&self, need: &Need) -> Vec<NodeId> {
+        let mut owners = need.nodes().to_vec();
+        let zone_of = |node| {
+            let member = self
+                .topo
+                .view
+                .as_ref()
+                .and_then(|view| view.config.member(node));
+            member.is_some_and(|member| member.zone == self.topo.settings.zone)
+        };
+        owners.sort_by_cached_key(|&node| {
+            let dead = self.topo.dead.contains(&node);
+            (
+                dead,
+                self.latency.is_silent(node),
+                Reverse(need.rings_of(node)),
+                node != self.topo.node(),
+                !zone_of(node),
+                self.latency.mean(node) / 256,
+                node,
+            )
+        });
+        owners
+    }
+
+    pub(super) fn list_plan(&self, bucket: &Bucket, partition: PartitionId) -> (Vec<NodeId>, Need) {
+        let required = |n| bucket.r.required(n);
+        let need = self.topo.need_to_read(bucket, partition, required);
+        (self.best_first(&need), need)
+    }
+
+    /// The owners of a key in order of preference, then those that it will have.
+    pub(super) fn all_owners(&self, bucket: &Bucket, key: &RecordKey) -> Vec<NodeId> {
+        let Some(view) = self.topo.view.as_ref() else {
+            return Vec::new();
+        };
+        let owners = view.ring.owners_of(bucket, self.topo.partition(key));
+        let mut all = owners.current.to_vec();
+        let target = owners.target.unwrap_or_default();
+        all.extend(target.iter().filter(|node| !owners.current.contains(node)));
+        all
+    }
+}

@@ -1,0 +1,34 @@
+//! Deliberate bugs of the write coordinator.
+
+use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::put::Put;
+use crate::types::record::{Parts, Record};
+use crate::types::version::Version;
+
+impl Put {
+    /// What a retry must never do.
+    pub(super) fn remint(&mut self, cx: &mut OpCx<'_>) {
+        if let Ok(hlc) = cx.fx.clock.mint(cx.now.wall) {
+            let version = Version {
+                hlc,
+                node: cx.topo.node(),
+            };
+            let (content_type, value) = (self.record.content_type(), self.record.value_bytes());
+            let parts = Parts {
+                version,
+                expiry: self.record.expiry(),
+                content_type,
+                value: &value,
+            };
+            self.record = Record::value(parts);
+        }
+    }
+
+    /// Credits a duplicate ack to a replica that has not answered.
+    pub(super) fn ack_another(&mut self) {
+        let another = self.tally.missing().next();
+        if let Some(node) = another {
+            self.tally.ack(node);
+        }
+    }
+}

@@ -1,0 +1,385 @@
+//! A client's request begins: can it be served, whom does it concern, under which version.
+
+use torc_ring::{Bucket, Quorum};
+
+use crate::conflict;
+use crate::io::client::{
+    ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value, record_of,
+};
+use crate::io::shard::{Event, View};
+use crate::mutant::Mutant;
+use crate::shard::coordinator::get::{For, Get, Outcome};
+use crate::shard::coordinator::list::{List, What};
+use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::put::{Put, PutChoice};
+use crate::shard::coordinator::verify::Verify;
+use crate::shard::coordinator::watch::{Watch, Wish};
+use crate::shard::coordinator::{Caller, Coordinator, OpCx, Parked};
+use crate::shard::effects::{Ask, Notice, Step};
+use crate::shard::replica::{self};
+use crate::types::record::Record;
+use crate::types::time::{Mono, Wall};
+use crate::types::version::Version;
+use crate::wire::Blob;
+use crate::wire::message::{OpId, RecordKey};
+
+impl Coordinator {
+    pub(crate) fn on_client(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        id: RequestId,
+        request: ClientRequest,
+        started: Mono,
+    ) {
+        let Some(view) = cx.topo.view.as_ref().filter(|_| cx.topo.serving) else {
+            cx.refuse(id, &request, started, ClientError::NotReady);
+            return;
+        };
+        let bucket = match self.plan_client(cx, view, &request) {
+            Ok(bucket) => bucket,
+            Err(error) => return cx.refuse(id, &request, started, error),
+        };
+        let caller = Caller {
+            request: Some(id),
+            started,
+            op: name_of(&request.op),
+            mended: false,
+        };
+        let op_id = cx.fx.new_op();
+        match cx.start(cx.ask(op_id, &request), caller, bucket, &request.op) {
+            Ok(Some(op)) => self.insert(cx, op_id, op),
+            Ok(None) => {}
+            Err(NotStarted::Park) => {
+                self.park(cx, id, request, started);
+                cx.fx.notify(Notice::ClockBoundNeeded);
+            }
+            Err(NotStarted::Failed(error)) => cx.refuse(id, &request, started, error),
+        }
+    }
+
+    /// Keeps a request until it can be served, within a bound.
+    pub(super) fn park(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        id: RequestId,
+        request: ClientRequest,
+        started: Mono,
+    ) {
+        if self.parked.len() < cx.topo.settings.ops_max {
+            self.parked.push_back(Parked {
+                id,
+                request,
+                started,
+            });
+        } else {
+            cx.refuse(id, &request, started, ClientError::Overloaded);
+        }
+    }
+
+    /// The request's bucket, if the request can be served now.
+    fn plan_client<'a>(
+        &self,
+        cx: &OpCx<'_>,
+        view: &'a View,
+        request: &ClientRequest,
+    ) -> Result<&'a Bucket, ClientError> {
+        let open = match request.op {
+            ClientOp::Watch { .. } => self.watches,
+            _ => self.open,
+        };
+        if open >= cx.topo.settings.ops_max {
+            return Err(ClientError::Overloaded);
+        }
+        let Some(bucket) = view.bucket(request.bucket) else {
+            return Err(ClientError::NoBucket);
+        };
+        if !conflict::is_served(bucket.conflict) {
+            return Err(ClientError::Mode);
+        }
+        let quorum = match &request.op {
+            ClientOp::Put { w, .. } | ClientOp::Store { w, .. } => *w,
+            ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } => *r,
+            ClientOp::List { .. } | ClientOp::Prepare { .. } | ClientOp::Verify { .. } => None,
+        };
+        if let Some(Quorum::Count(given)) = quorum
+            && given > bucket.n
+        {
+            return Err(ClientError::QuorumTooLarge { given, n: bucket.n });
+        }
+        let mints = match &request.op {
+            ClientOp::Put { .. } | ClientOp::Prepare { .. } => true,
+            ClientOp::Store { record, .. } if !conflict::accepts(bucket.conflict, record) => {
+                return Err(ClientError::Mode);
+            }
+            ClientOp::Store { .. }
+            | ClientOp::Get { .. }
+            | ClientOp::Watch { .. }
+            | ClientOp::Verify { .. }
+            | ClientOp::List { .. } => false,
+        };
+        if mints && !cx.topo.clock_fit {
+            return Err(ClientError::ClockDrift);
+        }
+        Ok(bucket)
+    }
+
+    pub(super) fn register_watch(&mut self, cx: &mut OpCx<'_>, op: OpId) {
+        let Some(Op::Watch(watch)) = self.ops.get_mut(&op) else {
+            return;
+        };
+        let bucket = cx
+            .topo
+            .view
+            .as_ref()
+            .and_then(|view| view.bucket(watch.key.bucket));
+        let owners = bucket.map_or_else(Vec::new, |b| {
+            let partition = cx.topo.partition(&watch.key);
+            cx.topo.need_to_read(b, partition, |n| n).nodes().to_vec()
+        });
+        if watch.register(cx, &owners) == Wish::Read {
+            self.read_for_watch(cx, op);
+        }
+    }
+
+    pub(super) fn read_for_watch(&mut self, cx: &mut OpCx<'_>, op: OpId) {
+        let Some(Op::Watch(watch)) = self.ops.get(&op) else {
+            return;
+        };
+        let (key, r, ring) = (watch.key.clone(), watch.r, cx.topo.ring_version());
+        let (deadline, trace) = (watch.ask.deadline, watch.ask.trace.clone());
+        let Some(bucket) = cx
+            .topo
+            .view
+            .as_ref()
+            .and_then(|view| view.bucket(key.bucket))
+            .cloned()
+        else {
+            return;
+        };
+        let read = cx.fx.new_op();
+        if let Some(Op::Watch(watch)) = self.ops.get_mut(&op) {
+            watch.on_read_started(read);
+        }
+        let ask = Ask {
+            op: read,
+            ring,
+            deadline,
+            trace,
+        };
+        let caller = Caller {
+            request: None,
+            started: cx.now.mono,
+            op: "get",
+            mended: false,
+        };
+        match cx.start_get(ask, caller, key, For::Watch(op), &bucket, r) {
+            Ok(get) => self.insert(cx, read, get),
+            Err(error) => self.on_watch_outcome(cx, op, Err(error)),
+        }
+    }
+
+    pub(super) fn on_watch_outcome(&mut self, cx: &mut OpCx<'_>, op: OpId, outcome: Outcome) {
+        let Some(Op::Watch(watch)) = self.ops.get_mut(&op) else {
+            return;
+        };
+        let failed = outcome.is_err();
+        let (step, wish) = watch.on_outcome(cx, outcome);
+        match (step, wish) {
+            (Step::Done, _) => self.end(cx, op),
+            // After a failure the next registration reads again.
+            (Step::Wait, Wish::Read) if !failed => self.read_for_watch(cx, op),
+            (Step::Wait, _) => {}
+        }
+    }
+}
+
+fn name_of(op: &ClientOp) -> &'static str {
+    match op {
+        ClientOp::Put { value: Some(_), .. } => "put",
+        ClientOp::Put { value: None, .. } => "delete",
+        ClientOp::Prepare { .. } => "prepare",
+        ClientOp::Store { .. } => "store",
+        ClientOp::Get { .. } => "get",
+        ClientOp::Watch { .. } => "watch",
+        ClientOp::Verify { .. } => "verify",
+        ClientOp::List { .. } => "list",
+    }
+}
+
+/// Why an operation did not start.
+enum NotStarted {
+    /// It must wait for the clock's durable bound.
+    Park,
+    Failed(ClientError),
+}
+
+impl From<ClientError> for NotStarted {
+    fn from(error: ClientError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl OpCx<'_> {
+    /// Sends the first requests of an operation. Returns `None` if it is answered already.
+    fn start(
+        &mut self,
+        ask: Ask,
+        mut caller: Caller,
+        bucket: &Bucket,
+        op: &ClientOp,
+    ) -> Result<Option<Op>, NotStarted> {
+        Ok(Some(match op {
+            ClientOp::Put {
+                key,
+                value,
+                w,
+                sloppy,
+                fsync,
+                context,
+            } => {
+                let key = self.record_key(bucket.id, key.clone());
+                let record = self.mint(bucket, caller.started, value.as_ref(), *context)?;
+                let choice = PutChoice {
+                    w: *w,
+                    sloppy: *sloppy,
+                    fsync: *fsync,
+                };
+                self.start_put(ask, caller, key, record, bucket, choice)?
+            }
+            ClientOp::Prepare { value, context, .. } => {
+                let record = self.mint(bucket, caller.started, value.as_ref(), *context)?;
+                caller.answer(self, &ask, 0, ClientReply::Prepared { record });
+                return Ok(None);
+            }
+            ClientOp::Store { key, record, w } => {
+                let key = self.record_key(bucket.id, key.clone());
+                // What is written here next orders after it, as after a peer's message.
+                self.fx.clock.observe(record.version().hlc, self.now.wall);
+                let choice = PutChoice {
+                    w: *w,
+                    sloppy: None,
+                    fsync: false,
+                };
+                self.start_put(ask, caller, key, record.clone(), bucket, choice)?
+            }
+            ClientOp::Get { key, r } => {
+                let key = self.record_key(bucket.id, key.clone());
+                self.start_get(ask, caller, key, For::Client, bucket, *r)?
+            }
+            ClientOp::Watch { key, r, known } => {
+                let key = self.record_key(bucket.id, key.clone());
+                Op::Watch(Box::new(Watch::new(ask, caller, key, *r, *known)))
+            }
+            ClientOp::Verify { key } => {
+                let key = self.record_key(bucket.id, key.clone());
+                let owners = self.all_owners(bucket, &key);
+                Op::Verify(Box::new(Verify::start(self, ask, caller, key, owners)))
+            }
+            ClientOp::List {
+                partition,
+                after,
+                prefix,
+                limit,
+            } => {
+                let what = What {
+                    bucket: bucket.id,
+                    partition: *partition,
+                    after: after.clone(),
+                    prefix: Blob(prefix.clone()),
+                    limit: (*limit).clamp(1, replica::LIST_MAX as usize),
+                };
+                let (order, need) = self.list_plan(bucket, *partition);
+                self.check_available(&need, 0)?;
+                Op::List(Box::new(List::start(self, ask, caller, what, order, need)))
+            }
+        }))
+    }
+
+    fn start_put(
+        &mut self,
+        ask: Ask,
+        caller: Caller,
+        key: RecordKey,
+        record: Record,
+        bucket: &Bucket,
+        choice: PutChoice,
+    ) -> Result<Op, ClientError> {
+        let plan = self.put_plan(bucket, &key, choice);
+        self.check_available(&plan.need, plan.stand_ins.len())?;
+        let put = Put::start(self, ask, caller, key, record, plan, choice);
+        Ok(Op::Put(Box::new(put)))
+    }
+
+    fn start_get(
+        &mut self,
+        ask: Ask,
+        caller: Caller,
+        key: RecordKey,
+        destination: For,
+        bucket: &Bucket,
+        r: Option<Quorum>,
+    ) -> Result<Op, ClientError> {
+        let plan = self.get_plan(bucket, &key, r);
+        self.check_available(&plan.need, 0)?;
+        let get = Get::start(self, ask, caller, key, destination, plan, r);
+        Ok(Op::Get(Box::new(get)))
+    }
+
+    pub(super) fn ask(&self, op: OpId, request: &ClientRequest) -> Ask {
+        Ask {
+            op,
+            ring: self.topo.ring_version(),
+            deadline: request.deadline,
+            trace: request.trace.clone(),
+        }
+    }
+
+    pub(super) fn refuse(
+        &mut self,
+        id: RequestId,
+        request: &ClientRequest,
+        started: Mono,
+        error: ClientError,
+    ) {
+        if error == ClientError::Overloaded {
+            self.fx.event(Event::Shed {
+                reason: "shard_requests",
+            });
+        }
+        let ask = self.ask(OpId(0), request);
+        let mut caller = Caller {
+            request: Some(id),
+            started,
+            op: name_of(&request.op),
+            mended: false,
+        };
+        caller.answer(self, &ask, 0, ClientReply::Failed(error));
+    }
+
+    /// A record under a fresh version that orders after what its author had read, and after all that was
+    /// acknowledged before the request began.
+    fn mint(
+        &mut self,
+        bucket: &Bucket,
+        started: Mono,
+        value: Option<&Value>,
+        context: Option<Version>,
+    ) -> Result<Record, NotStarted> {
+        let wall = self.now.wall;
+        if let Some(seen) = context
+            && !self.topo.has(Mutant::ContextUnheard)
+            && !self.fx.clock.observe(seen.hlc, wall)
+        {
+            return Err(NotStarted::Failed(ClientError::ContextFromFuture));
+        }
+        let arrived = Wall(wall.0.saturating_sub(self.now.mono.since(started)));
+        let Ok(hlc) = self.fx.clock.mint_since(arrived, wall) else {
+            return Err(NotStarted::Park);
+        };
+        let version = Version {
+            hlc,
+            node: self.topo.node(),
+        };
+        Ok(record_of(version, value, bucket.ttl_ms))
+    }
+}

@@ -1,0 +1,244 @@
+//! Delivers stored hints to their targets, a batch at a time.
+
+use bytes::Bytes;
+use torc_ring::NodeId;
+
+use super::{
+    BACKOFF, DELIVERY_DEADLINE, Delivery, Flight, Hints, Pending, Question, Size, WINDOW, Why,
+    recipients,
+};
+use crate::io::store::{Hint, HintKey, Query};
+use crate::mutant::Mutant;
+use crate::shard::effects::{Ask, Cx, Owner, Timer};
+use crate::types::hlc::Hlc;
+use crate::types::time::SECOND;
+use crate::wire::message::{OpId, Refusal, ReplyKind, RequestKind, WritePurpose};
+
+impl Hints {
+    /// Starts the next batch for `node` when it is alive, the rate allows it, and the last batch has left
+    /// the disk (else its hints would be found again).
+    pub(super) fn deliver(&mut self, cx: &mut Cx<'_>, node: NodeId) {
+        let now = cx.now.mono;
+        let leaving =
+            |pending: &Pending| matches!(pending, Pending::Delete { at, .. } if at.target == node);
+        if self.commits.values().any(leaving) {
+            return;
+        }
+        // A member that is being removed as dead is not waited for.
+        let member = cx.topo.view.as_ref().is_some_and(|view| {
+            view.config.member(node).is_some() && !view.config.abandoned.contains(&node)
+        });
+        let Some(target) = self.targets.get_mut(&node) else {
+            return;
+        };
+        match target.delivery {
+            Delivery::Backoff(until) if until > now => return,
+            Delivery::Reading => return,
+            Delivery::Flying { left, .. } if left > 0 => return,
+            Delivery::Flying { resume, .. } if resume > now => return,
+            Delivery::Idle | Delivery::Backoff(_) | Delivery::Flying { .. } => {}
+        }
+        if target.waiting == 0 && target.slots.is_empty() {
+            target.delivery = Delivery::Idle;
+            return;
+        }
+        if member && cx.topo.dead.contains(&node) {
+            target.delivery = Delivery::Idle;
+            return;
+        }
+        let mut from_turn = target.slots.range(target.turn..);
+        let Some((&slot, &count)) = from_turn.next().or_else(|| target.slots.first_key_value())
+        else {
+            return;
+        };
+        target.turn = slot.wrapping_add(1);
+        target.delivery = Delivery::Reading;
+        let in_commit = self
+            .commits
+            .values()
+            .any(|pending| pending.at().target == node);
+        let settled = (!in_commit || cx.topo.has(Mutant::HintForgotten)).then_some(count);
+        let id = cx.fx.read(
+            Owner::Handoff,
+            Query::Hints {
+                target: node,
+                slot,
+                after: 0,
+                limit: WINDOW,
+            },
+        );
+        self.reads.insert(
+            id,
+            Question {
+                target: node,
+                slot,
+                settled,
+            },
+        );
+    }
+
+    pub(super) fn send(
+        &mut self,
+        cx: &mut Cx<'_>,
+        node: NodeId,
+        found: &[(HintKey, Option<Hint>)],
+    ) {
+        let mut left = 0;
+        let mut bytes = 0;
+        let oldest = cx
+            .fx
+            .clock
+            .peek(cx.now.wall)
+            .micros()
+            .saturating_sub(cx.topo.settings.hint_age_max);
+        for (at, hint) in found {
+            let Some(hint) = hint else {
+                self.drop_corrupt(cx, *at);
+                continue;
+            };
+            let weight = hint.weight();
+            // A clock that is off says nothing about age.
+            let may_age = !hint.counted || cx.topo.has(Mutant::CountedHintsAge);
+            if may_age && cx.topo.clock_fit && hint.record.version().hlc.micros() < oldest {
+                self.drop_hint(cx, *at, hint, "age");
+                continue;
+            }
+            let recipients = recipients(cx, node, &hint.key);
+            if recipients.is_empty() {
+                self.drop_hint(cx, *at, hint, "left");
+                continue;
+            }
+            bytes += weight;
+            left += 1;
+            self.fly(cx, *at, hint, recipients);
+        }
+        let resume = cx
+            .now
+            .mono
+            .plus(bytes.saturating_mul(SECOND) / cx.topo.settings.hint_rate.max(1));
+        let Some(target) = self.targets.get_mut(&node) else {
+            return;
+        };
+        // All of them are dropped: the next ones are read when these have left the disk.
+        target.delivery = if left == 0 {
+            Delivery::Idle
+        } else {
+            Delivery::Flying {
+                left,
+                failed: false,
+                resume,
+            }
+        };
+    }
+
+    /// A hint is done with, for the reason given; without one it is tried again later.
+    pub(super) fn end_flight(&mut self, cx: &mut Cx<'_>, op: OpId, done: Option<Why>) {
+        let Some(flight) = self.flights.remove(&op) else {
+            return;
+        };
+        cx.fx
+            .set_timer(Owner::Handoff, op, Some(flight.deadline), None);
+        let node = flight.at.target;
+        let is_done = done.is_some();
+        if let Some(why) = done {
+            self.delete(cx, flight.at, flight.size, why);
+        }
+        let now = cx.now.mono;
+        let Some(target) = self.targets.get_mut(&node) else {
+            return;
+        };
+        if let Delivery::Flying {
+            left,
+            failed,
+            resume,
+            ..
+        } = &mut target.delivery
+        {
+            *left = left.saturating_sub(1);
+            *failed |= !is_done;
+            if *left == 0 {
+                let until = if *failed { now.plus(BACKOFF) } else { *resume };
+                target.delivery = Delivery::Backoff(until);
+                if until > now {
+                    cx.fx.schedule(until, Timer::Hints);
+                }
+                self.deliver(cx, node);
+            }
+        }
+    }
+
+    /// An answer to a delivery; answers whether the exchange was one of ours.
+    pub(crate) fn on_reply(
+        &mut self,
+        cx: &mut Cx<'_>,
+        op: OpId,
+        from: NodeId,
+        kind: &ReplyKind,
+    ) -> bool {
+        let Some(flight) = self.flights.get_mut(&op) else {
+            return false;
+        };
+        if flight.ring != cx.topo.ring_version() {
+            self.end_flight(cx, op, None);
+        } else if let ReplyKind::Written { .. } = kind {
+            flight.waiting.retain(|&node| node != from);
+            if flight.waiting.is_empty() {
+                self.end_flight(cx, op, Some(Why::Delivered));
+            }
+        } else if flight.waiting.contains(&from) {
+            let closed = *kind == ReplyKind::Refused(Refusal::Closed);
+            // The owners have compared their copies, or will: who acknowledged it had it on disk.
+            let reason = "closed";
+            let dropped = |partition| Why::Dropped { reason, partition };
+            let why = flight.partition.filter(|_| closed).map(dropped);
+            self.end_flight(cx, op, why);
+        }
+        true
+    }
+
+    /// The timer of an exchange rang; answers whether it was one of ours.
+    pub(crate) fn on_timer(&mut self, cx: &mut Cx<'_>, op: OpId) -> bool {
+        let ours = self.flights.contains_key(&op);
+        if ours {
+            self.end_flight(cx, op, None);
+        }
+        ours
+    }
+
+    fn fly(&mut self, cx: &mut Cx<'_>, at: HintKey, hint: &Hint, recipients: Vec<NodeId>) {
+        let op = cx.fx.new_op();
+        let deadline = cx.now.mono.plus(DELIVERY_DEADLINE);
+        let ask = Ask {
+            op,
+            ring: cx.topo.ring_version(),
+            deadline,
+            trace: Bytes::new(),
+        };
+        for &node in &recipients {
+            let kind = RequestKind::Write {
+                key: hint.key.clone(),
+                record: hint.record.clone(),
+                purpose: WritePurpose::Hint,
+                floor: Hlc(0),
+                // The client was promised durability by the stand-in's fsync; it may not become less.
+                fsync: hint.counted,
+            };
+            cx.fx.request(cx.now, node, &ask, kind);
+        }
+        self.flights.insert(
+            op,
+            Flight {
+                at,
+                ring: ask.ring,
+                size: Size::of(hint),
+                partition: (!hint.counted).then(|| cx.topo.partition(&hint.key)),
+                waiting: recipients,
+                deadline,
+            },
+        );
+        cx.fx.set_timer(Owner::Handoff, op, None, Some(deadline));
+        if cx.topo.has(Mutant::HintRemovedBeforeAck) {
+            self.delete(cx, at, Size::of(hint), Why::Delivered);
+        }
+    }
+}

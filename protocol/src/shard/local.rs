@@ -1,0 +1,62 @@
+//! In-memory metadata of the records on this node's disk, and the one path by which records are committed.
+//!
+//! The replica, repair and garbage collection all write records, and each write must update this metadata
+//! in the same step. It therefore lies below the three, which borrow it through [`LocalCx`].
+
+use bytes::Bytes;
+
+use crate::io::shard::Output;
+use crate::io::store::{Batch, CommitId, StateKey, Sync, Write};
+use crate::shard::effects::{Effects, Owner};
+use crate::shard::local::floors::Floors;
+use crate::shard::local::newest::Newest;
+use crate::shard::local::trees::Trees;
+use crate::shard::topology::Topology;
+use crate::types::hlc::Hlc;
+use crate::types::time::Now;
+
+mod feed;
+pub(crate) mod floors;
+pub(crate) mod newest;
+pub(crate) mod trees;
+
+/// Borrowed for one call by a component that reads or writes stored records.
+pub(crate) struct LocalCx<'a> {
+    pub(crate) now: Now,
+    pub(crate) fx: &'a mut Effects,
+    pub(crate) topo: &'a Topology,
+    pub(crate) newest: &'a mut Newest,
+    pub(crate) trees: &'a mut Trees,
+    pub(crate) floors: &'a mut Floors,
+    /// Undelivered hints in this shard that counted towards a write quorum.
+    pub(crate) counted_hints: u64,
+}
+
+impl LocalCx<'_> {
+    /// Commits a batch. Every record is written here, which keeps the version bounds and the change feed complete.
+    pub(crate) fn commit(&mut self, owner: Owner, mut writes: Vec<Write>, sync: Sync) -> CommitId {
+        let mut greatest = Hlc(0);
+        for write in &mut writes {
+            if let Write::Merge {
+                key,
+                record,
+                newest,
+            } = write
+            {
+                *newest = self.newest.is_above(key, record);
+                let (slot, version) = (self.newest.of(key), record.version().hlc);
+                *slot = version.max(*slot);
+                greatest = greatest.max(version);
+            }
+        }
+        let id = self.fx.new_commit(owner);
+        if let Some(bound) = self.newest.bound(id, greatest) {
+            let key = StateKey::NewestBound(self.topo.settings.index);
+            let value = Bytes::copy_from_slice(&bound.0.to_be_bytes());
+            writes.push(Write::StatePut { key, value });
+        }
+        feed::append_entries(self.topo, self.now.wall, &mut writes);
+        self.fx.emit(Output::Commit(id, Batch { writes, sync }));
+        id
+    }
+}

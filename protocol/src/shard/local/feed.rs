@@ -1,0 +1,23 @@
+//! Writes change feed entries in the batch of their records, so that a crash keeps both or neither.
+
+use crate::io::changes;
+use crate::io::store::{StateKey, Write};
+use crate::shard::topology::Topology;
+use crate::types::time::Wall;
+
+/// Appends an entry for each record in `writes` of which this node is a current owner.
+pub(super) fn append_entries(topo: &Topology, now: Wall, writes: &mut Vec<Write>) {
+    let Some(view) = topo.view.as_ref().filter(|_| topo.settings.change_feed) else {
+        return;
+    };
+    for index in 0..writes.len() {
+        if let Write::Merge { key, record, .. } = &writes[index]
+            && let Some(lane) = changes::lane(view, topo.node(), key)
+        {
+            writes.push(Write::StatePut {
+                key: StateKey::Change(lane, changes::UNNUMBERED),
+                value: changes::Change::of(key, record, now.0).encode(),
+            });
+        }
+    }
+}

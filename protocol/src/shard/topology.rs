@@ -1,0 +1,233 @@
+//! The shard's view of the cluster and of its own node. Components read it; only the shard updates it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use torc_ring::{Bucket, BucketId, Config, ConfigVersion, NodeId, PartitionId, RingVersion};
+
+use crate::conflict;
+use crate::io::shard::View;
+use crate::mutant::Mutant;
+use crate::shard::settings::ShardSettings;
+use crate::types::quorum::Need;
+use crate::wire::message::RecordKey;
+
+mod mutants;
+
+/// Names a tree.
+pub(crate) type TreeId = (BucketId, PartitionId);
+
+/// Settings, ring, liveness and lifecycle state.
+#[derive(Clone, Debug)]
+pub(crate) struct Topology {
+    pub(crate) settings: ShardSettings,
+    pub(crate) view: Option<Arc<View>>,
+    /// Cached result of [`Self::own_trees`].
+    pub(crate) own: Arc<[TreeId]>,
+    /// Peers believed to be down.
+    pub(crate) dead: BTreeSet<NodeId>,
+    /// The clock may be used to mint versions and to admit new ones.
+    pub(crate) clock_fit: bool,
+    pub(crate) serving: bool,
+    /// The node is shutting down and writes nothing more.
+    pub(crate) closing: bool,
+    /// Ring version that this node has durably applied.
+    pub(crate) applied: RingVersion,
+    /// Ring version below which no write is in flight.
+    pub(crate) drained: RingVersion,
+}
+
+impl Topology {
+    pub(crate) fn new(settings: ShardSettings) -> Self {
+        assert!(
+            settings.count.is_power_of_two(),
+            "the number of shards is a power of two"
+        );
+        assert!(
+            settings.index < settings.count,
+            "a shard's index is below their number"
+        );
+        Self {
+            settings,
+            view: None,
+            own: Arc::default(),
+            dead: BTreeSet::new(),
+            clock_fit: true,
+            serving: false,
+            closing: false,
+            applied: RingVersion(0),
+            drained: RingVersion(0),
+        }
+    }
+
+    /// Whether the partition belongs to this shard rather than to another shard of the node.
+    pub(crate) fn is_in_shard(&self, partition: PartitionId) -> bool {
+        partition.0 % u16::from(self.settings.count) == u16::from(self.settings.index)
+    }
+
+    /// Whether a peer's config is newer than the one applied here.
+    pub(crate) fn is_behind(&self, config: ConfigVersion) -> bool {
+        self.view
+            .as_ref()
+            .is_none_or(|view| view.config.version < config)
+    }
+
+    #[cfg(feature = "mutants")]
+    pub(crate) fn has(&self, mutant: Mutant) -> bool {
+        self.settings.mutant == Some(mutant)
+    }
+
+    #[cfg(not(feature = "mutants"))]
+    #[allow(clippy::unused_self)]
+    pub(crate) const fn has(&self, _: Mutant) -> bool {
+        false
+    }
+
+    /// Whether that member was given up for dead: nobody waits for it.
+    pub(crate) fn is_abandoned(&self, config: &Config, node: NodeId) -> bool {
+        config.abandoned.contains(&node) && !self.has(Mutant::AbandonedAwaited)
+    }
+
+    pub(crate) fn node(&self) -> NodeId {
+        self.settings.node
+    }
+
+    /// Ring version that this shard has applied; 0 before it has one.
+    pub(crate) fn ring_version(&self) -> RingVersion {
+        self.view
+            .as_ref()
+            .map_or(RingVersion(0), |view| view.config.ring_version)
+    }
+
+    /// Whether that bucket is made in a config that has not come here yet.
+    pub(crate) fn is_to_come(&self, bucket: BucketId) -> bool {
+        let view = self.view.as_ref();
+        view.is_some_and(|view| bucket >= view.config.next_bucket)
+    }
+
+    /// Whether this node has durably applied its ring version, and no write of an older one is on its way.
+    pub(crate) fn is_settled(&self) -> bool {
+        let ring = self.ring_version();
+        ring != RingVersion(0) && self.applied >= ring && self.drained >= ring
+    }
+
+    /// Whether copies may be looked after: compared, rebuilt and collected.
+    pub(crate) fn may_tend(&self) -> bool {
+        self.serving && !self.closing && self.is_settled()
+    }
+
+    /// Whether copies are brought over in this cluster: for a change of the ring, or to a member that recovers.
+    pub(crate) fn is_moving(&self) -> bool {
+        let view = self.view.as_ref();
+        view.is_some_and(|view| view.config.target.is_some() || !view.config.recovering.is_empty())
+    }
+
+    pub(crate) fn partition_bits(&self) -> u8 {
+        self.view
+            .as_ref()
+            .map_or(0, |view| view.config.partition_bits)
+    }
+
+    pub(crate) fn partition(&self, key: &RecordKey) -> PartitionId {
+        key.token.partition(self.partition_bits())
+    }
+
+    /// Whom an operation on that partition concerns, and how many must answer in each ring.
+    pub(crate) fn need(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        required: impl Fn(usize) -> usize,
+    ) -> Need {
+        let Some(view) = self.view.as_ref() else {
+            return Need::default();
+        };
+        let owners = view.ring.owners_of(bucket, partition);
+        mutants::union_quorum(self, owners, &required)
+            .unwrap_or_else(|| Need::new(owners, required))
+    }
+
+    /// The same for a read: owners that may lack what they had stored do not count, however many there are
+    /// left. (A write to them counts: what they have stored since is there.)
+    pub(crate) fn need_to_read(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        required: impl Fn(usize) -> usize,
+    ) -> Need {
+        let need = self.need_to_repair(bucket, partition, required);
+        match self.view.as_ref() {
+            Some(view)
+                if !view.config.recovering.is_empty() && !self.has(Mutant::RecoveringCounts) =>
+            {
+                need.only(|node| !view.config.recovers(node))
+            }
+            _ => need,
+        }
+    }
+
+    /// The same for what a read writes back.
+    pub(crate) fn need_to_repair(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        required: impl Fn(usize) -> usize,
+    ) -> Need {
+        mutants::target_reads_only(self, bucket, partition, &required)
+            .unwrap_or_else(|| self.need(bucket, partition, required))
+    }
+
+    pub(crate) fn tree_of(&self, key: &RecordKey) -> TreeId {
+        (key.bucket, self.partition(key))
+    }
+
+    /// The owners of a partition of an `lww` bucket that does not move, if this node is one of them, and none of
+    /// them may lack what it had stored.
+    pub(crate) fn steady_owners(&self, (bucket, partition): TreeId) -> Option<&[NodeId]> {
+        let view = self.view.as_ref()?;
+        let bucket = view.bucket(bucket)?;
+        let owners = view.ring.owners_of(bucket, partition);
+        let steady = owners.target.is_none()
+            && conflict::is_collected(bucket.conflict)
+            && owners.current.contains(&self.node())
+            && !owners.current.iter().any(|&o| view.config.recovers(o));
+        steady.then_some(owners.current)
+    }
+
+    /// This shard's trees of `lww` buckets that this node owns.
+    pub(crate) fn own_trees(&self) -> Arc<[TreeId]> {
+        Arc::clone(&self.own)
+    }
+
+    /// Another config holds from now on; answers the one until now.
+    pub(crate) fn set_view(&mut self, view: Arc<View>) -> Option<Arc<View>> {
+        self.own = self.trees_of(&view).into();
+        self.view.replace(view)
+    }
+
+    /// Whether this node and that one own the partition, in either ring.
+    pub(crate) fn owns_both(&self, tree: TreeId, other: NodeId) -> bool {
+        let view = self.view.as_ref();
+        view.is_some_and(|view| {
+            view.keeps(self.node(), tree.0, tree.1) && view.keeps(other, tree.0, tree.1)
+        })
+    }
+
+    fn trees_of(&self, view: &View) -> Vec<TreeId> {
+        let (node, first) = (self.node(), u32::from(self.settings.index));
+        let step = usize::from(self.settings.count);
+        let mut trees = Vec::new();
+        for bucket in &view.config.buckets {
+            if !conflict::is_collected(bucket.conflict) {
+                continue;
+            }
+            for index in (first..view.ring.partitions()).step_by(step) {
+                let partition = PartitionId(index as u16);
+                if view.ring.owners_of(bucket, partition).contains(node) {
+                    trees.push((bucket.id, partition));
+                }
+            }
+        }
+        trees
+    }
+}

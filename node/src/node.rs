@@ -121,6 +121,7 @@ pub async fn run(
     for (index, outlets) in outlets.into_iter().enumerate() {
         let of_shard = ShardSettings {
             store_empty,
+            change_feed: handle.side().outbox.is_some(),
             lost: opened.dirty_boot,
             ..shard_settings(&settings, node, index, &bounds)?
         };

@@ -28,6 +28,7 @@ use tracing::{debug, error, warn};
 use super::broker::CHANGES;
 use super::queue::{PublishError, Queue};
 use crate::handle::Handle;
+use crate::metrics::Metrics;
 
 /// Notes that are told, or looked through, at a time.
 const PAGE: usize = 256;
@@ -107,35 +108,34 @@ impl Outbox {
         (count(Lane::First), count(Lane::Later))
     }
 
-    /// Hands a batch to the committer together with the notes of the changes that it makes; the caller has
-    /// it committed.
+    /// Numbers the change feed entries that the shard put into a batch, drops those beyond the limit, and
+    /// hands the batch to the committer.
     ///
     /// # Errors
     /// As [`Committer::submit_quietly`].
     pub fn submit(
         &self,
-        (view, handle): (Option<&View>, &Handle),
+        (_, handle): (Option<&View>, &Handle),
         committer: &Committer,
         (index, id): (usize, CommitId),
         mut batch: Batch,
     ) -> Result<(), (CommitId, Batch)> {
         let _in_order = self.order.lock();
-        if let Some(view) = view {
-            self.note(view, handle, &mut batch);
-        }
+        self.number(handle.metrics(), &mut batch);
         committer.submit_quietly(index, id, batch)
     }
 
-    fn note(&self, view: &View, handle: &Handle, batch: &mut Batch) {
-        let (node, now_micros, metrics) = (handle.node(), handle.now().wall.0, handle.metrics());
-        let mut notes = Vec::new();
-        for write in &batch.writes {
-            let Write::Merge { key, record, .. } = write else {
-                continue;
+    fn number(&self, metrics: &Metrics, batch: &mut Batch) {
+        let mut added = false;
+        batch.writes.retain_mut(|write| {
+            let Write::StatePut {
+                key: StateKey::Change(lane, number),
+                ..
+            } = write
+            else {
+                return true;
             };
-            let Some(lane) = changes::lane(view, node, key) else {
-                continue;
-            };
+            let lane = *lane;
             let book = self.lane(lane);
             if book.waiting.fetch_add(1, Ordering::Relaxed) >= self.limit {
                 book.forget(1);
@@ -150,16 +150,13 @@ impl Outbox {
                         dropped, "changes are not noted for the feed: too many wait for the broker"
                     );
                 }
-                continue;
+                return false;
             }
-            let number = book.next.fetch_add(1, Ordering::Relaxed);
-            notes.push(Write::StatePut {
-                key: StateKey::Change(lane, number),
-                value: Change::of(key, record, now_micros).encode(),
-            });
-        }
-        if !notes.is_empty() {
-            batch.writes.extend(notes);
+            *number = book.next.fetch_add(1, Ordering::Relaxed);
+            added = true;
+            true
+        });
+        if added {
             self.noted.notify_one();
         }
     }

@@ -21,7 +21,7 @@ pub struct ShardSettings {
     pub count: u8,
     /// Highest clock bound that any earlier life of this node made durable.
     pub durable_bound: Hlc,
-    /// The highest [`StateKey::NewestBound`] that is on disk, if there is one.
+    /// The highest [`crate::io::store::StateKey::NewestBound`] that is on disk, if there is one.
     pub newest_bound: Option<Hlc>,
     /// The store holds no record as the shard starts, so that no write has to look for a newer version.
     pub store_empty: bool,

@@ -9,6 +9,10 @@ from pathlib import Path
 # The modules of each directory, lowest first. A module may use only those before it.
 # "self" stands for the items and re-exports of the parent module.
 LAYERS = {
+    "node/src": (
+        "quiet room logs config pki status metrics transport error"
+        " runtime side service http node self"
+    ),
     "protocol/src": "mutant types conflict paxos wire io shard cluster self fixture",
     "protocol/src/shard": (
         "settings topology effects foreground budget clock local"

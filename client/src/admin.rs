@@ -5,18 +5,20 @@ use std::time::Duration;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
+use crate::api::{Buckets, ClusterView, RingChanges};
 use crate::call::{Operation, Repeat};
 use crate::change::{BucketView, BucketWish, Change, ChangeView, Decided, PlanView};
 use crate::client::{Client, found};
 use crate::error::Error;
 use crate::options::{ClientConfig, Routing};
 use crate::ring::{OwnersView, RingView, VerifyView};
-use crate::status::{ClusterView, Status};
+use crate::status::Status;
 use crate::transport::{Answer, Call};
 
 /// How far the copies of partitions at a node are known to agree with their other owners'.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Agreement {
     /// The node.
     pub node: String,
@@ -148,7 +150,10 @@ impl Admin {
     /// # Errors
     /// When no node could be asked, or the one asked refused: the changes cannot be made.
     pub async fn plan(&self, changes: &[Change]) -> Result<PlanView, Error> {
-        let body = serde_json::json!({ "changes": changes });
+        let body = RingChanges {
+            changes: changes.to_vec(),
+            config_version: None,
+        };
         self.post("/ring/plan", &body).await?.json("a plan")
     }
 
@@ -158,7 +163,10 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::plan`]; also when a change is running, and when the outcome is unknown.
     pub async fn commit(&self, changes: &[Change], version: Option<u64>) -> Result<Decided, Error> {
-        let body = serde_json::json!({ "changes": changes, "config_version": version });
+        let body = RingChanges {
+            changes: changes.to_vec(),
+            config_version: version,
+        };
         self.post("/ring/commit", &body).await?.json("a decision")
     }
 
@@ -185,12 +193,9 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn buckets(&self) -> Result<Vec<BucketView>, Error> {
-        #[derive(serde::Deserialize)]
-        struct Buckets {
-            buckets: Vec<BucketView>,
-        }
         let answer = self.get("/buckets".to_owned()).await?;
-        Ok(answer.json::<Buckets>("the buckets")?.buckets)
+        let Buckets { buckets } = answer.json("the buckets")?;
+        Ok(buckets.into_iter().map(|bucket| bucket.settings).collect())
     }
 
     /// Makes a bucket, or changes its settings.
@@ -212,8 +217,8 @@ impl Admin {
         Ok(())
     }
 
-    async fn post(&self, target: &str, body: &serde_json::Value) -> Result<Answer, Error> {
-        let body = body.to_string().into_bytes();
+    async fn post(&self, target: &str, body: &impl Serialize) -> Result<Answer, Error> {
+        let body = serde_json::to_vec(body).unwrap_or_default();
         self.send(Method::POST, target.to_owned(), body).await
     }
 

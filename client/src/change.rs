@@ -1,9 +1,11 @@
 //! Changes of the ring and of buckets, as a node's admin listener takes and shows them.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// One change of the ring. Nodes are named by their names or ids.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = RingChange)]
 #[serde(tag = "change", rename_all = "lowercase")]
 pub enum Change {
     /// A node that asks to be taken in becomes a member.
@@ -52,7 +54,8 @@ pub enum Change {
 }
 
 /// `POST /ring/plan`: what changes would do.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Plan)]
 pub struct PlanView {
     /// Version of the configuration that the plan was made for; 0 in a running change.
     #[serde(default)]
@@ -67,7 +70,8 @@ pub struct PlanView {
 }
 
 /// What moves in the buckets of one number of replicas.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Layout)]
 pub struct LayoutView {
     /// Replicas of a key before.
     pub n_before: u8,
@@ -79,6 +83,7 @@ pub struct LayoutView {
     pub partitions_moving: u32,
     /// Partitions of which a majority of the owners is given up as dead: what only these had is lost.
     #[serde(default)]
+    #[schema(required)]
     pub partitions_majority_abandoned: u32,
     /// Replicas before.
     pub replicas_before: u32,
@@ -90,16 +95,18 @@ pub struct LayoutView {
     pub unavoidable: f64,
     /// The fullest node's replicas as a multiple of its fair share, before.
     #[serde(default)]
+    #[schema(required)]
     pub fullest_before: f64,
     /// The fullest node's replicas as a multiple of its fair share, after.
     #[serde(default)]
+    #[schema(required)]
     pub fullest_after: f64,
     /// Nodes before and after.
     pub nodes: Vec<NodePlanView>,
 }
 
 /// What a plan means for a node, in replicas.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodePlanView {
     /// Identity.
     pub id: String,
@@ -116,7 +123,8 @@ pub struct NodePlanView {
 }
 
 /// `GET /ring/change`: where the ring stands.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Change)]
 pub struct ChangeView {
     /// `idle`, `proposing`, `moving` or `switching`.
     pub phase: String,
@@ -130,15 +138,17 @@ pub struct ChangeView {
     /// Every member of both rings.
     pub nodes: Vec<ChangeNode>,
     /// What moves; `None` while nothing does.
+    #[schema(required)]
     pub plan: Option<PlanView>,
     /// How the last change ended.
+    #[schema(required)]
     pub last: Option<LastView>,
     /// Nodes that ask to be taken in.
     pub waiting: Vec<WaitingView>,
 }
 
 /// A member in a [`ChangeView`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChangeNode {
     /// Identity.
     pub id: String,
@@ -147,15 +157,17 @@ pub struct ChangeNode {
     /// `stays`, `joins`, `leaves` or `removed`.
     pub role: String,
     /// Milliseconds since it was heard of.
+    #[schema(required)]
     pub silent_ms: Option<u64>,
     /// Newest configuration that it is known to have.
     pub config_version: u64,
     /// How far it is.
+    #[schema(required)]
     pub progress: Option<ProgressView>,
 }
 
 /// How far a member is with a change.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProgressView {
     /// Everything that it gains is there, durably.
     pub covered: bool,
@@ -168,7 +180,7 @@ pub struct ProgressView {
 }
 
 /// How the last change ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LastView {
     /// The ring version of its joint phase.
     pub ring_version: u64,
@@ -177,7 +189,8 @@ pub struct LastView {
 }
 
 /// A node that asks to be taken in.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = WaitingNode)]
 pub struct WaitingView {
     /// Identity.
     pub id: String,
@@ -188,7 +201,7 @@ pub struct WaitingView {
 }
 
 /// What was decided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Decided {
     /// Version of the configuration.
     pub config_version: u64,
@@ -239,7 +252,7 @@ impl ChangeView {
 }
 
 /// A bucket with all of its settings.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BucketView {
     /// Name.
     pub name: String,
@@ -258,6 +271,7 @@ pub struct BucketView {
     /// Conflict mode.
     pub conflict: String,
     /// Time to live of values that name none.
+    #[schema(required)]
     pub ttl: Option<String>,
     /// `blocking`, `async` or `off`.
     pub read_repair: String,

@@ -24,6 +24,7 @@
 //! ```
 
 mod admin;
+pub mod api;
 mod batch;
 mod call;
 mod change;

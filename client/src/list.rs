@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::call::Repeat;
 use crate::client::{Client, found};
@@ -24,7 +25,7 @@ pub struct ListOptions {
 }
 
 /// A key in a list.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ListedKey {
     /// The key, as text or base64.
     pub key: String,
@@ -33,9 +34,11 @@ pub struct ListedKey {
     pub encoding: Option<String>,
     /// Version of the key.
     #[serde(default)]
+    #[schema(required)]
     pub etag: String,
     /// Length of the value in bytes.
     #[serde(default)]
+    #[schema(required)]
     pub size: u64,
     /// When it expires, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -51,12 +54,14 @@ impl ListedKey {
 }
 
 /// One page of a list.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Keys)]
 pub struct Page {
     /// Keys, each once over all pages.
     pub keys: Vec<ListedKey>,
     /// Where the next page begins; `None` on the last.
     #[serde(default)]
+    #[schema(required)]
     pub cursor: Option<String>,
 }
 

@@ -8,6 +8,7 @@ use torc_ring::{
     Bucket, BucketId, ClusterId, Config, ConfigError, ConfigVersion, Member, NodeId, OwnerTable,
     Ring, RingVersion,
 };
+use utoipa::ToSchema;
 
 use crate::text::Text;
 
@@ -44,7 +45,8 @@ pub struct RingView {
 }
 
 /// The owners of all partitions for one number of replicas.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = OwnerTable)]
 pub struct RingTable {
     /// Replicas of each key.
     pub n: u8,
@@ -53,7 +55,7 @@ pub struct RingTable {
 }
 
 /// A bucket, as far as the ring is concerned.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RingBucket {
     /// Name.
     pub name: String,
@@ -64,7 +66,8 @@ pub struct RingBucket {
 }
 
 /// A member of the ring.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Member)]
 pub struct RingMember {
     /// Identity, 16 hexadecimal digits.
     pub id: String,
@@ -76,6 +79,7 @@ pub struct RingMember {
     pub weight: u32,
     /// Share of all replicas, 0..=1.
     #[serde(default)]
+    #[schema(required)]
     pub share: f64,
     /// Peer listener, `host:port`.
     pub peer: String,
@@ -83,9 +87,11 @@ pub struct RingMember {
     pub http: String,
     /// Whether the node that answered believes it to be alive.
     #[serde(default)]
+    #[schema(required)]
     pub alive: bool,
-    /// `member`, `joining` or `leaving`.
+    /// `member`, `joining`, `leaving` or `recovering`.
     #[serde(default = "member")]
+    #[schema(required)]
     pub state: String,
 }
 
@@ -94,7 +100,7 @@ fn member() -> String {
 }
 
 /// `GET /ring/owners`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OwnersView {
     /// Bucket.
     pub bucket: String,
@@ -113,26 +119,31 @@ pub struct OwnersView {
     pub owners: Vec<Owner>,
     /// Who may stand in for dead owners, in order of preference.
     #[serde(default)]
+    #[schema(required)]
     pub stand_ins: Vec<Owner>,
 }
 
 /// A node in [`OwnersView`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Owner {
     /// Identity, 16 hexadecimal digits.
     pub id: String,
     /// Name for people.
+    #[schema(required)]
     pub name: Option<String>,
     /// Data listener, `host:port`.
+    #[schema(required)]
     pub http: Option<String>,
     /// Failure domain.
+    #[schema(required)]
     pub zone: Option<String>,
     /// Whether the node that answered believes it to be alive.
     pub alive: bool,
 }
 
 /// `GET /ring/verify`: what each owner holds of a key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Verified)]
 pub struct VerifyView {
     /// Bucket.
     pub bucket: String,
@@ -152,7 +163,8 @@ pub struct VerifyView {
 }
 
 /// What one owner holds, in a [`VerifyView`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Copy)]
 pub struct CopyView {
     /// The owner.
     #[serde(flatten)]
@@ -160,8 +172,10 @@ pub struct CopyView {
     /// `holds`, `nothing`, `silent`, or why it does not say.
     pub answer: String,
     /// Time and node of the write that it holds, a tombstone's too.
+    #[schema(required)]
     pub version: Option<String>,
     /// Hash of the content, 16 hexadecimal digits.
+    #[schema(required)]
     pub hash: Option<String>,
     /// Up to where it has collected what was deleted, in microseconds since 1970; `None` for nowhere.
     #[serde(default)]

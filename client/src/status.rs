@@ -2,40 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::{ClusterNode, ClusterView};
 use crate::change::ChangeView;
 use crate::ring::{RingView, Routes};
-
-/// `GET /cluster`, as far as the verdict needs it.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(crate) struct ClusterView {
-    pub(crate) seen_from: SeenFrom,
-    pub(crate) not_ready: Option<String>,
-    pub(crate) disk_full: bool,
-    pub(crate) clock_trusted: Option<bool>,
-    pub(crate) nodes: Vec<ClusterNode>,
-}
-
-/// The node that answered, which alone knows of its disk and its clock.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(crate) struct SeenFrom {
-    pub(crate) name: String,
-}
-
-/// A node in [`ClusterView`].
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(crate) struct ClusterNode {
-    pub(crate) id: String,
-    pub(crate) alive: Option<bool>,
-    pub(crate) hints_waiting: u64,
-    pub(crate) hint_bytes: u64,
-    pub(crate) requests_per_second: Option<u64>,
-    pub(crate) agreement_age_seconds: Option<u64>,
-    pub(crate) disk_bytes: Option<u64>,
-    pub(crate) disk_full: Option<bool>,
-}
 
 /// Whether the cluster does what it promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,13 +109,16 @@ impl Status {
             .members
             .iter()
             .map(|member| {
-                let seen = cluster.nodes.iter().find(|node| node.id == member.id);
+                let seen = cluster
+                    .nodes
+                    .iter()
+                    .find(|node| node.member.id == member.id);
                 NodeStatus {
                     name: member.name.clone(),
                     id: member.id.clone(),
                     zone: member.zone.clone(),
                     http: member.http.clone(),
-                    alive: seen.and_then(|node| node.alive).unwrap_or(member.alive),
+                    alive: seen.map_or(member.alive, |node| node.member.alive),
                     share: member.share,
                     hints_waiting: seen.map_or(0, |node| node.hints_waiting),
                     hint_bytes: seen.map_or(0, |node| node.hint_bytes),
@@ -198,7 +170,7 @@ impl Status {
         // What others have told is a few seconds old.
         let told = cluster.nodes.iter().filter_map(|told| {
             let mut living = nodes.iter().filter(|node| node.alive);
-            Some((&living.find(|node| node.id == told.id)?.name, told))
+            Some((&living.find(|node| node.id == told.member.id)?.name, told))
         });
         let told: Vec<(&String, &ClusterNode)> = told.collect();
         let others = told
@@ -376,7 +348,7 @@ mod tests {
     fn waiting_hints_and_too_few_nodes_are_named() {
         let cluster = ClusterView {
             nodes: vec![ClusterNode {
-                id: format!("{:016x}", 1),
+                member: view(2).members[0].clone(),
                 hints_waiting: 3,
                 ..ClusterNode::default()
             }],
@@ -390,8 +362,10 @@ mod tests {
 
     #[test]
     fn what_other_nodes_have_told_counts_while_they_live() {
+        let mut ring = view(3);
+        ring.members[2].alive = false;
         let node = |id: u64, age: u64| ClusterNode {
-            id: format!("{id:016x}"),
+            member: ring.members[id as usize - 1].clone(),
             agreement_age_seconds: Some(age),
             disk_full: Some(true),
             disk_bytes: Some(id),
@@ -401,8 +375,6 @@ mod tests {
             nodes: vec![node(2, 90), node(3, 700)],
             ..ClusterView::default()
         };
-        let mut ring = view(3);
-        ring.members[2].alive = false;
         let status = Status::judge(&ring, &cluster, None, Some(2.5));
         assert_eq!(status.agreement_age_seconds, Some(90.0));
         assert_eq!(status.nodes[1].disk_bytes, Some(2));

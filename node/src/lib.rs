@@ -2,23 +2,30 @@
 //!
 //! Nothing here decides anything about keys or membership; it moves bytes between the core, the network
 //! and the disk.
+//!
+//! Imports run one way: `http` uses `service`, which uses `side`, `runtime` and `transport`, in that order.
 
-mod cluster_task;
 pub mod config;
-pub mod config_update;
-pub mod gossip;
-pub mod handle;
+mod error;
 pub mod http;
-mod join;
-mod load;
 pub mod logs;
 pub mod metrics;
 pub mod node;
 pub mod pki;
-mod plans;
 mod quiet;
 mod room;
-mod shard_task;
+mod runtime;
+mod service;
 pub mod side;
-mod switchboard;
+mod status;
 pub mod transport;
+
+pub use self::service::config_update;
+pub use self::transport::gossip;
+
+/// The handle of a running node, and the status that it reports.
+pub mod handle {
+    pub use crate::runtime::{Parts, RuntimeHandle, Submission};
+    pub use crate::service::Handle;
+    pub use crate::status::{Agreement, Condition, NotReady, State, TransferProgress};
+}

@@ -11,7 +11,6 @@ mod series;
 mod side;
 mod text;
 
-use crate::transport::TransportMetrics;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,13 +20,16 @@ use torc_ring::{NodeId, ReadRepair};
 
 pub(crate) use self::process::process_text;
 pub use self::scrape::Scrape;
+pub(crate) use self::series::RouteCounts;
 pub use self::series::{Counter, Histogram, Tally};
 pub use self::side::CacheResult;
+pub(crate) use self::side::SideGauges;
 pub(crate) use self::text::prometheus;
 
 use self::series::{BATCH_BOUNDS, ByName, ByPeer, Gauge, HttpCounts, TIME_BOUNDS};
 
-/// A resource of the facade, as the label `route` has it.
+/// A `route` label for [`Metrics::on_http`]. The server takes its labels from its route table, so new routes need
+/// no variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)] // the label says it
 pub enum Route {
@@ -62,37 +64,6 @@ pub enum Route {
 }
 
 impl Route {
-    pub(crate) const ALL: [Self; 28] = [
-        Self::Key,
-        Self::Bucket,
-        Self::Batch,
-        Self::Compatible,
-        Self::CacheStats,
-        Self::Writes,
-        Self::Write,
-        Self::Page,
-        Self::HealthLive,
-        Self::HealthReady,
-        Self::Health,
-        Self::Metrics,
-        Self::Ring,
-        Self::RingOwners,
-        Self::RingVerify,
-        Self::Cluster,
-        Self::BucketInfo,
-        Self::Asset,
-        Self::Docs,
-        Self::DocsFile,
-        Self::OpenApi,
-        Self::Repair,
-        Self::Buckets,
-        Self::RingPlan,
-        Self::RingCommit,
-        Self::RingAbort,
-        Self::RingChange,
-        Self::None,
-    ];
-
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Key => "/kv/{bucket}/{key}",
@@ -280,7 +251,23 @@ impl Metrics {
         status: u16,
         took: Option<Duration>,
     ) {
-        self.http.add(route, method, status);
+        self.on_request(&self.route(route.label()), method, status, took);
+    }
+
+    /// Returns the counters of a route; keep them, because this takes a lock.
+    pub(crate) fn route(&self, label: &'static str) -> Arc<RouteCounts> {
+        self.http.of(label)
+    }
+
+    /// Counts a request as [`Self::on_http`] does.
+    pub(crate) fn on_request(
+        &self,
+        route: &RouteCounts,
+        method: &http::Method,
+        status: u16,
+        took: Option<Duration>,
+    ) {
+        route.add(method, status);
         if let Some(took) = took {
             self.http_seconds.observe(took.as_micros() as u64);
         }
@@ -388,27 +375,5 @@ impl Metrics {
             | Event::Progress { .. }
             | Event::Repaired { .. } => {}
         }
-    }
-}
-
-impl TransportMetrics for Metrics {
-    fn sent(&self, peer: Option<NodeId>, bytes: u64) {
-        self.on_peer_bytes(peer, Direction::Sent, bytes);
-    }
-
-    fn received(&self, peer: Option<NodeId>, bytes: u64) {
-        self.on_peer_bytes(peer, Direction::Received, bytes);
-    }
-
-    fn refused(&self, reason: &'static str) {
-        self.on_peer_refused(reason);
-    }
-
-    fn shed(&self, reason: &'static str, messages: u64) {
-        self.on_shed_count(reason, messages);
-    }
-
-    fn lost(&self, _peer: NodeId, messages: u64) {
-        self.on_shed_count("peer_link_lost", messages);
     }
 }

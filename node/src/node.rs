@@ -1,6 +1,5 @@
 //! Starts a node's parts in order, and stops them in order.
 
-mod error;
 mod files;
 mod options;
 mod restore;
@@ -26,18 +25,21 @@ use torc_ring::{ClusterId, Member, NodeId};
 use torc_storage::{Committer, Deliver, Observe, States, Store};
 use tracing::{info, warn};
 
-pub use self::error::NodeError;
 use self::restore::{restore, take_trees};
 use self::stop::{Stopping, tell_rest};
-use crate::cluster_task::{self, ClusterMail, ClusterOutlets, ClusterTools};
 use crate::config::{Settings, Start};
-use crate::handle::{Handle, Parts};
-use crate::join;
+pub use crate::error::NodeError;
 use crate::metrics::Metrics;
 use crate::pki;
-use crate::shard_task::{self, Inlets, Mail, Outlets, PEER_BATCHES_MAX, SUBMISSIONS_MAX, Tools};
+use crate::runtime::Parts;
+use crate::runtime::cluster_task::{self, ClusterMail, ClusterOutlets, ClusterTools};
+use crate::runtime::join;
+use crate::runtime::shard_task::{
+    self, Inlets, Mail, Outlets, PEER_BATCHES_MAX, SUBMISSIONS_MAX, Tools,
+};
+use crate::runtime::switchboard::{Routing, Switchboard};
+use crate::service::Handle;
 use crate::side::{self, changes};
-use crate::switchboard::{Routing, Switchboard};
 use crate::transport::{Transport, TransportSettings};
 
 /// Names of nodes that this one is cut off from, as they change: a fault that is played, for
@@ -80,7 +82,7 @@ pub async fn run(
         submissions,
     );
 
-    let (gossip_inbox, gossip_arrivals) = crate::gossip::inbox();
+    let (gossip_inbox, gossip_arrivals) = crate::transport::gossip::inbox();
     let switchboard = Switchboard {
         routing: Arc::clone(&routing),
         shards: inlets.clone(),
@@ -106,12 +108,13 @@ pub async fn run(
     let now = handle.now();
     let tools = |index: usize| Tools {
         index,
-        handle: handle.clone(),
+        handle: handle.runtime(),
         store: store.clone(),
         committer: committer.clone(),
         transport: transport.clone(),
         mail: inlets[index].mail.clone(),
         news: news.clone(),
+        outbox: handle.side().outbox.clone(),
     };
     // Without its floors and closes the node could take what all others have forgotten: it does not start.
     let floors = store.states(States::Floor)?;
@@ -142,7 +145,7 @@ pub async fn run(
     }
     let cluster = Cluster::new(persisted, of_cluster, now);
     let tools = ClusterTools {
-        handle: handle.clone(),
+        handle: handle.runtime(),
         store: store.clone(),
         committer,
         transport: transport.clone(),
@@ -203,7 +206,7 @@ pub async fn run(
 
 type Channels = (
     Vec<Inlets>,
-    Vec<mpsc::Sender<crate::handle::Submission>>,
+    Vec<mpsc::Sender<crate::runtime::Submission>>,
     Vec<Outlets>,
 );
 
@@ -511,7 +514,7 @@ fn begin(
                 transport.clone(),
                 addresses.clone(),
                 mail.clone(),
-                handle.clone(),
+                handle.runtime(),
             ));
         }
         Start::Resume | Start::Bootstrap => {}

@@ -25,12 +25,13 @@ use torc_ring::{Bucket, BucketId, Quorum};
 
 use super::admin::put_text;
 use super::body::{self, Body};
+use super::openapi::{Binary, params};
 use super::path::parse_bucket;
 use super::problem::{Access, Problem, Refused};
 use super::query::{self, KeyQuery};
 use super::{Call, keys, submit, tags};
-use crate::handle::Handle;
 use crate::room::{self, Room};
+use crate::service::Handle;
 
 const NDJSON: &str = "application/x-ndjson";
 const LINES_MAX: usize = 1_000;
@@ -75,6 +76,19 @@ enum Encoding {
     Base64,
 }
 
+/// Run many operations
+///
+/// Up to 1,000 lines such as `{"op":"put","key":"k","value":"v"}`; `op` may also be `get` or `delete`. Not a
+/// transaction. Clients that cannot send NDJSON may label the same bytes `application/octet-stream`, and get that type back.
+#[utoipa::path(post, path = "/kv/{bucket}/_batch", tag = "keys",
+    params(params::Deadline),
+    request_body(content((Binary = "application/octet-stream"), (String = "application/x-ndjson"))),
+    responses(
+        (status = 200, description = "One line for each operation, in order", content((Binary = "application/octet-stream"), (String = "application/x-ndjson"))),
+        (status = 404, description = "No such bucket"),
+        (status = 413, description = "Too many lines or bytes"),
+    ),
+)]
 pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
     let path = call.parts.uri.path();
     let raw = path
@@ -88,9 +102,14 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         .heads
         .content_type
         .and_then(|value| value.to_str().ok()?.split(';').next());
-    if !media.is_some_and(|media| media.trim().eq_ignore_ascii_case(NDJSON)) {
+    let is_sent =
+        |known: &&str| media.is_some_and(|media| media.trim().eq_ignore_ascii_case(known));
+    let Some(media) = [NDJSON, "application/octet-stream"]
+        .into_iter()
+        .find(is_sent)
+    else {
         return Err(Problem::media_type(NDJSON));
-    }
+    };
     let view = call.view_with(&name, &mut time).await?;
     let Some(&Bucket { id: bucket, n, .. }) = view.config.bucket(&name) else {
         return Err(Problem::no_bucket(&name));
@@ -120,7 +139,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     let mut response = Response::new(Body::stream(run(Arc::new(worker), planned)));
     response
         .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(NDJSON));
+        .insert(CONTENT_TYPE, HeaderValue::from_static(media));
     response
         .headers_mut()
         .insert(BATCH, HeaderValue::from_static("not-a-transaction"));

@@ -2,69 +2,70 @@
 //! Errors have that service's shape, `{"detail": …}`.
 
 use bytes::Bytes;
-use http::{Method, Response, StatusCode};
+use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use serde::Deserialize;
-use serde_json::json;
+use torc_client::api;
 use torc_protocol::client::{ClientOp, ClientReply, Value};
 use torc_protocol::record::{KEY_LEN_MAX, Kind, Record};
 use torc_ring::Quorum;
 use torc_ring::config::DEFAULT_BUCKET;
+use utoipa::ToSchema;
 
 use super::Call;
-use super::admin::put_text;
 use super::body::{self, Body};
-use super::health::json_response;
 use super::keys::Target;
 use super::problem::{Access, Problem, Refused};
 use super::query;
+use super::response::{json_response, json_status};
 use super::writes;
-use crate::handle::Handle;
+use crate::service::views;
 use crate::side::cache::CacheState;
 
 /// Room for the JSON around key and value, and for escapes in them.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 struct Envelope {
+    #[schema(value_type = Data)]
     data: Option<Data>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
+#[schema(as = Pair)]
 struct Data {
+    #[schema(value_type = String, min_length = 1)]
     key: Option<String>,
+    #[schema(value_type = String, min_length = 1)]
     value: Option<String>,
 }
 
-pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
-    match call.parts.method {
-        Method::PUT => put(call, body).await,
-        Method::GET | Method::HEAD => {
-            drop(body);
-            get(call).await
-        }
-        Method::DELETE => {
-            drop(body);
-            delete(call).await
-        }
-        _ => Err(Problem::method("GET, HEAD, PUT, DELETE")),
-    }
-}
-
-/// What the cache is like; without one its numbers are zero.
-pub(super) fn cache_stats(handle: &Handle) -> Response<Body> {
+/// Show statistics of the read cache
+#[utoipa::path(get, path = "/cache/stats", tag = "compatible",
+    responses((status = 200, description = "The statistics", body = api::CacheStats)),
+)]
+pub(super) fn cache_stats(call: &Call<'_>) -> Response<Body> {
+    let handle = call.handle();
     let state = handle.side().cache.as_ref().map(|cache| cache.state());
     let of = |figure: fn(&CacheState) -> u64| state.as_ref().map_or(0, figure);
-    json_response(&json!({
-        "keys_count": of(|state| state.keys),
-        "max_keys_limit": of(|state| state.keys_max),
-        "memory_used_bytes": of(|state| state.bytes),
-        "hits": of(|state| state.hits),
-        "misses": of(|state| state.misses),
-    }))
+    json_response(&api::CacheStats {
+        keys_count: of(|state| state.keys),
+        max_keys_limit: of(|state| state.keys_max),
+        memory_used_bytes: of(|state| state.bytes),
+        hits: of(|state| state.hits),
+        misses: of(|state| state.misses),
+    })
 }
 
-async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
+/// Store a value (legacy API)
+#[utoipa::path(put, path = "/kv", tag = "compatible",
+    request_body = Envelope,
+    responses(
+        (status = 200, description = "Stored", body = api::Detail),
+        (status = 202, description = "Queued, if a queue is configured", body = api::Detail),
+    ),
+)]
+pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
     query::for_each(call.parts.uri.query().unwrap_or(""), &[], |_, _| Ok(()))?;
     let limits = &call.handle().settings().limits;
     // A character of JSON may take six bytes to write one.
@@ -92,14 +93,36 @@ async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused>
     write(call, Bytes::from(key), Some(value), "stored").await
 }
 
-async fn get(call: &Call<'_>) -> Result<Response<Body>, Refused> {
+/// Read a value (legacy API)
+#[utoipa::path(get, path = "/kv", tag = "compatible",
+    params(("key" = String, Query, min_length = 1)),
+    responses(
+        (status = 200, description = "The value", body = api::LegacyRead),
+        (status = 404, description = "No such key"),
+    ),
+)]
+pub(super) async fn get(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let (record, cached) = find(call, key(call)?, true).await?;
-    let mut data = json!({"source": if cached { "cache" } else { "database" }});
-    put_text(&mut data, "value", &record.value_bytes());
-    Ok(json_response(&json!({ "data": data })))
+    let (value, encoding) = views::text(&record.value_bytes());
+    let source = if cached { "cache" } else { "database" }.to_owned();
+    let data = api::LegacyValue {
+        value,
+        encoding,
+        source,
+    };
+    Ok(json_response(&api::LegacyRead { data }))
 }
 
-async fn delete(call: &Call<'_>) -> Result<Response<Body>, Refused> {
+/// Delete a key (legacy API)
+#[utoipa::path(delete, path = "/kv", tag = "compatible",
+    params(("key" = String, Query, min_length = 1)),
+    responses(
+        (status = 200, description = "Deleted", body = api::Detail),
+        (status = 202, description = "Queued, if a queue is configured", body = api::Detail),
+        (status = 404, description = "No such key"),
+    ),
+)]
+pub(super) async fn delete(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let key = key(call)?;
     // The cache may be behind: a key that was just put has to be found.
     find(call, key.clone(), false).await?;
@@ -172,9 +195,12 @@ async fn write(
     if let Some(queue) = &call.handle().side().queue {
         let (at, time) = ((target.bucket, target.key), call.deadline(None)?);
         writes::accept(call, queue, at, (value, None, None), time).await?;
-        let mut response = json_response(&json!({"detail": "queued"}));
-        *response.status_mut() = StatusCode::ACCEPTED;
-        return Ok(response);
+        return Ok(json_status(
+            StatusCode::ACCEPTED,
+            &api::Detail {
+                detail: "queued".into(),
+            },
+        ));
     }
     let op = ClientOp::Put {
         key: target.key,
@@ -185,7 +211,9 @@ async fn write(
         context: None,
     };
     match call.submit(target.bucket, op, call.deadline(None)?).await {
-        ClientReply::Stored { .. } => Ok(json_response(&json!({ "detail": done }))),
+        ClientReply::Stored { .. } => Ok(json_response(&api::Detail {
+            detail: done.into(),
+        })),
         ClientReply::Failed(error) => {
             Err(Problem::client(error, Access::Write, call.handle().ready()))
         }

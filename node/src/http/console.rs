@@ -16,8 +16,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response};
 
 use super::body::Body;
 use super::problem::{Problem, Refused};
-use super::{Side, openapi};
-use crate::handle::Handle;
+use super::{Call, Side, openapi};
 
 const PAGE: &str = include_str!("../../assets/console.html");
 const DOCS: &str = include_str!("../../assets/docs.html");
@@ -61,16 +60,19 @@ const VALUE_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'"
 /// Which opener may reach into a window with the page: none of another origin.
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 
-/// `GET /`: the console.
-pub(super) fn page(handle: &Handle, side: Side) -> Response<Body> {
+/// The web console
+#[utoipa::path(get, path = "/", tag = "console",
+    responses((status = 200, description = "A page", body = String, content_type = "text/html")),
+)]
+pub(super) fn page(call: &Call<'_>) -> Response<Body> {
     // The name is checked to hold nothing that HTML would read otherwise.
-    let name = &handle.settings().name;
+    let name = &call.handle().settings().name;
     let name = if torc_ring::config::is_node_name(name) {
         name
     } else {
         ""
     };
-    let listener = match side {
+    let listener = match call.side {
         Side::Data => "data",
         Side::Admin => "admin",
     };
@@ -80,8 +82,12 @@ pub(super) fn page(handle: &Handle, side: Side) -> Response<Body> {
     document(HTML, Bytes::from(text), POLICY)
 }
 
-/// `GET /assets/{file}`.
-pub(super) fn asset(path: &str) -> Result<Response<Body>, Refused> {
+/// A file of the console
+#[utoipa::path(get, path = "/assets/{file}", tag = "console",
+    responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript"), (String = "image/svg+xml")))),
+)]
+pub(super) fn asset(call: &Call<'_>) -> Result<Response<Body>, Refused> {
+    let path = call.parts.uri.path();
     let name = path.strip_prefix("/assets/").unwrap_or_default();
     let found = ASSETS.iter().find(|(known, ..)| *known == name);
     let (_, media, text) = found.ok_or_else(|| Problem::no_route(path))?;
@@ -93,13 +99,20 @@ pub(super) fn asset(path: &str) -> Result<Response<Body>, Refused> {
     ))
 }
 
-/// `GET /docs`: the routes of this listener to read and to try.
+/// This document in Swagger UI
+#[utoipa::path(get, path = "/docs", tag = "console",
+    responses((status = 200, description = "A page", body = String, content_type = "text/html")),
+)]
 pub(super) fn docs() -> Response<Body> {
     document(HTML, Bytes::from_static(DOCS.as_bytes()), DOCS_POLICY)
 }
 
-/// `GET /docs/{file}`: Swagger UI, as its package has it.
-pub(super) fn docs_file(path: &str) -> Result<Response<Body>, Refused> {
+/// A file of Swagger UI
+#[utoipa::path(get, path = "/docs/{file}", tag = "console",
+    responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript")))),
+)]
+pub(super) fn docs_file(call: &Call<'_>) -> Result<Response<Body>, Refused> {
+    let path = call.parts.uri.path();
     let name = path.strip_prefix("/docs/").unwrap_or_default();
     let found = SWAGGER.iter().find(|(known, _)| *known == name);
     let &(_, media) = found.ok_or_else(|| Problem::no_route(path))?;
@@ -119,32 +132,39 @@ pub(super) fn docs_file(path: &str) -> Result<Response<Body>, Refused> {
     Ok(response)
 }
 
-/// `GET /openapi.json`: the routes of this listener, in OpenAPI 3.1.
-pub(super) fn openapi_json(side: Side) -> Result<Response<Body>, Refused> {
-    static DATA: OnceLock<Option<Bytes>> = OnceLock::new();
-    static ADMIN: OnceLock<Option<Bytes>> = OnceLock::new();
-    let once = match side {
-        Side::Data => &DATA,
-        Side::Admin => &ADMIN,
-    };
-    let text = once.get_or_init(|| openapi::document(side).to_json().ok().map(Bytes::from));
-    let text = text.clone().ok_or_else(Problem::internal)?;
-    Ok(document("application/json", text, VALUE_POLICY))
+/// This document
+#[utoipa::path(get, path = "/openapi.json", tag = "console",
+    responses((status = 200, description = "OpenAPI 3.1", body = Object, content_type = "application/json")),
+)]
+pub(super) fn openapi_json(call: &Call<'_>) -> Response<Body> {
+    static DOCUMENTS: [OnceLock<Bytes>; 2] = [OnceLock::new(), OnceLock::new()];
+    let render = || openapi::document(call.side).to_string().into();
+    let text = DOCUMENTS[call.side as usize].get_or_init(render);
+    document("application/json", text.clone(), VALUE_POLICY)
 }
 
-/// Keeps a browser from taking a value for a page of this node: somebody's HTML that was stored as a value
-/// would otherwise run with everything that the console may do. For requests that a browser makes to show
-/// something; programs are spared the bytes.
-pub(super) fn confine(accept: Option<&HeaderValue>, headers: &mut HeaderMap) {
-    const HTML: &[u8] = b"text/html";
-    let shows = accept.is_some_and(|accept| {
-        accept
-            .as_bytes()
-            .windows(HTML.len())
-            .any(|part| part.eq_ignore_ascii_case(HTML))
-    });
-    if shows {
-        harden(headers, VALUE_POLICY);
+/// Makes browsers revalidate stored data, and keeps stored HTML or SVG from running on the console's origin.
+///
+/// This must not depend on the request's headers: a browser may render what it cached for an earlier `fetch`.
+pub(super) fn confine(headers: &mut HeaderMap, has_content: bool) {
+    headers.insert(
+        CACHE_CONTROL,
+        const { HeaderValue::from_static("no-cache") },
+    );
+    if has_content {
+        headers.insert(
+            CONTENT_SECURITY_POLICY,
+            const { HeaderValue::from_static(VALUE_POLICY) },
+        );
+        headers.insert(
+            X_CONTENT_TYPE_OPTIONS,
+            const { HeaderValue::from_static("nosniff") },
+        );
+        // Links in a stored page must not reveal its key.
+        headers.insert(
+            REFERRER_POLICY,
+            const { HeaderValue::from_static("no-referrer") },
+        );
     }
 }
 

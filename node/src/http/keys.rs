@@ -9,6 +9,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::Incoming;
+use torc_client::api;
 use torc_protocol::client::{ClientOp, ClientReply, Value};
 use torc_protocol::record::{CONTENT_TYPE_MAX, Kind, Record};
 use torc_protocol::shard_io::View;
@@ -16,12 +17,14 @@ use torc_protocol::version::{Digest, Version};
 use torc_ring::{Bucket, BucketId, ConflictMode, Quorum};
 
 use super::body::{self, Body};
+use super::openapi::{Binary, params};
 use super::path::{KeyPathError, parse_key_path};
 use super::problem::{Access, Problem, Refused};
 use super::query::{self, KeyQuery};
 use super::range::{self, Asked};
+use super::response::Reply;
 use super::tags::{self, Known, Scope, Tags, Texts};
-use super::{Call, console, writes};
+use super::{Call, writes};
 
 const CONTEXT: HeaderName = HeaderName::from_static("x-torc-context");
 /// When the value's time is over, in milliseconds since 1970; not there for a value that stays.
@@ -78,16 +81,52 @@ pub(super) fn refuse_path(error: KeyPathError, path: &str) -> Refused {
     }
 }
 
-pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
+/// Read a value
+///
+/// With `wait` and `If-None-Match`, responds as soon as the key changes. The response has the stored `Content-Type`,
+/// `ETag`, `Last-Modified`, `X-Torc-Context` and, if the value expires, `X-Torc-Expires` in milliseconds since 1970.
+#[utoipa::path(get, path = "/kv/{bucket}/{key}", tag = "keys",
+    params(params::Read, params::ReadHeaders, params::Deadline),
+    responses(
+        (status = 200, description = "The value", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
+        (status = 206, description = "The requested range", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
+        (status = 304, description = "Unchanged"),
+        (status = 404, description = "No such key or bucket"),
+        (status = 416, description = "The range is outside the value"),
+        (status = 503, description = "No quorum in time"),
+    ),
+)]
+pub(super) async fn get(call: &Call<'_>) -> Reply {
+    let (target, query, time) = resolve(call, query::READ).await?;
+    read(call, &target, &query, time).await
+}
+
+/// Delete a key
+#[utoipa::path(delete, path = "/kv/{bucket}/{key}", tag = "keys",
+    params(params::Write, params::WriteHeaders, params::Deadline),
+    responses(
+        (status = 204, description = "Deleted, whether or not it existed"),
+        (status = 202, description = "Queued; `Location` names its status", body = api::QueuedWrite),
+        (status = 404, description = "No such bucket"),
+        (status = 503, description = "No quorum in time; `outcome` says whether the write may still take effect"),
+        (status = 507, description = "A disk is full"),
+    ),
+)]
+pub(super) async fn delete(call: &Call<'_>) -> Reply {
+    let (target, query, time) = resolve(call, query::DELETE).await?;
+    refuse_conditions(call, &target)?;
+    let context = context(call, &target)?;
+    store(call, &target, None, &query, (time, context)).await
+}
+
+/// Parses the path and the `known` query parameters; also returns the time left for the request.
+async fn resolve(
+    call: &Call<'_>,
+    known: &'static [&'static str],
+) -> Result<(Target, KeyQuery, Duration), Refused> {
     let raw = call.parts.uri.path();
     let path = parse_key_path(raw.as_bytes()).map_err(|error| refuse_path(error, raw))?;
     let method = &call.parts.method;
-    let known = match *method {
-        Method::GET | Method::HEAD => query::READ,
-        Method::PUT => query::PUT,
-        Method::DELETE => query::DELETE,
-        _ => return Err(Problem::method("GET, HEAD, PUT, DELETE")),
-    };
     let query = KeyQuery::parse(call.parts.uri.query(), known)?;
     let mut time = call.deadline(query.deadline)?;
     let target = Target::new(
@@ -103,20 +142,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         };
         return Err(Problem::quorum_too_large(name, given, target.n));
     }
-    match *method {
-        Method::PUT => put(call, target, &query, time, body).await,
-        // What nobody reads is not to be kept for as long as the answer takes.
-        Method::GET | Method::HEAD => {
-            drop(body);
-            read(call, &target, &query, time).await
-        }
-        _ => {
-            drop(body);
-            refuse_conditions(call, &target)?;
-            let context = context(call, &target)?;
-            store(call, &target, None, &query, (time, context)).await
-        }
-    }
+    Ok((target, query, time))
 }
 
 async fn read(
@@ -227,7 +253,7 @@ fn found(
         Asked::Unsatisfiable => return Err(Problem::range(len)),
     };
     let mut texts = Texts::new();
-    let mut headers = HeaderMap::with_capacity(8);
+    let mut headers = HeaderMap::with_capacity(12);
     headers.insert(CONTENT_TYPE, content_type(record));
     stamp(&mut headers, &target.scope(call), &digest);
     headers.insert(LAST_MODIFIED, texts.date(minted));
@@ -235,7 +261,6 @@ fn found(
     if let Some(expiry) = record.expiry() {
         headers.insert(EXPIRES, texts.number(expiry / 1_000));
     }
-    console::confine(call.heads.accept, &mut headers);
     if let Some((first, last)) = content_range {
         headers.insert(CONTENT_RANGE, texts.content_range(first, last, len));
     }
@@ -296,13 +321,23 @@ fn stamped(
     response
 }
 
-async fn put(
-    call: &Call<'_>,
-    target: Target,
-    query: &KeyQuery,
-    time: Duration,
-    body: Incoming,
-) -> Result<Response<Body>, Refused> {
+/// Store a value
+///
+/// The response has `ETag`, `X-Torc-Context`, and `X-Torc-Superseded: true` if a newer version already existed.
+#[utoipa::path(put, path = "/kv/{bucket}/{key}", tag = "keys",
+    params(params::Write, params::Ttl, params::WriteHeaders, params::Deadline),
+    request_body(content = Binary, content_type = "application/octet-stream", description = "Any `Content-Type` is accepted and kept"),
+    responses(
+        (status = 204, description = "Stored"),
+        (status = 202, description = "Queued; `Location` names its status", body = api::QueuedWrite),
+        (status = 404, description = "No such bucket"),
+        (status = 413, description = "The value exceeds `limit` bytes"),
+        (status = 503, description = "No quorum in time; `outcome` says whether the write may still take effect"),
+        (status = 507, description = "A disk is full"),
+    ),
+)]
+pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
+    let (target, query, time) = resolve(call, query::PUT).await?;
     refuse_conditions(call, &target)?;
     if call.heads.content_range.is_some() {
         return Err(Problem::partial_put());
@@ -331,7 +366,7 @@ async fn put(
         content_type,
         ttl_ms,
     };
-    store(call, &target, Some(value), query, (time, context)).await
+    store(call, &target, Some(value), &query, (time, context)).await
 }
 
 /// The deadline runs from here on: what it takes to send a large value has a limit of its own.

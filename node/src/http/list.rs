@@ -14,8 +14,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Method, Response};
-use serde_json::{Value, json};
+use http::{HeaderValue, Response};
+use serde_json::json;
+use torc_client::Page;
 use torc_protocol::client::{ClientOp, ClientReply, ListedKey};
 use torc_protocol::message::Cursor;
 use torc_protocol::record::KEY_LEN_MAX;
@@ -23,14 +24,14 @@ use torc_protocol::shard_io::View;
 use torc_protocol::wire::Blob;
 use torc_ring::{BucketId, PartitionId, Token};
 
-use super::admin::put_text;
 use super::body::Body;
-use super::health::json_response;
+use super::openapi::params;
 use super::path::parse_bucket;
 use super::problem::{Access, Problem, Refused};
+use super::response::json_response;
 use super::{Call, keys, query, request, submit, tags};
-use crate::handle::Handle;
 use crate::room::Share;
+use crate::service::{Handle, views};
 
 const PARAMETERS: &[&str] = &["prefix", "limit", "cursor", "deadline"];
 const MEDIA: [&str; 2] = ["application/json", "application/x-ndjson"];
@@ -47,13 +48,20 @@ const CHUNK: usize = 256;
 /// About the bytes of a key and what is told of it.
 const ENTRY_BYTES: usize = 256;
 
+/// List keys
+///
+/// Each key once, in hash order. A cursor survives ring changes. `Accept: application/x-ndjson` streams one key a line.
+#[utoipa::path(get, path = "/kv/{bucket}", tag = "keys",
+    params(params::List, params::Deadline),
+    responses(
+        (status = 200, description = "Keys", content((Page = "application/json"), (String = "application/x-ndjson"))),
+        (status = 404, description = "No such bucket"),
+    ),
+)]
 pub(super) async fn serve(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let path = call.parts.uri.path();
     let raw = path.strip_prefix("/kv/").unwrap_or_default();
     let name = parse_bucket(raw.as_bytes()).map_err(|error| keys::refuse_path(error, path))?;
-    if !matches!(call.parts.method, Method::GET | Method::HEAD) {
-        return Err(Problem::method("GET, HEAD"));
-    }
     let asked = Asked::parse(call.parts.uri.query().unwrap_or(""))?;
     let media = request::accepts(call.heads.accept, &MEDIA)
         .ok_or_else(|| Problem::not_acceptable("application/json, application/x-ndjson"))?;
@@ -94,10 +102,10 @@ pub(super) async fn serve(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let mut walk = Walk::new(source, view, after, limit);
     let mut listed = Vec::new();
     let cursor = page(&mut walk, &mut listed, limit, time).await?;
-    let answer = json_response(&json!({
-        "keys": listed.iter().map(entry).collect::<Vec<_>>(),
-        "cursor": cursor.map(|at| cursor_text(bucket, &at)),
-    }));
+    let answer = json_response(&Page {
+        keys: listed.iter().map(entry).collect(),
+        cursor: cursor.map(|at| cursor_text(bucket, &at)),
+    });
     drop(share);
     Ok(answer)
 }
@@ -174,7 +182,7 @@ fn lines(
         }
         let take = state.pending.len().min(CHUNK).min(state.left);
         for key in state.pending.drain(..take) {
-            chunk.push_str(&entry(&key).to_string());
+            chunk.push_str(&json!(entry(&key)).to_string());
             chunk.push('\n');
             state.last = Some(state.walk.place(&key));
         }
@@ -200,13 +208,15 @@ fn lines(
     })
 }
 
-fn entry(key: &ListedKey) -> Value {
-    let mut value = json!({ "size": key.value_len, "etag": tags::etag_text(&key.digest) });
-    put_text(&mut value, "key", &key.key);
-    if let Some(expiry) = key.expiry {
-        value["expires_ms"] = json!(expiry / 1_000);
+fn entry(listed: &ListedKey) -> torc_client::ListedKey {
+    let (key, encoding) = views::text(&listed.key);
+    torc_client::ListedKey {
+        key,
+        encoding,
+        etag: tags::etag_text(&listed.digest),
+        size: listed.value_len,
+        expires_ms: listed.expiry.map(|expiry| expiry / 1_000),
     }
-    value
 }
 
 /// What the query asks for.

@@ -23,12 +23,14 @@ mod problem;
 mod query;
 mod range;
 mod request;
+mod response;
+mod route;
 mod router;
+mod routes;
 mod server;
 mod tags;
 #[cfg(test)]
 mod tests;
-mod verify;
 mod writes;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -43,15 +45,18 @@ use torc_protocol::queued::QueueKey;
 use torc_protocol::shard_io::View;
 use torc_ring::BucketId;
 
-pub use self::server::{BoundAddresses, HttpError, Listeners, Servers};
+pub use self::server::{BoundAddresses, Listeners, Servers};
+pub use crate::error::HttpError;
 
 use self::conn::Conn;
 use self::problem::{Problem, Refused};
 use self::request::{Heads, Ids};
-use crate::handle::{Handle, NotReady};
+use self::route::RouteTable;
 use crate::metrics::Shed;
 use crate::quiet::Quiet;
 use crate::room::Room;
+use crate::service::Handle;
+use crate::status::NotReady;
 
 /// Which of the two listeners a request came in at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +72,7 @@ const WARNINGS_A_SECOND: u64 = 10;
 #[derive(Debug)]
 struct Facade {
     handle: Handle,
+    routes: RouteTable,
     ids: Ids,
     in_flight: AtomicUsize,
     watches: AtomicUsize,
@@ -87,6 +93,7 @@ impl Facade {
         let room = limits.bodies.max(greatest);
         Self {
             room: Room::new(room),
+            routes: RouteTable::new(&routes::ROUTES, handle.metrics()),
             handle,
             ids: Ids::new(),
             in_flight: AtomicUsize::new(0),
@@ -262,13 +269,18 @@ impl Call<'_> {
         op: ClientOp,
         time: Duration,
     ) -> (ClientReply, bool) {
-        let request = ClientRequest {
+        self.handle()
+            .submit_to_cache(self.request(bucket, op, time))
+            .await
+    }
+
+    fn request(&self, bucket: BucketId, op: ClientOp, time: Duration) -> ClientRequest {
+        ClientRequest {
             deadline: self.handle().now().mono.plus(time.as_micros() as u64),
             trace: self.trace.clone(),
             bucket,
             op,
-        };
-        self.handle().submit_to_cache(request).await
+        }
     }
 
     /// Has the core do it within `time` from now.

@@ -1,291 +1,132 @@
-//! The OpenAPI 3.1 document of each listener, made from the table of [`operations`].
-//!
-//! A test compares the table with the router, in both directions: what is served is documented, and what
-//! is documented is served. Every `GET` may be asked as `HEAD` too, which is said once and not with each.
+//! The OpenAPI 3.1 document of each listener, assembled from what utoipa derives for its routes.
 
-mod operations;
-mod parts;
-mod shapes;
+pub(super) mod params;
 
-use serde_json::json;
-use utoipa::openapi::content::ContentBuilder;
-use utoipa::openapi::path::{
-    HttpMethod, OperationBuilder, Parameter, ParameterBuilder, ParameterIn, PathItem, PathsBuilder,
-};
-use utoipa::openapi::request_body::RequestBodyBuilder;
-use utoipa::openapi::schema::{
-    AdditionalProperties, ArrayBuilder, ComponentsBuilder, ObjectBuilder, Schema, SchemaFormat,
-    SchemaType, Type,
-};
-use utoipa::openapi::tag::TagBuilder;
-use utoipa::openapi::{
-    InfoBuilder, KnownFormat, License, OpenApi, OpenApiBuilder, Ref, RefOr, Required,
-    ResponseBuilder, ServerBuilder,
-};
+use serde_json::{Map, Value, json};
+use utoipa::{PartialSchema, ToSchema};
 
 use super::Side;
 use super::problem::PROBLEM_JSON;
-use crate::metrics::Route;
+use super::route::Route;
+use super::routes::ROUTES;
 
-pub(super) use self::operations::OPERATIONS;
+const SCHEMAS: &str = "#/components/schemas/";
 
-const JSON: &str = "application/json";
+/// Arbitrary bytes.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+pub(super) struct Binary(#[allow(dead_code, reason = "only its schema is used")] Vec<u8>);
 
-/// One method of one route, as the document tells of it.
-pub(super) struct Operation {
-    pub(super) route: Route,
-    pub(super) method: &'static str,
-    pub(super) sides: &'static [Side],
-    tag: &'static str,
-    summary: &'static str,
-    /// Empty where the summary says it all.
-    more: &'static str,
-    parameters: &'static [Given],
-    body: Option<Sent>,
-    answers: &'static [Answer],
+/// An error (RFC 9457). Some types have further members.
+#[derive(ToSchema)]
+#[allow(dead_code, reason = "only its schema is used")]
+struct Problem {
+    /// `urn:torc:problem:` and the kind of error.
+    r#type: String,
+    title: String,
+    status: u16,
+    /// What failed and what to do.
+    detail: String,
+    /// For a failed write: `not-written`, or `unknown` if it may still take effect.
+    outcome: Option<String>,
+    required: Option<u64>,
+    received: Option<u64>,
+    /// The exceeded limit: a number or a duration.
+    limit: Option<Value>,
 }
 
-/// A parameter.
-struct Given {
-    name: &'static str,
-    place: Place,
-    kind: Kind,
-    text: &'static str,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    Path,
-    Query,
-    /// In the query, and not to be left out.
-    Needed,
-    Header,
-}
-
-/// What a value looks like.
-#[derive(Clone, Copy)]
-enum Kind {
-    Text,
-    Whole,
-    Number,
-    Flag,
-    Object,
-    /// Text, or null.
-    MaybeText,
-    /// A whole number, or null.
-    MaybeWhole,
-    /// An object, or null.
-    MaybeObject,
-    /// One of these words.
-    Word(&'static [&'static str]),
-    /// Another shape, by name.
-    Shape(&'static str),
-    /// A list of it.
-    Shapes(&'static str),
-    /// A time with a unit.
-    Time,
-    /// Any bytes.
-    Bytes,
-}
-
-/// A request's body.
-struct Sent {
-    media: &'static str,
-    kind: Kind,
-    text: &'static str,
-}
-
-struct Answer {
-    status: &'static str,
-    text: &'static str,
-    media: &'static str,
-    kind: Kind,
-}
-
-/// A named schema.
-struct Shape {
-    name: &'static str,
-    text: &'static str,
-    fields: &'static [Field],
-}
-
-struct Field {
-    name: &'static str,
-    kind: Kind,
-    text: &'static str,
-    /// Always there.
-    always: bool,
-}
-
-/// The document of one listener.
-pub(super) fn document(side: Side) -> OpenApi {
-    let mut paths = PathsBuilder::new();
-    for operation in OPERATIONS.iter().filter(|o| o.sides.contains(&side)) {
-        let item = PathItem::new(method(operation.method), built(operation));
-        paths = paths.path(operation.route.label(), item);
+pub(super) fn document(side: Side) -> Value {
+    let mut paths = json!({});
+    let mut schemas = Map::from_iter([("Problem".to_owned(), json!(Problem::schema()))]);
+    for route in ROUTES.iter().filter(|route| route.is_on(side)) {
+        paths[&route.template][route.method.as_str().to_lowercase()] = operation(route);
+        schemas.extend(route.schemas.as_object().cloned().unwrap_or_default());
     }
-    let mut components = ComponentsBuilder::new();
-    for shape in shapes::SHAPES {
-        components = components.schema(shape.name, shape_schema(shape));
-    }
-    let (listener, other) = match side {
-        Side::Data => ("data", "The admin listener has a document of its own."),
-        Side::Admin => ("admin", "The data listener has a document of its own."),
+    let schemas: Map<_, _> = schemas
+        .iter()
+        .map(|(name, schema)| (name.clone(), flatten(schema, &schemas)))
+        .collect();
+    let listener = match side {
+        Side::Data => "data",
+        Side::Admin => "admin",
     };
-    let about = format!(
-        "The {listener} listener of a torc node. Any node can be asked for any key. {other} Every `GET` may be \
-         asked as `HEAD`. Errors are `application/problem+json` (RFC 9457), but in the routes that are \
-         compatible with the older service."
-    );
-    let mut license = License::new("Apache-2.0");
-    license.identifier = Some("Apache-2.0".to_owned());
-    let info = InfoBuilder::new()
-        .title(format!("torc: {listener}"))
-        .version(env!("CARGO_PKG_VERSION"))
-        .description(Some(about))
-        .license(Some(license));
-    let tags = operations::TAGS.iter().filter(|(tag, _)| {
-        let mut on_side = OPERATIONS.iter().filter(|o| o.sides.contains(&side));
-        on_side.any(|o| o.tag == *tag)
-    });
-    let tags = tags.map(|(name, text)| {
-        let tag = TagBuilder::new().name(*name).description(Some(*text));
-        tag.build()
-    });
-    OpenApiBuilder::new()
-        .info(info.build())
-        .servers(Some([ServerBuilder::new().url("/").build()]))
-        .tags(Some(tags))
-        .paths(paths)
-        .components(Some(components.build()))
-        .build()
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": format!("torc: {listener}"),
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "The data and admin listeners each serve their own document. Any node serves any key. \
+                            Every `GET` route also serves `HEAD`.",
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "servers": [{"url": "/"}],
+        "paths": paths,
+        "components": {"schemas": schemas},
+    })
 }
 
-fn method(name: &str) -> HttpMethod {
-    match name {
-        "GET" => HttpMethod::Get,
-        "PUT" => HttpMethod::Put,
-        "POST" => HttpMethod::Post,
-        "DELETE" => HttpMethod::Delete,
-        other => unreachable!("the table has no {other}"),
-    }
-}
+/// Adds what all operations share: an id, the path parameters and the error bodies.
+fn operation(route: &Route) -> Value {
+    let mut operation = route.operation.clone();
+    let id = format!("{} {}", route.method, route.template);
+    operation["operationId"] = id.replace(|c: char| !c.is_ascii_alphanumeric(), "_").into();
 
-fn built(operation: &Operation) -> OperationBuilder {
-    let id = format!("{} {}", operation.method, operation.route.label());
-    let id = id.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-    let mut built = OperationBuilder::new()
-        .tag(operation.tag)
-        .operation_id(Some(id))
-        .summary(Some(operation.summary));
-    if !operation.more.is_empty() {
-        built = built.description(Some(operation.more));
+    let names = route.template.split(['{', '}']).skip(1).step_by(2);
+    let declared = route.operation["parameters"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let others = declared
+        .filter(|parameter| parameter["in"] != "path")
+        .cloned();
+    operation["parameters"] = names.map(path_parameter).chain(others).collect();
+
+    let body = |name: &str| json!({"schema": {"$ref": format!("{SCHEMAS}{name}")}});
+    let mut error = json!({PROBLEM_JSON: body("Problem")});
+    if route.is_legacy() {
+        error["application/json"] = body("Detail");
     }
-    for given in operation.parameters {
-        built = built.parameter(parameter(given));
-    }
-    if let Some(sent) = &operation.body {
-        let content = ContentBuilder::new().schema(Some(schema(sent.kind, "")));
-        let body = RequestBodyBuilder::new()
-            .description(Some(sent.text))
-            .required(Some(Required::True))
-            .content(sent.media, content.build());
-        built = built.request_body(Some(body.build()));
-    }
-    for answer in operation.answers {
-        let mut response = ResponseBuilder::new().description(answer.text);
-        if !answer.media.is_empty() {
-            let content = ContentBuilder::new().schema(Some(schema(answer.kind, "")));
-            response = response.content(answer.media, content.build());
+    let responses = &mut operation["responses"];
+    responses["default"] = json!({"description": "Any other error"});
+    for (status, response) in responses.as_object_mut().into_iter().flatten() {
+        if !status.starts_with(['2', '3']) && response.get("content").is_none() {
+            response["content"] = error.clone();
         }
-        built = built.response(answer.status, response.build());
     }
-    built
+    operation
 }
 
-fn parameter(given: &Given) -> Parameter {
-    let (place, required) = match given.place {
-        Place::Path => (ParameterIn::Path, Required::True),
-        Place::Needed => (ParameterIn::Query, Required::True),
-        Place::Query => (ParameterIn::Query, Required::False),
-        Place::Header => (ParameterIn::Header, Required::False),
+fn path_parameter(name: &str) -> Value {
+    let schema = match name {
+        "bucket" => {
+            json!({"type": "string", "pattern": "^[a-z0-9_-]{1,64}$", "examples": ["default"]})
+        }
+        "key" => json!({"type": "string", "minLength": 1, "maxLength": 1024}),
+        _ => json!({"type": "string", "minLength": 1}),
     };
-    ParameterBuilder::new()
-        .name(given.name)
-        .parameter_in(place)
-        .required(required)
-        .description(Some(given.text))
-        .schema(Some(schema(given.kind, "")))
-        .build()
+    json!({"name": name, "in": "path", "required": true, "schema": schema})
 }
 
-fn shape_schema(shape: &Shape) -> RefOr<Schema> {
-    let mut object = ObjectBuilder::new()
-        .description(Some(shape.text))
-        .additional_properties(Some(AdditionalProperties::FreeForm(true)));
-    for field in shape.fields {
-        object = object.property(field.name, schema(field.kind, field.text));
-        if field.always {
-            object = object.required(field.name);
-        }
-    }
-    object.build().into()
-}
-
-fn schema(kind: Kind, text: &str) -> RefOr<Schema> {
-    let plain = |kind: Type| ObjectBuilder::new().schema_type(SchemaType::new(kind));
-    let reference = |name: &str| Ref::from_schema_name(name);
-    let object = match kind {
-        Kind::Shape(name) => return reference(name).into(),
-        Kind::Shapes(name) => {
-            let list = ArrayBuilder::new().items(reference(name));
-            return list.description(described(text)).build().into();
-        }
-        Kind::Text => plain(Type::String),
-        Kind::MaybeText => {
-            ObjectBuilder::new().schema_type(SchemaType::from_iter([Type::String, Type::Null]))
-        }
-        Kind::Whole => plain(Type::Integer),
-        Kind::MaybeWhole => {
-            ObjectBuilder::new().schema_type(SchemaType::from_iter([Type::Integer, Type::Null]))
-        }
-        Kind::Number => plain(Type::Number),
-        Kind::Flag => plain(Type::Boolean),
-        Kind::Object => {
-            plain(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)))
-        }
-        Kind::MaybeObject => ObjectBuilder::new()
-            .schema_type(SchemaType::from_iter([Type::Object, Type::Null]))
-            .additional_properties(Some(AdditionalProperties::FreeForm(true))),
-        Kind::Word(words) => plain(Type::String).enum_values(Some(words.iter().copied())),
-        Kind::Time => plain(Type::String)
-            .pattern(Some("^[0-9]+(ms|s|m|h|d)$"))
-            .examples([json!("30s")]),
-        Kind::Bytes => {
-            plain(Type::String).format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)))
-        }
+/// Turns the `allOf` that `#[serde(flatten)]` produces into one object, so that generated clients get one class.
+fn flatten(schema: &Value, schemas: &Map<String, Value>) -> Value {
+    let Some(parts) = schema["allOf"].as_array() else {
+        return schema.clone();
     };
-    object.description(described(text)).build().into()
-}
-
-fn described(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
-/// Answers that every route may give.
-const fn problem(status: &'static str, text: &'static str) -> Answer {
-    Answer {
-        status,
-        text,
-        media: PROBLEM_JSON,
-        kind: Kind::Shape("Problem"),
+    let (mut properties, mut required) = (Map::new(), Vec::new());
+    for part in parts {
+        let name = part["$ref"]
+            .as_str()
+            .and_then(|to| to.strip_prefix(SCHEMAS));
+        let part = flatten(
+            name.and_then(|name| schemas.get(name)).unwrap_or(part),
+            schemas,
+        );
+        let Some(fields) = part["properties"].as_object() else {
+            return schema.clone();
+        };
+        properties.extend(fields.clone());
+        required.extend(part["required"].as_array().cloned().unwrap_or_default());
     }
-}
-
-/// Fields that the document says are always in a shape.
-#[cfg(test)]
-pub(super) fn always(shape: &str) -> Vec<&'static str> {
-    let shape = shapes::SHAPES.iter().find(|s| s.name == shape);
-    let fields = shape.map_or(&[][..], |shape| shape.fields);
-    fields.iter().filter(|f| f.always).map(|f| f.name).collect()
+    let description = schema["description"].as_str().unwrap_or_default();
+    json!({"type": "object", "description": description, "properties": properties, "required": required})
 }

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use torc_protocol::client::ClientError;
 
 use super::body::Body;
-use crate::handle::NotReady;
+use crate::status::NotReady;
 
 /// Media type of the documents.
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
@@ -36,7 +36,7 @@ pub(super) struct Problem {
     title: &'static str,
     pub(super) detail: Cow<'static, str>,
     members: Vec<(&'static str, Value)>,
-    allow: Option<&'static str>,
+    allow: Option<HeaderValue>,
     content_range: Option<u64>,
     retry_after: Option<u32>,
     /// The connection cannot go on: unread bytes of this request may be on their way.
@@ -228,8 +228,8 @@ impl Problem {
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
-        if let Some(allow) = self.allow {
-            headers.insert(ALLOW, HeaderValue::from_static(allow));
+        if let Some(allow) = &self.allow {
+            headers.insert(ALLOW, allow.clone());
         }
         if let Some(seconds) = self.retry_after {
             headers.insert(RETRY_AFTER, HeaderValue::from(seconds));

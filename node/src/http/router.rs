@@ -1,7 +1,4 @@
 //! From request to resource, and what every answer has in common: request id, metrics, log line.
-//!
-//! Routes are matched on the raw path, without a routing table: there are few of them, and keys are bytes
-//! that a router of text would have to refuse.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,66 +13,19 @@ use hyper::body::Incoming;
 use super::body::Body;
 use super::problem::{Problem, Refused, TARGET_MAX};
 use super::request::Heads;
-use super::{
-    Call, Guard, Side, admin, batch, compat, console, health, keys, list, operate, verify, writes,
-};
-use crate::metrics::Route;
+use super::route::Resource;
+use super::{Call, Guard, Side, console};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// A request that takes longer is worth a line in the log.
 const SLOW: Duration = Duration::from_secs(1);
-
-/// The resource of a path.
-pub(super) fn route(side: Side, path: &str, method: &Method) -> Route {
-    match path {
-        "/" => return Route::Page,
-        "/health" => return Route::Health,
-        "/health/live" => return Route::HealthLive,
-        "/health/ready" => return Route::HealthReady,
-        "/ring" => return Route::Ring,
-        "/docs" => return Route::Docs,
-        "/openapi.json" => return Route::OpenApi,
-        _ if path.starts_with("/assets/") => return Route::Asset,
-        _ if path.starts_with("/docs/") => return Route::DocsFile,
-        _ => {}
-    }
-    match side {
-        Side::Data => match path.strip_prefix("/kv") {
-            Some("") => Route::Compatible,
-            Some(rest) => match rest.strip_prefix('/').map(|rest| rest.split_once('/')) {
-                Some(Some((_, "_batch"))) if *method == Method::POST => Route::Batch,
-                Some(Some(_)) => Route::Key,
-                Some(None) => Route::Bucket,
-                None => Route::None,
-            },
-            None if path == "/cache/stats" => Route::CacheStats,
-            None if path == "/writes" => Route::Writes,
-            None if path.starts_with("/writes/") => Route::Write,
-            None => Route::None,
-        },
-        Side::Admin => match path {
-            "/metrics" => Route::Metrics,
-            "/ring/owners" => Route::RingOwners,
-            "/ring/verify" => Route::RingVerify,
-            "/cluster" => Route::Cluster,
-            "/repair" => Route::Repair,
-            "/ring/plan" => Route::RingPlan,
-            "/ring/commit" => Route::RingCommit,
-            "/ring/abort" => Route::RingAbort,
-            "/ring/change" => Route::RingChange,
-            "/buckets" => Route::Buckets,
-            _ if path.starts_with("/buckets/") => Route::BucketInfo,
-            _ => Route::None,
-        },
-    }
-}
 
 /// Answers one request; never fails, for every failure has a document.
 pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) -> Response<Body> {
     let started = Instant::now();
     let facade = Arc::clone(&guard.facade);
     let (parts, body) = request.into_parts();
-    let route = route(side, parts.uri.path(), &parts.method);
+    let resource = facade.routes.find(side, parts.uri.path(), &parts.method);
     let heads = Heads::scan(&parts.headers);
     let trace = facade.ids.of(&heads);
     let call = Call {
@@ -86,15 +36,21 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
         heads,
         trace: trace.clone(),
     };
-    let done = dispatch(&call, route, body).await;
+    let done = dispatch(&call, resource, body).await;
     let mut response = match done.and_then(|response| within(&guard, response)) {
         Ok(response) => response,
-        Err(refused) if is_compatible(route) => refused.into_compatible_response(),
+        Err(refused) if resource.is_some_and(|found| found.routes[0].is_legacy()) => {
+            refused.into_compatible_response()
+        }
         Err(refused) => {
             tracing::debug!(request_id = %Text(&trace), kind = refused.kind, detail = %refused.detail, "request refused");
             refused.into_response()
         }
     };
+    if resource.is_some_and(|found| found.routes[0].touches_keys()) {
+        let has_content = response.status() != StatusCode::NO_CONTENT;
+        console::confine(response.headers_mut(), has_content);
+    }
     if parts.method == Method::HEAD {
         response = without_body(response);
     }
@@ -104,8 +60,8 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
     let took = started.elapsed();
     let status = response.status();
     let watching = guard.watching.load(Ordering::Relaxed);
-    facade.handle.metrics().on_http(
-        route,
+    facade.handle.metrics().on_request(
+        resource.map_or(&facade.routes.unmatched, |found| &found.counts),
         &parts.method,
         status.as_u16(),
         (!watching).then_some(took),
@@ -123,13 +79,9 @@ fn within(guard: &Guard, response: Response<Body>) -> Result<Response<Body>, Ref
     Ok(Response::from_parts(parts, body.within(guard)?))
 }
 
-fn is_compatible(route: Route) -> bool {
-    matches!(route, Route::Compatible | Route::CacheStats)
-}
-
 async fn dispatch(
     call: &Call<'_>,
-    route: Route,
+    resource: Option<&Resource>,
     body: Incoming,
 ) -> Result<Response<Body>, Refused> {
     if call.guard.conn.take_fragment() {
@@ -147,59 +99,14 @@ async fn dispatch(
     {
         return Err(Problem::uri_too_long());
     }
-    match route {
-        Route::Key
-        | Route::Bucket
-        | Route::Batch
-        | Route::Compatible
-        | Route::Writes
-        | Route::Write => call.guard.place()?,
-        _ => {}
+    let resource = resource.ok_or_else(|| nothing_here(call))?;
+    let Some(route) = resource.route(&call.parts.method) else {
+        return Err(Problem::method(&resource.allow()));
+    };
+    if route.touches_keys() {
+        call.guard.place()?;
     }
-    let handle = call.handle();
-    // All but keys in boxes: a future is as large as its largest branch, and is moved for each request.
-    match route {
-        Route::Key => keys::serve(call, body).await,
-        Route::Batch => Box::pin(batch::serve(call, body)).await,
-        Route::Compatible => Box::pin(compat::serve(call, body)).await,
-        Route::BucketInfo => Box::pin(operate::bucket(call, body)).await,
-        Route::RingPlan => Box::pin(operate::plan(call, body)).await,
-        Route::RingCommit => Box::pin(operate::commit(call, body)).await,
-        Route::RingAbort => Box::pin(operate::abort(call, body)).await,
-        Route::Writes | Route::Write => Box::pin(writes::serve(call, body)).await,
-        // What nobody reads is not to be kept for as long as an answer takes.
-        Route::Bucket => {
-            drop(body);
-            Box::pin(list::serve(call)).await
-        }
-        Route::None => Err(nothing_here(call)),
-        Route::Repair => admin::repair(call),
-        _ if !matches!(call.parts.method, Method::GET | Method::HEAD) => {
-            Err(Problem::method("GET, HEAD"))
-        }
-        Route::CacheStats => Ok(compat::cache_stats(handle)),
-        Route::Page => Ok(console::page(handle, call.side)),
-        Route::Asset => console::asset(call.parts.uri.path()),
-        Route::Docs => Ok(console::docs()),
-        Route::DocsFile => console::docs_file(call.parts.uri.path()),
-        Route::OpenApi => console::openapi_json(call.side),
-        Route::HealthLive => Ok(health::live()),
-        Route::HealthReady => health::ready(handle),
-        Route::Health => Ok(health::components(handle)),
-        Route::Metrics => Ok(admin::metrics(call)),
-        Route::Ring => admin::ring(call),
-        Route::RingOwners => admin::owners(call),
-        Route::RingVerify => {
-            drop(body);
-            Box::pin(verify::verify(call)).await
-        }
-        Route::Cluster => admin::cluster(call),
-        Route::RingChange => {
-            drop(body);
-            Box::pin(operate::change(call)).await
-        }
-        Route::Buckets => operate::buckets(call),
-    }
+    (route.handler)(call, body).await
 }
 
 /// Where only this machine reaches the admin listener, a web page of another site must not change the cluster by the
@@ -230,7 +137,7 @@ fn nothing_here(call: &Call<'_>) -> Refused {
         Side::Data => (Side::Admin, "admin"),
         Side::Admin => (Side::Data, "data"),
     };
-    if route(other, path, method) == Route::None {
+    if call.facade.routes.find(other, path, method).is_none() {
         Problem::no_route(path)
     } else {
         Problem::other_listener(path, name)

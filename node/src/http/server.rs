@@ -6,7 +6,6 @@
 //! hyper's own bare line.
 
 use std::convert::Infallible;
-use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,8 +24,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::conn::{Conn, Guarded, Health};
 use super::{Facade, Guard, Side, problem, router};
 use crate::config::{Limits, Settings};
-use crate::handle::Handle;
+use crate::error::HttpError;
 use crate::metrics::Shed;
+use crate::service::Handle;
 
 /// An idle connection is closed after this long; longer than what proxies keep theirs for.
 const IDLE_MAX: Duration = Duration::from_secs(120);
@@ -36,25 +36,6 @@ const LINGER: Duration = Duration::from_secs(1);
 const REFUSALS_MAX: usize = 64;
 /// Streams of one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
-
-/// Why the facade does not start.
-#[derive(Debug, thiserror::Error)]
-pub enum HttpError {
-    /// An address cannot be listened on.
-    #[error(
-        "cannot listen on {address} for the {listener} listener: {source}; choose another address with --{flag}"
-    )]
-    Bind {
-        /// `data` or `admin`.
-        listener: &'static str,
-        /// The flag that sets the address.
-        flag: &'static str,
-        /// The address.
-        address: SocketAddr,
-        /// What the system says.
-        source: io::Error,
-    },
-}
 
 /// Where the facade listens; differs from the settings where they say port 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

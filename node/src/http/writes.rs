@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, LOCATION};
-use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use serde_json::{Value as Json, json};
+use torc_client::api::QueuedWrite;
 use torc_protocol::client::{ClientOp, ClientReply, Value};
 use torc_protocol::context::etag;
 use torc_protocol::queued::{self, MESSAGE_LEN_MAX, Queued, WriteId, WriteState};
@@ -23,12 +24,14 @@ use torc_ring::config::DEFAULT_BUCKET;
 use torc_ring::{BucketId, Quorum};
 
 use super::Call;
-use super::admin::put_text;
 use super::body::{self, Body};
-use super::health::json_response;
+use super::openapi::Binary;
 use super::problem::{Access, Problem, Refused};
 use super::query;
-use crate::side::queue::{PublishError, Queue};
+use super::response::{Reply, json_response, no_content};
+use crate::service::keys::{Accepted, EnqueueError};
+use crate::service::views;
+use crate::side::queue::Queue;
 use crate::side::worker::MEDIA_TYPE;
 
 const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
@@ -38,12 +41,6 @@ const PREFERENCE: &str = "respond-async";
 const NOTES: &str = ".torc/writes/";
 /// Bytes of a reason that are kept.
 const REASON_MAX: usize = 400;
-
-/// A write that the queue has taken.
-pub(super) struct Accepted {
-    pub(super) id: String,
-    pub(super) record: Record,
-}
 
 /// The queue, when there is one and the client prefers not to wait.
 pub(super) fn wanted<'a>(call: &'a Call<'_>) -> Option<&'a Arc<Queue>> {
@@ -68,50 +65,34 @@ pub(super) async fn accept(
     (value, w, context): (Option<Value>, Option<Quorum>, Option<Version>),
     time: Duration,
 ) -> Result<Accepted, Refused> {
-    let begun = call.handle().now().mono;
-    // The queue's state is known: nobody needs to wait for a version that cannot go anywhere.
-    if !queue.state().connected {
-        return Err(Problem::queue(PublishError::Away));
-    }
-    let op = ClientOp::Prepare {
-        key: key.clone(),
-        value,
-        context,
-    };
-    let record = match call.submit(bucket, op, time).await {
-        ClientReply::Prepared { record } => record,
-        ClientReply::Failed(error) => {
-            return Err(Problem::client(error, Access::Write, call.handle().ready()));
-        }
-        ClientReply::Stored { .. }
-        | ClientReply::Found { .. }
-        | ClientReply::Listed { .. }
-        | ClientReply::Verified { .. } => {
-            return Err(Problem::internal());
-        }
-    };
-    let keys = call.facade.queue_keys(&*call.view()?);
-    let write = Queued {
+    let request = call.request(
         bucket,
-        key,
-        record,
-        w,
-    };
-    let (message, id) = (keys.encode(&write), keys.id(&write));
-    let spent = Duration::from_micros(call.handle().now().mono.since(begun));
-    let left = time.saturating_sub(spent).max(Duration::from_millis(1));
-    let put = queue.put(message, &id, left).await;
-    put.map_err(Problem::queue)?;
-    Ok(Accepted {
-        id,
-        record: write.record,
+        ClientOp::Prepare {
+            key,
+            value,
+            context,
+        },
+        time,
+    );
+    let signer = call.facade.queue_keys(&*call.view()?);
+    let queued = call.handle().enqueue(queue, signer, request, w).await;
+    queued.map_err(|error| match error {
+        EnqueueError::Coordinator(error) => {
+            Problem::client(error, Access::Write, call.handle().ready())
+        }
+        EnqueueError::Queue(error) => Problem::queue(error),
+        EnqueueError::Internal => Problem::internal(),
     })
 }
 
 /// What the author of an accepted write is told; the caller adds its tags.
 pub(super) fn accepted(accepted: &Accepted) -> Response<Body> {
     let id = &accepted.id;
-    let mut response = json_response(&json!({"id": id, "state": "pending"}));
+    let mut response = json_response(&QueuedWrite {
+        id: id.clone(),
+        state: "pending".into(),
+        ..QueuedWrite::default()
+    });
     *response.status_mut() = StatusCode::ACCEPTED;
     let headers = response.headers_mut();
     if let Ok(location) = HeaderValue::try_from(format!("/writes/{id}")) {
@@ -121,45 +102,47 @@ pub(super) fn accepted(accepted: &Accepted) -> Response<Body> {
     response
 }
 
-/// `GET /writes/{id}`, `POST /writes`.
-pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
-    let id = call.parts.uri.path().strip_prefix("/writes/");
-    let allowed = match (id, &call.parts.method) {
-        (Some(_), &(Method::GET | Method::HEAD)) | (None, &Method::POST) => None,
-        (Some(_), _) => Some("GET, HEAD"),
-        (None, _) => Some("POST"),
-    };
-    if let Some(allowed) = allowed {
-        return Err(Problem::method(allowed));
-    }
-    let Some(queue) = call.handle().side().queue.clone() else {
-        return Err(Problem::no_queue());
-    };
-    match id {
-        Some(id) => tell(call, &queue, id).await,
-        None => apply(call, &queue, body).await,
-    }
+fn queue<'a>(call: &'a Call<'_>) -> Result<&'a Queue, Refused> {
+    let queue = call.handle().side().queue.as_deref();
+    queue.ok_or_else(Problem::no_queue)
 }
 
-async fn tell(call: &Call<'_>, queue: &Queue, text: &str) -> Result<Response<Body>, Refused> {
+/// Show the state of an asynchronous write
+#[utoipa::path(get, path = "/writes/{id}", tag = "keys",
+    responses(
+        (status = 200, description = "Its state", body = QueuedWrite),
+        (status = 404, description = "Unknown, too old, or the node has no queue"),
+    ),
+)]
+pub(super) async fn status(call: &Call<'_>) -> Reply {
+    let queue = queue(call)?;
+    let text = call
+        .parts
+        .uri
+        .path()
+        .strip_prefix("/writes/")
+        .unwrap_or_default();
     query::for_each(call.parts.uri.query().unwrap_or(""), &[], |_, _| Ok(()))?;
     let view = call.view()?;
     let keys = call.facade.queue_keys(&view);
     let id = keys
         .parse_id(text.as_bytes())
         .map_err(|error| Problem::no_write(&error.to_string()))?;
-    let mut said = json!({
-        "id": text,
-        "etag": etag(id.digest),
-        "accepted_us": id.accepted_micros(),
-    });
-    put_text(&mut said, "key", &id.key);
+    let (key, encoding) = views::text(&id.key);
+    let mut said = QueuedWrite {
+        id: text.to_owned(),
+        etag: Some(etag(id.digest)),
+        accepted_us: Some(id.accepted_micros()),
+        key: Some(key),
+        encoding,
+        ..QueuedWrite::default()
+    };
     let Some(bucket) = view.bucket(id.bucket) else {
-        said["state"] = json!("failed");
-        said["reason"] = json!("its bucket is gone");
+        said.state = "failed".into();
+        said.reason = Some("its bucket is gone".into());
         return Ok(json_response(&said));
     };
-    said["bucket"] = json!(bucket.name);
+    said.bucket = Some(bucket.name.clone());
     let found = get(call, id.bucket, id.key.clone()).await?;
     let digest = found.as_ref().map(Record::digest);
     // A failure is looked for only where it could make a difference.
@@ -170,14 +153,14 @@ async fn tell(call: &Call<'_>, queue: &Queue, text: &str) -> Result<Response<Bod
     };
     let now = (call.handle().now().wall.0, queue.lifetime_ms());
     match queued::judge(&id, now, digest, failure.is_some()) {
-        WriteState::Pending => said["state"] = json!("pending"),
+        WriteState::Pending => said.state = "pending".into(),
         WriteState::Applied { superseded } => {
-            said["state"] = json!("applied");
-            said["superseded"] = json!(superseded);
+            said.state = "applied".into();
+            said.superseded = Some(superseded);
         }
         WriteState::Failed => {
-            said["state"] = json!("failed");
-            said["reason"] = json!(failure.unwrap_or_default());
+            said.state = "failed".into();
+            said.reason = Some(failure.unwrap_or_default());
         }
         WriteState::Forgotten => {
             return Err(Problem::no_write("it was accepted too long ago"));
@@ -222,9 +205,17 @@ fn note_key(version: Version) -> Bytes {
     format!("{NOTES}{:016x}-{:016x}", version.hlc.0, version.node.0).into()
 }
 
-/// A worker hands in what it took from the queue, to be stored or, with `give_up=REASON`, to be noted as
-/// failed.
-async fn apply(call: &Call<'_>, queue: &Queue, body: Incoming) -> Result<Response<Body>, Refused> {
+/// Apply a queued write, as workers do
+#[utoipa::path(post, path = "/writes", tag = "keys",
+    params(("give_up" = Option<String>, Query, description = "Record the write as failed for this reason")),
+    request_body(content = Binary, content_type = MEDIA_TYPE, description = "A signed message from the queue"),
+    responses(
+        (status = 204, description = "Stored, or recorded as failed"),
+        (status = 410, description = "The write is too old"),
+    ),
+)]
+pub(super) async fn apply(call: &Call<'_>, body: Incoming) -> Reply {
+    let queue = queue(call)?;
     let mut given_up = None;
     query::for_each(
         call.parts.uri.query().unwrap_or(""),
@@ -270,7 +261,7 @@ async fn store(call: &Call<'_>, write: Queued) -> Result<Response<Body>, Refused
     };
     match call.submit(write.bucket, op, call.deadline(None)?).await {
         ClientReply::Stored { superseded, .. } => {
-            let mut response = done();
+            let mut response = no_content();
             if superseded {
                 let yes = HeaderValue::from_static("true");
                 response.headers_mut().insert(SUPERSEDED, yes);
@@ -296,7 +287,7 @@ async fn note(
 ) -> Result<Response<Body>, Refused> {
     let view = call.view()?;
     let Some(bucket) = view.config.bucket(DEFAULT_BUCKET) else {
-        return Ok(done());
+        return Ok(no_content());
     };
     let said = json!({"reason": reason, "noted_us": call.handle().now().wall.0});
     let value = Value {
@@ -313,7 +304,7 @@ async fn note(
         context: None,
     };
     match call.submit(bucket.id, op, call.deadline(None)?).await {
-        ClientReply::Stored { .. } => Ok(done()),
+        ClientReply::Stored { .. } => Ok(no_content()),
         ClientReply::Failed(error) => {
             Err(Problem::client(error, Access::Write, call.handle().ready()))
         }
@@ -322,12 +313,6 @@ async fn note(
         | ClientReply::Listed { .. }
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
-}
-
-fn done() -> Response<Body> {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    response
 }
 
 /// How old a write is that may not be stored any more, for people.

@@ -17,9 +17,8 @@ use torc_storage::Properties;
 
 use super::process::Process;
 use super::series::{Counter, Histogram};
-use super::{MODES, Metrics, TIMED};
-use crate::handle::{Agreement, Handle, State};
-use crate::side::Side;
+use super::{MODES, Metrics, SideGauges, TIMED};
+use crate::status::{Agreement, State};
 
 /// Microseconds in a second.
 const MICROS: f64 = 1e6;
@@ -27,46 +26,21 @@ const MICROS: f64 = 1e6;
 /// Everything that a scrape is made of.
 #[derive(Debug)]
 pub struct Scrape {
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) side: Side,
-    view: Option<Arc<View>>,
-    state: State,
-    agreement: Agreement,
-    floors: FloorStatus,
-    ready: bool,
-    node: NodeId,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) side: SideGauges,
+    pub(crate) view: Option<Arc<View>>,
+    pub(crate) state: State,
+    pub(crate) agreement: Agreement,
+    pub(crate) floors: FloorStatus,
+    pub(crate) ready: bool,
+    pub(crate) node: NodeId,
     /// Measured round trip of each peer that is connected.
-    rtt: Vec<(NodeId, Duration)>,
-    store: Option<Properties>,
-    certificate_end: Option<SystemTime>,
-    process: Process,
+    pub(crate) rtt: Vec<(NodeId, Duration)>,
+    pub(crate) store: Option<Properties>,
+    pub(crate) certificate_end: Option<SystemTime>,
 }
 
 impl Scrape {
-    /// The node as it is now.
-    #[must_use]
-    pub fn of(handle: &Handle) -> Self {
-        let parts = handle.parts();
-        let peers = parts.map_or_else(Vec::new, |parts| parts.transport.peers());
-        Self {
-            metrics: handle.shared_metrics(),
-            side: handle.side().clone(),
-            view: handle.view(),
-            state: handle.state(),
-            agreement: handle.agreement(),
-            floors: handle.floors(),
-            ready: handle.ready().is_ok(),
-            node: handle.node(),
-            rtt: peers
-                .into_iter()
-                .filter_map(|peer| Some((peer.node, peer.rtt?)))
-                .collect(),
-            store: parts.map(|parts| parts.store.properties()),
-            certificate_end: parts.map(|parts| parts.certificate_end),
-            process: Process::read(),
-        }
-    }
-
     /// The text of OpenMetrics 1.0, which Prometheus reads.
     ///
     /// # Errors
@@ -522,8 +496,8 @@ impl Scrape {
         )
     }
 
-    fn process(&self, out: &mut Out<'_>) -> fmt::Result {
-        let p = &self.process;
+    fn process(out: &mut Out<'_>) -> fmt::Result {
+        let p = Process::read();
         if let Some(seconds) = p.cpu_seconds {
             let mut cpu = out.family(
                 "process_cpu_seconds",
@@ -580,7 +554,7 @@ impl Collector for Scrape {
         self.membership(&mut out)?;
         self.store(&mut out)?;
         self.side(&mut out)?;
-        self.process(&mut out)
+        Self::process(&mut out)
     }
 }
 

@@ -10,8 +10,6 @@ use parking_lot::RwLock;
 use torc_ring::NodeId;
 use torc_ring::config::REPLICAS_MAX;
 
-use super::Route;
-
 /// Upper bounds of time buckets in microseconds: 50 µs to 10 s, about doubling.
 pub(super) const TIME_BOUNDS: &[u64] = &[
     50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_500, 25_000, 50_000, 100_000, 200_000, 400_000,
@@ -239,24 +237,41 @@ impl<T> ByPeer<T> {
 
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "DELETE", "POST", "other"];
 /// Every status that the facade answers with; the last place is for any other.
-const STATUSES: [u16; 28] = [
-    200, 201, 202, 204, 206, 300, 304, 400, 403, 404, 405, 406, 408, 409, 410, 412, 413, 414, 415,
-    416, 417, 429, 431, 500, 501, 503, 507, 0,
+const STATUSES: [u16; 30] = [
+    200, 201, 202, 204, 206, 300, 304, 400, 401, 403, 404, 405, 406, 408, 409, 410, 412, 413, 414,
+    415, 416, 417, 422, 429, 431, 500, 501, 503, 507, 0,
 ];
 
-/// Requests by route, method and status: a table of atomics.
-#[derive(Debug)]
-pub(super) struct HttpCounts(Vec<AtomicU64>);
+/// Request counters by route label.
+#[derive(Debug, Default)]
+pub(super) struct HttpCounts(RwLock<BTreeMap<&'static str, Arc<RouteCounts>>>);
 
-impl Default for HttpCounts {
-    fn default() -> Self {
-        let size = Route::ALL.len() * METHODS.len() * STATUSES.len();
-        Self((0..size).map(|_| AtomicU64::new(0)).collect())
+impl HttpCounts {
+    pub(super) fn of(&self, route: &'static str) -> Arc<RouteCounts> {
+        Arc::clone(self.0.write().entry(route).or_default())
+    }
+
+    pub(super) fn snapshot(&self) -> Vec<(&'static str, &'static str, String, u64)> {
+        self.0
+            .read()
+            .iter()
+            .flat_map(|(route, counts)| counts.snapshot(route))
+            .collect()
     }
 }
 
-impl HttpCounts {
-    pub(super) fn add(&self, route: Route, method: &Method, status: u16) {
+/// Requests of one route by method and status: a table of atomics.
+#[derive(Debug)]
+pub(crate) struct RouteCounts([AtomicU64; METHODS.len() * STATUSES.len()]);
+
+impl Default for RouteCounts {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| AtomicU64::new(0)))
+    }
+}
+
+impl RouteCounts {
+    pub(super) fn add(&self, method: &Method, status: u16) {
         let method = match *method {
             Method::GET => 0,
             Method::HEAD => 1,
@@ -269,11 +284,11 @@ impl HttpCounts {
             .iter()
             .position(|&known| known == status)
             .unwrap_or(STATUSES.len() - 1);
-        let at = (route as usize * METHODS.len() + method) * STATUSES.len() + status;
+        let at = method * STATUSES.len() + status;
         self.0[at].fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn snapshot(&self) -> Vec<(&'static str, &'static str, String, u64)> {
+    fn snapshot(&self, route: &'static str) -> Vec<(&'static str, &'static str, String, u64)> {
         let mut all = Vec::new();
         for (at, count) in self.0.iter().enumerate() {
             let count = count.load(Ordering::Relaxed);
@@ -281,16 +296,12 @@ impl HttpCounts {
                 continue;
             }
             let (rest, status) = (at / STATUSES.len(), STATUSES[at % STATUSES.len()]);
-            let (route, method) = (
-                Route::ALL[rest / METHODS.len()],
-                METHODS[rest % METHODS.len()],
-            );
             let status = if status == 0 {
                 "other".to_owned()
             } else {
                 status.to_string()
             };
-            all.push((method, route.label(), status, count));
+            all.push((METHODS[rest], route, status, count));
         }
         all
     }

@@ -6,6 +6,16 @@ use prometheus_client::metrics::MetricType;
 
 use super::Metrics;
 use super::scrape::{Out, Scrape, counter};
+use crate::status::{CacheState, QueueState};
+
+/// The state of the configured side services at the time of a scrape.
+#[derive(Debug)]
+pub(crate) struct SideGauges {
+    pub(crate) cache: Option<CacheState>,
+    pub(crate) queue: Option<QueueState>,
+    /// Unpublished changes in each lane.
+    pub(crate) outbox: Option<(u64, u64)>,
+}
 
 /// How a read that may use the cache fared there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,8 +48,7 @@ impl Metrics {
 impl Scrape {
     pub(super) fn side(&self, out: &mut Out<'_>) -> fmt::Result {
         let flag = |is: bool| f64::from(u8::from(is));
-        if let Some(cache) = &self.side.cache {
-            let state = cache.state();
+        if let Some(state) = &self.side.cache {
             let help = "Reads that may use the cache, by how they fared there";
             let mut requests = out.family("torc_cache_requests", help, MetricType::Counter)?;
             for (result, count) in RESULTS.iter().zip(&self.metrics.cache) {
@@ -52,8 +61,7 @@ impl Scrape {
             let help = "Memory that the cache uses";
             out.gauge("torc_cache_bytes", help, state.bytes as f64)?;
         }
-        if let Some(queue) = &self.side.queue {
-            let state = queue.state();
+        if let Some(state) = &self.side.queue {
             let help = "1 while a broker of the queue is connected";
             out.gauge("torc_queue_connected", help, flag(state.connected))?;
             let help = "Queued writes that wait, as last seen";
@@ -61,7 +69,7 @@ impl Scrape {
             let help = "Queued writes that were given up, as last seen";
             out.gauge("torc_queue_dead", help, state.dead as f64)?;
         }
-        let Some(outbox) = &self.side.outbox else {
+        let Some((first, later)) = self.side.outbox else {
             return Ok(());
         };
         let help = "Changes told to the feed, and those left out by a bound";
@@ -70,7 +78,6 @@ impl Scrape {
             let labels = [("result", *result)];
             counter(&mut changes.encode_family(&labels)?, count.value())?;
         }
-        let (first, later) = outbox.waiting();
         let help =
             "Notes of changes that wait to be told by this node, or in case another one dies";
         let mut waiting = out.family("torc_changes_waiting", help, MetricType::Gauge)?;

@@ -9,9 +9,9 @@ use torc_storage::Store;
 use tracing::{info, warn};
 
 use super::NodeError;
-use crate::handle::Handle;
 use crate::http::Servers;
-use crate::shard_task::{Inlets, Mail};
+use crate::runtime::shard_task::{Inlets, Mail};
+use crate::service::Handle;
 use crate::transport::Transport;
 
 /// Time that requests have at least to end when no client waits for them any more.

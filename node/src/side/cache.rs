@@ -35,8 +35,9 @@ use tracing::{info, warn};
 use self::doubts::Doubts;
 use super::SideError;
 use crate::config::{self, CachePlace};
-use crate::handle::Condition;
 use crate::metrics::{CacheResult, Metrics};
+pub use crate::status::CacheState;
+use crate::status::Condition;
 
 /// Between two looks at the sentinels and at Redis' figures.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -140,23 +141,6 @@ struct Connected {
 enum Finder {
     Server(Client, String),
     Sentinels(tokio::sync::Mutex<SentinelClient>),
-}
-
-/// What the cache is like, for health and statistics.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CacheState {
-    /// The server in use; `None` while there is none.
-    pub server: Option<String>,
-    /// Keys in it.
-    pub keys: u64,
-    /// Greatest number of keys.
-    pub keys_max: u64,
-    /// Its size in bytes.
-    pub bytes: u64,
-    /// Reads that it has answered for this node.
-    pub hits: u64,
-    /// Reads that it could not answer.
-    pub misses: u64,
 }
 
 impl std::fmt::Debug for Cache {

@@ -7,7 +7,8 @@ pub mod changes;
 pub mod queue;
 pub mod worker;
 
-use std::path::{Path, PathBuf};
+use std::ops::Deref;
+use std::path::Path;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -17,27 +18,9 @@ use self::cache::Cache;
 use self::changes::Outbox;
 use self::queue::Queue;
 use crate::config::Settings;
-use crate::handle::Handle;
+pub use crate::error::SideError;
 use crate::metrics::Metrics;
-
-/// Why a side service cannot be set up. (That it is away is no reason.)
-#[derive(Debug, thiserror::Error)]
-pub enum SideError {
-    /// Its password cannot be read.
-    #[error("the password in {path} cannot be read: {source}")]
-    Password {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
-    /// The client library refuses the settings.
-    #[error("the cache's settings are refused: {0}")]
-    Cache(#[from] redis::RedisError),
-    /// Waiting notes of changes cannot be counted.
-    #[error(transparent)]
-    Storage(#[from] torc_storage::StorageError),
-}
+use crate::runtime::RuntimeHandle;
 
 /// The side services of a node.
 #[derive(Clone, Debug, Default)]
@@ -92,6 +75,12 @@ impl Side {
     }
 }
 
+/// A node that keeps its side services once they are started.
+pub trait SideOwner: Deref<Target = RuntimeHandle> {
+    /// Takes the started services.
+    fn adopt(&self, side: Side);
+}
+
 /// Sets up the side services of a node and begins to connect; whether they are there is found out later.
 /// They go on until what this answers with is dropped.
 ///
@@ -99,17 +88,21 @@ impl Side {
 /// As [`Side::start`].
 pub async fn start(
     settings: &Settings,
-    handle: &Handle,
+    handle: &impl SideOwner,
     (store, committer): (&Store, &Committer),
 ) -> Result<watch::Sender<bool>, SideError> {
     let (stop, stopping) = watch::channel(false);
     let side = Side::start(settings, &handle.shared_metrics(), store, &stopping).await?;
     if let (Some(queue), Some(outbox)) = (&side.queue, &side.outbox) {
-        let tells = (handle.clone(), Arc::clone(queue), Arc::clone(outbox));
+        let tells = (
+            RuntimeHandle::clone(handle),
+            Arc::clone(queue),
+            Arc::clone(outbox),
+        );
         let from = (store.clone(), committer.clone());
         tokio::spawn(changes::tell(tells, from, stopping));
     }
-    handle.set_side(side);
+    handle.adopt(side);
     Ok(stop)
 }
 

@@ -17,8 +17,9 @@ use tracing::{info, warn};
 use super::SideError;
 use super::broker::{self, Brokers, Line, WRITES};
 use crate::config;
-use crate::handle::Condition;
 use crate::room::Room;
+use crate::status::Condition;
+pub use crate::status::QueueState;
 
 /// Between two looks at the queue's length; also the greatest time that a lost connection goes unnoticed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -51,17 +52,6 @@ struct Link {
     connection: Arc<Line>,
     /// For messages that are not confirmed yet.
     room: Room,
-}
-
-/// What the queue is like, for health and metrics.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct QueueState {
-    /// Whether a broker is connected.
-    pub connected: bool,
-    /// Writes that wait, as last seen.
-    pub depth: u64,
-    /// Writes that were given up, as last seen.
-    pub dead: u64,
 }
 
 /// Why a message was not taken.

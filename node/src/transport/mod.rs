@@ -10,6 +10,7 @@
 mod connection;
 mod error;
 mod frame;
+pub mod gossip;
 mod hello;
 mod listener;
 mod peer;

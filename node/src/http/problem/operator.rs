@@ -6,6 +6,23 @@ use torc_ring::ConfigError;
 use torc_ring::change::StageError;
 
 use super::{Problem, Refused, shorten};
+use crate::service::admin::Failure;
+
+impl From<Failure> for Refused {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Refused { error, detail } => {
+                let mut problem = Problem::operator(error);
+                problem.detail = detail.into();
+                problem
+            }
+            Failure::Invalid(detail) => Problem::bad_json(detail),
+            Failure::UnknownNode(name) => Problem::no_node(&name),
+            Failure::UnsupportedConflictMode => Problem::conflict_mode_to_come(),
+            Failure::Internal => Problem::operator_unanswered(),
+        }
+    }
+}
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 impl Problem {

@@ -9,8 +9,8 @@ use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX};
 use torc_ring::{ConflictMode, Quorum};
 
 use super::{Problem, Refused, TARGET_MAX, shorten};
-use crate::handle::NotReady;
 use crate::side::queue::PublishError;
+use crate::status::NotReady;
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 impl Problem {
@@ -344,7 +344,7 @@ impl Problem {
         .boxed()
     }
 
-    pub(in crate::http) fn method(allow: &'static str) -> Refused {
+    pub(in crate::http) fn method(allow: &str) -> Refused {
         let detail = format!("this resource answers {allow}");
         let mut problem = Self::new(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -352,7 +352,7 @@ impl Problem {
             "Method not allowed",
             detail,
         );
-        problem.allow = Some(allow);
+        problem.allow = allow.parse().ok();
         problem.boxed()
     }
 

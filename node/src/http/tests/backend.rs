@@ -18,8 +18,9 @@ use torc_protocol::wire::Blob;
 use torc_ring::{BucketId, ClusterId, Config, Member, NodeId, PartitionId, Secret, Token};
 
 use crate::config::Settings;
-use crate::handle::{Handle, Submission};
 use crate::metrics::Metrics;
+use crate::runtime::Submission;
+use crate::service::Handle;
 
 pub(super) const NODE: NodeId = NodeId(0xa1);
 pub(super) const SEED: u64 = 0x5eed_0000_0000_5eed;

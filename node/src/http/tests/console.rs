@@ -7,9 +7,10 @@ use serde_json::Value;
 
 use super::client::{Answer, Client};
 use super::{Facade, PATIENCE};
-use crate::handle::Condition;
-use crate::http::{Side, openapi, router};
-use crate::metrics::Route;
+use crate::http::route::RouteTable;
+use crate::http::routes::ROUTES;
+use crate::http::{Side, openapi};
+use crate::status::Condition;
 
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"];
 
@@ -52,17 +53,19 @@ async fn the_document_and_the_routes_are_equal() {
             }
         }
         let mut served = BTreeSet::new();
-        for route in Route::ALL {
-            let target = sample(route.label());
+        let table = RouteTable::new(&ROUTES, facade.backend.handle.metrics());
+        for route in ROUTES.iter() {
+            let target = sample(&route.template);
             for method in METHODS {
                 let asked = Method::from_bytes(method.as_bytes()).expect("a method");
-                if route == Route::None || router::route(side, &target, &asked) != route {
+                let found = table.find(side, &target, &asked);
+                if found.is_none_or(|found| found.routes[0].template != route.template) {
                     continue;
                 }
                 let mut client = open(&facade, side).await;
                 let answer = client.ask(method, &target, &[], b"").await;
                 if answer.status != 405 {
-                    served.insert((route.label(), method.to_owned()));
+                    served.insert((route.template.as_str(), method.to_owned()));
                 }
             }
         }
@@ -161,9 +164,11 @@ async fn answers_have_the_fields_that_the_document_promises() {
     for &(side, target, pointer, shape) in cases {
         let answer = get(&facade, side, target).await.json();
         let part = answer.pointer(pointer).unwrap_or(&Value::Null);
-        let fields = openapi::always(shape);
+        let document = openapi::document(side);
+        let required = document["components"]["schemas"][shape]["required"].clone();
+        let fields: Vec<String> = serde_json::from_value(required).expect(shape);
         assert!(!fields.is_empty(), "no shape {shape}");
-        for name in fields {
+        for name in &fields {
             assert!(part.get(name).is_some(), "{target}: no {name} in {part}");
         }
     }
@@ -283,7 +288,44 @@ async fn a_page_that_was_stored_as_a_value_is_confined_in_a_browser() {
     let program = facade
         .ask("GET", "/kv/default/page", &[("accept", "*/*")], b"")
         .await;
-    assert_eq!(program.header("content-security-policy"), None);
+    assert_eq!(
+        program.must("content-security-policy"),
+        shown.must("content-security-policy")
+    );
+}
+
+#[tokio::test]
+async fn every_response_about_keys_must_be_revalidated() {
+    let facade = Facade::start().await;
+    let etag = facade.put("/kv/default/k", b"value").await.must("etag");
+    for (target, header, status) in [
+        ("/kv/default/k", None, 200),
+        ("/kv/default/k", Some(("if-none-match", etag.as_str())), 304),
+        ("/kv/default/k", Some(("range", "bytes=0-1")), 206),
+        ("/kv/default/absent", None, 404),
+        ("/kv/absent/k", None, 404),
+        ("/kv/default", None, 200),
+        ("/kv?key=k", None, 200),
+    ] {
+        let response = facade.ask("GET", target, header.as_slice(), b"").await;
+        assert_eq!(response.status, status, "{target}");
+        assert_eq!(response.must("cache-control"), "no-cache", "{target}");
+        assert!(
+            response
+                .must("content-security-policy")
+                .starts_with("sandbox;")
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_batch_may_be_labelled_as_plain_bytes() {
+    let facade = Facade::start().await;
+    let media = [("content-type", "application/octet-stream")];
+    let line = br#"{"op":"put","key":"k","value":"v"}"#;
+    let response = facade.ask("POST", "/kv/default/_batch", &media, line).await;
+    assert_eq!(response.must("content-type"), media[0].1);
+    assert_eq!(response.json()["status"], 204);
 }
 
 #[tokio::test]

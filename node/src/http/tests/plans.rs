@@ -5,7 +5,7 @@ use std::sync::Arc;
 use torc_ring::ConfigVersion;
 
 use super::backend::{BITS, config};
-use crate::plans::Plans;
+use crate::service::plans::Plans;
 
 #[tokio::test]
 async fn a_change_is_planned_once_however_many_follow_it() {

@@ -6,8 +6,8 @@ use torc_ring::NodeId;
 
 use super::Facade;
 use super::backend::{NODE, SEED, config};
-use crate::handle::NotReady;
 use crate::metrics::Direction;
+use crate::status::NotReady;
 
 #[tokio::test]
 async fn the_compatible_routes_answer_as_the_older_service_did() {
@@ -340,6 +340,7 @@ async fn what_changes_the_cluster_says_to_be_json_and_is_refused_where_it_makes_
         r#"{"changes":[]}"#,
         r#"{"changes":[{"change":"grow"}]}"#,
         r#"{"changes":1}"#,
+        r#"{"changes":[{"change":"leave","node":"n1","weight":2}]}"#,
     ] {
         let answer = admin.ask("POST", "/ring/plan", &json, bad.as_bytes()).await;
         assert_eq!(

@@ -1,5 +1,9 @@
 //! Why a node does not run.
 
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
 use torc_protocol::cluster_io::{BootstrapRefusal, PersistedError};
 use torc_protocol::cluster_message::JoinRefusal;
 use torc_protocol::hlc::Hlc;
@@ -7,11 +11,9 @@ use torc_protocol::store::StoreError;
 use torc_ring::NodeId;
 use torc_storage::StorageError;
 
-use crate::gossip::GossipError;
-use crate::http::HttpError;
 use crate::pki::PkiError;
-use crate::side::SideError;
 use crate::transport::TransportError;
+use crate::transport::gossip::GossipError;
 
 /// Why a node cannot start, or may not go on.
 #[derive(Debug, thiserror::Error)]
@@ -120,4 +122,42 @@ pub enum NodeError {
     /// A part of it has ended unexpectedly.
     #[error("a part of the node has ended unexpectedly; the log says why")]
     Stopped,
+}
+
+/// Why the facade does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// An address cannot be listened on.
+    #[error(
+        "cannot listen on {address} for the {listener} listener: {source}; choose another address with --{flag}"
+    )]
+    Bind {
+        /// `data` or `admin`.
+        listener: &'static str,
+        /// The flag that sets the address.
+        flag: &'static str,
+        /// The address.
+        address: SocketAddr,
+        /// What the system says.
+        source: io::Error,
+    },
+}
+
+/// Why a side service cannot be set up. (That it is away is no reason.)
+#[derive(Debug, thiserror::Error)]
+pub enum SideError {
+    /// Its password cannot be read.
+    #[error("the password in {path} cannot be read: {source}")]
+    Password {
+        /// The file.
+        path: PathBuf,
+        /// What the system said.
+        source: io::Error,
+    },
+    /// The client library refuses the settings.
+    #[error("the cache's settings are refused: {0}")]
+    Cache(#[from] redis::RedisError),
+    /// Waiting notes of changes cannot be counted.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
 }

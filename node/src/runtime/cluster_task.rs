@@ -17,12 +17,13 @@ use torc_ring::{Config, ConfigVersion, Member, NodeId, RingVersion};
 use torc_storage::{Committer, Store};
 use tracing::{debug, info, warn};
 
-use crate::gossip::{Arrivals, Gossip, GossipSettings, GossipView, News};
-use crate::handle::{Handle, NotReady};
-use crate::load::Meter;
-use crate::node::NodeError;
-use crate::shard_task::{Inlets, Mail, ShardNews};
+use crate::error::NodeError;
+use crate::runtime::RuntimeHandle;
+use crate::runtime::load::Meter;
+use crate::runtime::shard_task::{Inlets, Mail, ShardNews};
+use crate::status::NotReady;
 use crate::transport::Transport;
+use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, News};
 
 /// Peers' messages that may wait for the cluster machine.
 pub(crate) const PEERS_MAX: usize = 4_096;
@@ -54,7 +55,7 @@ pub(crate) struct ClusterOutlets {
 
 /// What the cluster machine uses.
 pub(crate) struct ClusterTools {
-    pub(crate) handle: Handle,
+    pub(crate) handle: RuntimeHandle,
     pub(crate) store: Store,
     pub(crate) committer: Committer,
     pub(crate) transport: Transport,
@@ -67,7 +68,7 @@ pub(crate) struct ClusterTools {
     /// Gossip that has arrived; taken when gossip starts.
     pub(crate) gossip: Option<Arrivals>,
     /// Receives partition bits as soon as they are known.
-    pub(crate) routing: Arc<crate::switchboard::Routing>,
+    pub(crate) routing: Arc<crate::runtime::switchboard::Routing>,
 }
 
 /// Runs until the node stops, or until it must.
@@ -397,7 +398,8 @@ impl ClusterTask {
                 generation: self.tools.generation,
             };
             let gossip =
-                crate::gossip::start(settings, self.tools.transport.clone(), arrivals).await?;
+                crate::transport::gossip::start(settings, self.tools.transport.clone(), arrivals)
+                    .await?;
             let view = gossip.subscribe();
             self.gossip = Some((gossip, view));
         }

@@ -8,9 +8,9 @@ use tokio::sync::mpsc;
 use torc_protocol::message::{PeerBody, PeerMessage, RequestKind};
 use torc_ring::NodeId;
 
-use crate::metrics::Metrics;
-use crate::shard_task::Inlets;
-use crate::transport::Inbound;
+use crate::metrics::{Direction, Metrics};
+use crate::runtime::shard_task::Inlets;
+use crate::transport::{Inbound, TransportMetrics};
 
 /// Number of partitions, as far as the transport needs it to find a message's shard.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ pub(crate) struct Switchboard {
     pub(crate) routing: Arc<Routing>,
     pub(crate) shards: Vec<Inlets>,
     pub(crate) cluster: mpsc::Sender<(NodeId, PeerMessage)>,
-    pub(crate) gossip: crate::gossip::Inbox,
+    pub(crate) gossip: crate::transport::gossip::Inbox,
     pub(crate) metrics: Arc<Metrics>,
 }
 
@@ -110,5 +110,27 @@ impl Switchboard {
         if self.shards[shard].peers.try_send((from, batch)).is_err() {
             self.metrics.on_shed_count("shard_peers", count);
         }
+    }
+}
+
+impl TransportMetrics for Metrics {
+    fn sent(&self, peer: Option<NodeId>, bytes: u64) {
+        self.on_peer_bytes(peer, Direction::Sent, bytes);
+    }
+
+    fn received(&self, peer: Option<NodeId>, bytes: u64) {
+        self.on_peer_bytes(peer, Direction::Received, bytes);
+    }
+
+    fn refused(&self, reason: &'static str) {
+        self.on_peer_refused(reason);
+    }
+
+    fn shed(&self, reason: &'static str, messages: u64) {
+        self.on_shed_count(reason, messages);
+    }
+
+    fn lost(&self, _peer: NodeId, messages: u64) {
+        self.on_shed_count("peer_link_lost", messages);
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 use tracing::warn;
 
-use crate::load::Load;
+use crate::status::Load;
 use crate::transport::Transport;
 
 /// Gossip messages that wait to be looked at; what comes beyond is dropped, the next round repeats it.

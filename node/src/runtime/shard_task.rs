@@ -23,8 +23,8 @@ use torc_ring::{ConfigVersion, NodeId, RingVersion};
 use torc_storage::{Committer, Outcome, Store};
 use tracing::{debug, error, warn};
 
-use crate::handle::{Handle, Submission};
 use crate::quiet::Quiet;
+use crate::runtime::{RuntimeHandle, Submission};
 use crate::transport::Transport;
 
 /// Inputs taken in one go.
@@ -83,12 +83,13 @@ pub(crate) struct Outlets {
 #[derive(Clone)]
 pub(crate) struct Tools {
     pub(crate) index: usize,
-    pub(crate) handle: Handle,
+    pub(crate) handle: RuntimeHandle,
     pub(crate) store: Store,
     pub(crate) committer: Committer,
     pub(crate) transport: Transport,
     pub(crate) mail: mpsc::UnboundedSender<Mail>,
     pub(crate) news: mpsc::UnboundedSender<ShardNews>,
+    pub(crate) outbox: Option<Arc<super::outbox::Outbox>>,
 }
 
 /// Runs until all ways in are closed.
@@ -311,7 +312,7 @@ impl Task {
 
     fn commit(&self, id: CommitId, batch: Batch) -> Result<(), (CommitId, Batch)> {
         let (index, committer) = (self.tools.index, &self.tools.committer);
-        match &self.tools.handle.side().outbox {
+        match &self.tools.outbox {
             None => committer.submit_quietly(index, id, batch),
             Some(outbox) => {
                 let view = self.tools.handle.view();

@@ -7,9 +7,9 @@ use torc_protocol::cluster_io::ClusterInput;
 use torc_ring::NodeId;
 use tracing::warn;
 
-use crate::cluster_task::ClusterMail;
-use crate::handle::Handle;
-use crate::node::NodeError;
+use crate::error::NodeError;
+use crate::runtime::RuntimeHandle;
+use crate::runtime::cluster_task::ClusterMail;
 use crate::transport::{Reason, Transport, TransportError};
 
 /// How long a dial may take.
@@ -24,7 +24,7 @@ pub(crate) async fn contact(
     transport: Transport,
     addresses: Vec<String>,
     mail: mpsc::UnboundedSender<ClusterMail>,
-    handle: Handle,
+    handle: RuntimeHandle,
 ) {
     let mut candidates = addresses;
     let mut left = candidates.clone();

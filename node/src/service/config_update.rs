@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use torc_protocol::cluster_admin::{AdminError, AdminReply, AdminRequest};
 use torc_ring::{Config, Extensions};
 
-use crate::handle::Handle;
+use super::Handle;
 
 /// Conflicts with other config changes are retried for this long.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,0 +1,98 @@
+//! Buckets and their settings.
+
+use serde::{Deserialize, Serialize};
+use torc_ring::{ConfigError, ConflictMode, Quorum, ReadRepair};
+use utoipa::ToSchema;
+
+use crate::{BucketView, RingBucket};
+
+/// A bucket as the ring lists it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BucketBrief {
+    /// Name, identity and replica count.
+    #[serde(flatten)]
+    pub bucket: RingBucket,
+    /// How concurrent writes are resolved.
+    pub conflict: String,
+}
+
+/// A bucket.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Bucket {
+    /// Its settings.
+    #[serde(flatten)]
+    pub settings: BucketView,
+}
+
+/// All buckets.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Buckets {
+    /// The buckets, by name.
+    pub buckets: Vec<Bucket>,
+}
+
+/// Settings to change. Omitted ones keep their value or get their default. A `GET` response may be sent back.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = BucketSettings)]
+pub struct BucketRequest {
+    /// Must equal the name in the path.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Ignored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>)]
+    pub id: Option<serde_json::Value>,
+    /// Replicas of each key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 16)]
+    pub n: Option<u8>,
+    /// Replicas that a read waits for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub r: Option<QuorumSetting>,
+    /// Replicas that a write waits for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub w: Option<QuorumSetting>,
+    /// How concurrent writes are resolved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, pattern = "^(lww|siblings|linearizable)$")]
+    pub conflict: Option<ConflictMode>,
+    /// Default time to live, such as `7d`; `null` removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "nullable")]
+    #[schema(value_type = Option<String>)]
+    pub ttl: Option<Option<String>>,
+    /// When a read repairs replicas that differ.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, pattern = "^(blocking|async|off)$")]
+    pub read_repair: Option<ReadRepair>,
+    /// Whether other nodes stand in for dead owners.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sloppy: Option<bool>,
+}
+
+#[allow(clippy::option_option, reason = "`null` differs from an omitted field")]
+fn nullable<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
+    Option::deserialize(from).map(Some)
+}
+
+/// A quorum as a number or a word.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum QuorumSetting {
+    /// A number of replicas.
+    Number(u8),
+    /// `one`, `quorum`, `all` or a number.
+    Word(String),
+}
+
+impl TryFrom<QuorumSetting> for Quorum {
+    type Error = ConfigError;
+
+    fn try_from(setting: QuorumSetting) -> Result<Self, ConfigError> {
+        match setting {
+            QuorumSetting::Number(number) => number.to_string().parse(),
+            QuorumSetting::Word(word) => word.parse(),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The ring and its changes.
+
+use serde::de::{Deserializer, Error as _};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::BucketBrief;
+use crate::{Change, Owner, OwnersView, RingMember, RingTable};
+
+/// The ring, with everything that a client needs to compute the owners of a key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Ring {
+    /// Identity of the cluster.
+    pub cluster: String,
+    /// Identity of the responding node.
+    pub node: String,
+    /// Version of the applied configuration.
+    pub config_version: u64,
+    /// Version of the ring.
+    pub ring_version: u64,
+    /// Number of partitions as a power of two.
+    pub partition_bits: u8,
+    /// Seed of the key hash, 16 hexadecimal digits.
+    pub token_seed: String,
+    /// Whether a ring change is running.
+    pub changing: bool,
+    /// The responding node's progress in that change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transfer: Option<Transfer>,
+    /// Members and joining nodes.
+    pub members: Vec<RingMember>,
+    /// Buckets, by name.
+    pub buckets: Vec<BucketBrief>,
+    /// Owners by replica count; without a table they follow from the members.
+    pub tables: Vec<RingTable>,
+}
+
+/// One node's progress in a ring change.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Transfer {
+    /// Partitions that are complete.
+    pub done: u64,
+    /// Partitions that it gains or must check.
+    pub total: u64,
+    /// Bytes received.
+    pub bytes: u64,
+}
+
+/// The replicas of a key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Owners {
+    /// Its owners in the serving ring.
+    #[serde(flatten)]
+    pub current: OwnersView,
+    /// Its owners after the running ring change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_owners: Option<Vec<Owner>>,
+}
+
+/// Ring changes to plan or commit.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RingChanges {
+    /// The changes.
+    #[serde(deserialize_with = "strict_changes")]
+    #[schema(min_items = 1, max_items = 256)]
+    pub changes: Vec<Change>,
+    /// Commit only if the configuration still has this version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config_version: Option<u64>,
+}
+
+/// Refuses unknown fields, which a `Change` on its own ignores.
+fn strict_changes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Change>, D::Error> {
+    let parse = |given: Value| {
+        let change = Change::deserialize(&given).map_err(D::Error::custom)?;
+        let known = serde_json::json!(change);
+        let mut fields = given.as_object().into_iter().flatten();
+        match fields.find(|(name, _)| known.get(name).is_none()) {
+            Some((name, _)) => Err(D::Error::custom(format!("unknown field `{name}`"))),
+            None => Ok(change),
+        }
+    };
+    Vec::deserialize(from)?.into_iter().map(parse).collect()
+}

@@ -1,0 +1,88 @@
+//! Documentation of query parameters and request headers. `query` and `request` parse them without allocating.
+
+#![allow(dead_code, reason = "only the derived descriptions are used")]
+
+use utoipa::IntoParams;
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct Deadline {
+    /// Respond within this time, such as `250ms`. Also accepted as the header `X-Torc-Deadline`.
+    #[param(pattern = "^[0-9]+(ms|s|m|h|d)$")]
+    deadline: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct Read {
+    /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
+    r: Option<String>,
+    /// Wait this long, at most `5m`, for a version other than that in `If-None-Match`.
+    #[param(pattern = "^[0-9]+(ms|s|m|h|d)$")]
+    wait: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(in crate::http) struct ReadHeaders {
+    /// An `ETag`: respond 304 while it is current.
+    #[param(rename = "If-None-Match", nullable = false)]
+    if_none_match: Option<String>,
+    /// Part of the value, such as `bytes=0-99`.
+    #[param(rename = "Range", nullable = false)]
+    range: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct Write {
+    /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
+    w: Option<String>,
+    /// Whether other nodes may stand in for dead owners.
+    sloppy: Option<bool>,
+    /// `fsync`: each replica syncs its WAL before it acknowledges.
+    #[param(pattern = "^fsync$")]
+    durability: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct Ttl {
+    /// Time to live, such as `30s` or `7d`.
+    #[param(pattern = "^[0-9]+(ms|s|m|h|d)$")]
+    ttl: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(in crate::http) struct WriteHeaders {
+    /// The context of an earlier response: this write is ordered after it.
+    #[param(rename = "X-Torc-Context", nullable = false)]
+    context: Option<String>,
+    /// `respond-async`: respond once the write is queued, if a queue is configured.
+    #[param(rename = "Prefer", nullable = false)]
+    prefer: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct List {
+    /// Only keys that start with this.
+    prefix: Option<String>,
+    /// Maximum number of keys.
+    #[param(minimum = 1, maximum = 10000)]
+    limit: Option<u32>,
+    /// The cursor of the previous page.
+    cursor: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct NamedKey {
+    /// Defaults to `default`.
+    #[param(pattern = "^[a-z0-9_-]{1,64}$")]
+    bucket: Option<String>,
+    /// The key.
+    #[param(min_length = 1, max_length = 1024)]
+    key: String,
+}

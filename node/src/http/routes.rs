@@ -1,0 +1,57 @@
+//! Every route of both listeners, with the permission that it requires.
+//!
+//! To add one, annotate its handler with `#[utoipa::path]`, which gives its method and path, and list it here.
+//! Routing, `Allow`, metrics and the OpenAPI document follow. Every `GET` also serves `HEAD`.
+
+use std::sync::LazyLock;
+
+use super::route::Listener::{Admin, Both, Data};
+use super::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Write};
+use super::route::Subject::{Handler, Key, Prefix};
+use super::route::{IntoReply, Route, routes};
+use super::{admin, batch, compat, console, health, keys, list, operate, writes};
+
+pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
+    routes! {
+        Data, Read(Key) => keys::get(call).await;
+        Data, Write(Key) => keys::put(call, body).await;
+        Data, Write(Key) => keys::delete(call).await;
+        Data, Read(Prefix) => list::serve(call).await;
+        Data, Read(Handler) => batch::serve(call, body).await;
+        Data, Read(Handler) => writes::status(call).await;
+        Data, Write(Handler) => writes::apply(call, body).await;
+
+        Data, Read(Handler) => compat::get(call).await;
+        Data, Write(Handler) => compat::put(call, body).await;
+        Data, Write(Handler) => compat::delete(call).await;
+        Data, Monitor => compat::cache_stats(call);
+
+        Both, Public => health::live();
+        Both, Public => health::ready(call);
+        Both, AnyToken => health::components(call);
+        Admin, Monitor => admin::metrics(call);
+
+        Both, AnyToken => admin::ring(call);
+        Admin, Monitor => admin::cluster(call);
+        Admin, Monitor => admin::owners(call);
+        Admin, Administer => admin::verify(call).await;
+        Admin, Monitor => admin::agreement(call);
+        Admin, Administer => admin::repair(call);
+
+        Admin, Monitor => operate::change(call).await;
+        Admin, Administer => operate::plan(call, body).await;
+        Admin, Administer => operate::commit(call, body).await;
+        Admin, Administer => operate::abort(call, body).await;
+
+        Admin, Monitor => admin::buckets(call);
+        Admin, Monitor => admin::bucket(call);
+        Admin, Administer => operate::put_bucket(call, body).await;
+        Admin, Administer => operate::delete_bucket(call).await;
+
+        Both, Public => console::page(call);
+        Both, Public => console::asset(call);
+        Both, Public => console::docs();
+        Both, Public => console::docs_file(call);
+        Both, Public => console::openapi_json(call);
+    }
+});

@@ -1,0 +1,217 @@
+//! The way into the running shard and cluster tasks.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use tokio::sync::{mpsc, oneshot};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest};
+use torc_protocol::cluster_admin::{AdminError, AdminReply, AdminRequest};
+use torc_protocol::shard_io::Input;
+use torc_protocol::time::{Mono, Now, Wall};
+use torc_ring::{NodeId, PartitionId, Token};
+use torc_storage::Store;
+
+use super::cluster_task::ClusterMail;
+use super::published::Published;
+use super::shard_task::Mail;
+use crate::config::Settings;
+use crate::metrics::Metrics;
+use crate::transport::Transport;
+
+/// The cluster machine answers earlier than this; a node that is stopping may not.
+const ADMIN_WAIT: Duration = Duration::from_secs(20);
+
+/// A request on its way to a shard.
+#[derive(Debug)]
+pub struct Submission {
+    /// What is asked.
+    pub request: ClientRequest,
+    /// Where the answer goes.
+    pub reply: oneshot::Sender<ClientReply>,
+}
+
+/// The mailboxes of a node's tasks, and the status that they publish. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct RuntimeHandle(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    settings: Arc<Settings>,
+    metrics: Arc<Metrics>,
+    node: NodeId,
+    started: Instant,
+    shards: Vec<mpsc::Sender<Submission>>,
+    published: Published,
+    /// Ways to tell the shards something.
+    inlets: OnceLock<Vec<mpsc::UnboundedSender<Mail>>>,
+    parts: OnceLock<Parts>,
+    operators: OnceLock<mpsc::UnboundedSender<ClusterMail>>,
+}
+
+/// Parts of the node that status and metrics look into.
+#[derive(Clone)]
+pub struct Parts {
+    /// The store.
+    pub store: Store,
+    /// The peer transport.
+    pub transport: Transport,
+    /// When this node's certificate expires.
+    pub certificate_end: SystemTime,
+}
+
+impl std::fmt::Debug for Parts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Parts").finish_non_exhaustive()
+    }
+}
+
+impl RuntimeHandle {
+    /// A handle over these shards.
+    #[must_use]
+    pub fn new(
+        settings: Arc<Settings>,
+        metrics: Arc<Metrics>,
+        node: NodeId,
+        shards: Vec<mpsc::Sender<Submission>>,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            settings,
+            metrics,
+            node,
+            started: Instant::now(),
+            published: Published::new(shards.len()),
+            shards,
+            inlets: OnceLock::new(),
+            parts: OnceLock::new(),
+            operators: OnceLock::new(),
+        }))
+    }
+
+    /// Says where operators' requests go; only the first call counts.
+    pub(crate) fn set_operators(&self, mail: mpsc::UnboundedSender<ClusterMail>) {
+        let _ = self.0.operators.set(mail);
+    }
+
+    /// Asks the cluster machine what an operator wants; answered within about ten seconds.
+    ///
+    /// # Errors
+    /// Says why it is not done. [`AdminError::NotServing`] also while the node starts or stops.
+    pub async fn admin(&self, request: AdminRequest) -> Result<AdminReply, AdminError> {
+        let (reply, answer) = oneshot::channel();
+        let mail = self.0.operators.get().ok_or(AdminError::NotServing)?;
+        let sent = mail.send(ClusterMail::Admin(request, reply));
+        sent.map_err(|_| AdminError::NotServing)?;
+        match tokio::time::timeout(ADMIN_WAIT, answer).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(_)) | Err(_) => Err(AdminError::NotServing),
+        }
+    }
+
+    /// Hands in the parts that status and metrics look into; only the first call counts.
+    pub fn set_parts(&self, parts: Parts) {
+        let _ = self.0.parts.set(parts);
+    }
+
+    /// Those parts; `None` in tests of the facade alone.
+    #[must_use]
+    pub fn parts(&self) -> Option<&Parts> {
+        self.0.parts.get()
+    }
+
+    /// Hands in the ways to the shards; only the first call counts.
+    pub(crate) fn set_inlets(&self, inlets: Vec<mpsc::UnboundedSender<Mail>>) {
+        let _ = self.0.inlets.set(inlets);
+    }
+
+    /// Has all copies of this node's partitions compared with their other owners', before anything else.
+    pub fn repair(&self) {
+        for inlet in self.0.inlets.get().into_iter().flatten() {
+            // A shard ends only when the node stops.
+            let _ = inlet.send(Mail::Control(Input::Repair));
+        }
+        // Until the shards have told how much there is to do.
+        self.0.published.doubt_all();
+    }
+
+    pub(super) fn published(&self) -> &Published {
+        &self.0.published
+    }
+
+    /// The settings.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.0.settings
+    }
+
+    /// The metrics.
+    #[must_use]
+    pub fn metrics(&self) -> &Metrics {
+        &self.0.metrics
+    }
+
+    /// The metrics, to be kept by whoever counts.
+    #[must_use]
+    pub fn shared_metrics(&self) -> Arc<Metrics> {
+        Arc::clone(&self.0.metrics)
+    }
+
+    /// This node's identity.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.0.node
+    }
+
+    /// Both clocks, as the core counts them.
+    #[must_use]
+    pub fn now(&self) -> Now {
+        let wall = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or(Duration::ZERO);
+        Now {
+            mono: Mono(self.0.started.elapsed().as_micros() as u64),
+            wall: Wall(wall.as_micros() as u64),
+        }
+    }
+
+    /// Hands the request to the shard that owns its partition and waits for the answer.
+    pub(crate) async fn dispatch(&self, request: ClientRequest) -> ClientReply {
+        let Some(partition) = self.partition_of(&request) else {
+            return ClientReply::Failed(ClientError::NotReady);
+        };
+        let shard = usize::from(partition.0) & (self.0.shards.len() - 1);
+        let left = request.deadline.since(self.now().mono);
+        let (reply, answer) = oneshot::channel();
+        let Some(queue) = self.0.shards.get(shard) else {
+            return ClientReply::Failed(ClientError::NotReady);
+        };
+        if queue.try_send(Submission { request, reply }).is_err() {
+            return ClientReply::Failed(ClientError::Overloaded);
+        }
+        // The shard answers by the deadline; the margin is for a shard that is late or gone.
+        let margin = Duration::from_micros(left) + Duration::from_secs(1);
+        match tokio::time::timeout(margin, answer).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(_)) | Err(_) => ClientReply::Failed(ClientError::Quorum {
+                required: 0,
+                received: 0,
+                maybe_applied: true,
+            }),
+        }
+    }
+
+    fn partition_of(&self, request: &ClientRequest) -> Option<PartitionId> {
+        let view = self.0.published.view();
+        let config = &view.as_ref()?.config;
+        Some(match &request.op {
+            ClientOp::Put { key, .. }
+            | ClientOp::Prepare { key, .. }
+            | ClientOp::Store { key, .. }
+            | ClientOp::Get { key, .. }
+            | ClientOp::Watch { key, .. }
+            | ClientOp::Verify { key } => {
+                Token::of(config.seed, request.bucket, key).partition(config.partition_bits)
+            }
+            ClientOp::List { partition, .. } => *partition,
+        })
+    }
+}

@@ -1,0 +1,12 @@
+//! The tasks that drive the protocol's state machines, their mailboxes and their published status.
+
+pub(crate) mod cluster_task;
+mod handle;
+pub(crate) mod join;
+mod load;
+pub(crate) mod outbox;
+mod published;
+pub(crate) mod shard_task;
+pub(crate) mod switchboard;
+
+pub use self::handle::{Parts, RuntimeHandle, Submission};

@@ -1,0 +1,132 @@
+//! Numbers and bounds the change feed entries that the shards commit, and wakes their publisher.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use torc_protocol::changes::Lane;
+use torc_protocol::shard_io::View;
+use torc_protocol::store::{Batch, CommitId, StateKey, Write};
+use torc_storage::{Committer, StorageError, Store};
+use tracing::warn;
+
+use super::RuntimeHandle;
+use crate::metrics::Metrics;
+
+/// The notes of a node.
+#[derive(Debug)]
+pub struct Outbox {
+    limit: u64,
+    lanes: [LaneBook; 2],
+    /// Changes that were not noted.
+    pub(crate) dropped: AtomicU64,
+    pub(crate) noted: Notify,
+    /// Held while notes are numbered and handed to the committer, so that they become visible in the order
+    /// of their numbers: whoever tells of one has seen all before it.
+    order: Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct LaneBook {
+    next: AtomicU64,
+    waiting: AtomicU64,
+}
+
+impl LaneBook {
+    pub(crate) fn forget(&self, count: u64) {
+        let less = |waiting: u64| Some(waiting.saturating_sub(count));
+        let _ = self
+            .waiting
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+    }
+}
+
+impl Outbox {
+    /// Counts what waits from an earlier life. May block.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn open(store: &Store, limit: u64) -> Result<Self, StorageError> {
+        let outbox = Self {
+            limit,
+            lanes: Default::default(),
+            dropped: AtomicU64::new(0),
+            noted: Notify::new(),
+            order: Mutex::new(()),
+        };
+        for lane in [Lane::First, Lane::Later] {
+            let total = store.count_changes(lane)?;
+            let book = outbox.lane(lane);
+            book.next.store(total.last + 1, Ordering::Relaxed);
+            book.waiting.store(total.count, Ordering::Relaxed);
+        }
+        Ok(outbox)
+    }
+
+    pub(crate) fn lane(&self, lane: Lane) -> &LaneBook {
+        match lane {
+            Lane::First => &self.lanes[0],
+            Lane::Later => &self.lanes[1],
+        }
+    }
+
+    /// Notes that wait to be told by this node, and in case another one dies.
+    #[must_use]
+    pub fn waiting(&self) -> (u64, u64) {
+        let count = |lane| self.lane(lane).waiting.load(Ordering::Relaxed);
+        (count(Lane::First), count(Lane::Later))
+    }
+
+    /// Numbers the change feed entries that the shard put into a batch, drops those beyond the limit, and
+    /// hands the batch to the committer.
+    ///
+    /// # Errors
+    /// As [`Committer::submit_quietly`].
+    pub fn submit(
+        &self,
+        (_, handle): (Option<&View>, &RuntimeHandle),
+        committer: &Committer,
+        (index, id): (usize, CommitId),
+        mut batch: Batch,
+    ) -> Result<(), (CommitId, Batch)> {
+        let _in_order = self.order.lock();
+        self.number(handle.metrics(), &mut batch);
+        committer.submit_quietly(index, id, batch)
+    }
+
+    fn number(&self, metrics: &Metrics, batch: &mut Batch) {
+        let mut added = false;
+        batch.writes.retain_mut(|write| {
+            let Write::StatePut {
+                key: StateKey::Change(lane, number),
+                ..
+            } = write
+            else {
+                return true;
+            };
+            let lane = *lane;
+            let book = self.lane(lane);
+            if book.waiting.fetch_add(1, Ordering::Relaxed) >= self.limit {
+                book.forget(1);
+                metrics.on_change("dropped", 1);
+                // Each power of two is worth a line; all of them would be a flood.
+                if lane == Lane::First
+                    && (self.dropped.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
+                {
+                    let dropped = self.dropped.load(Ordering::Relaxed);
+                    warn!(
+                        limit = self.limit,
+                        dropped, "changes are not noted for the feed: too many wait for the broker"
+                    );
+                }
+                return false;
+            }
+            *number = book.next.fetch_add(1, Ordering::Relaxed);
+            added = true;
+            true
+        });
+        if added {
+            self.noted.notify_one();
+        }
+    }
+}

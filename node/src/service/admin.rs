@@ -1,0 +1,289 @@
+//! Ring changes and bucket settings. Nodes are named by name or id; the cluster machine takes every decision.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::task::JoinError;
+use torc_client::{Change, ChangeView, Decided, PlanView, api};
+use torc_protocol::cluster_admin::{
+    AdminError, AdminReply, AdminRequest, BucketChange, BucketSettings, ChangePhase, Status,
+};
+use torc_ring::config::REPLICAS_MAX;
+use torc_ring::{
+    Bucket, BucketId, Config, ConfigError, ConfigVersion, ConflictMode, Member, NodeId, Plan,
+    Quorum, RingChange,
+};
+
+use super::{Handle, plans, views};
+
+/// How often a bucket's settings are put together anew because the configuration has changed meanwhile.
+const TRIES_MAX: u32 = 8;
+/// Changes in one plan.
+const CHANGES_MAX: usize = 256;
+
+/// Why an admin request failed.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// The cluster machine refused it; `detail` is its message with node names in place of ids.
+    Refused {
+        error: AdminError,
+        detail: String,
+    },
+    Invalid(String),
+    UnknownNode(String),
+    UnsupportedConflictMode,
+    /// A bug or a shutdown; the outcome is unknown.
+    Internal,
+}
+
+impl From<AdminError> for Failure {
+    fn from(error: AdminError) -> Self {
+        Self::Refused {
+            detail: error.to_string(),
+            error,
+        }
+    }
+}
+
+impl From<ConfigError> for Failure {
+    fn from(error: ConfigError) -> Self {
+        Self::Invalid(error.to_string())
+    }
+}
+
+impl From<JoinError> for Failure {
+    fn from(error: JoinError) -> Self {
+        tracing::error!(%error, "an admin task failed");
+        Self::Internal
+    }
+}
+
+/// Sends a request to the cluster machine.
+pub(crate) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminReply, Failure> {
+    let error = match handle.admin(request).await {
+        Ok(reply) => return Ok(reply),
+        Err(error) => error,
+    };
+    let mut detail = error.to_string();
+    if detail.contains("node ")
+        && let Ok(AdminReply::Status(status)) = handle.admin(AdminRequest::Status).await
+    {
+        for member in status.waiting.iter().chain(status.config.all_members()) {
+            detail = detail.replace(
+                &format!("node {}", member.id),
+                &format!("`{}`", member.name),
+            );
+        }
+    }
+    Err(Failure::Refused { error, detail })
+}
+
+/// Sends a request that changes the configuration.
+pub(crate) async fn decide(handle: &Handle, request: AdminRequest) -> Result<Decided, Failure> {
+    match ask(handle, request).await? {
+        AdminReply::Committed { version, ring } => Ok(Decided {
+            config_version: version.0,
+            ring_version: ring.0,
+        }),
+        other => Err(unexpected(&other)),
+    }
+}
+
+pub(crate) async fn status(handle: &Handle) -> Result<Status, Failure> {
+    match ask(handle, AdminRequest::Status).await? {
+        AdminReply::Status(status) => Ok(*status),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn unexpected(reply: &AdminReply) -> Failure {
+    tracing::error!(?reply, "unexpected reply from the cluster machine");
+    Failure::Internal
+}
+
+pub(crate) async fn plan(handle: &Handle, request: api::RingChanges) -> Result<PlanView, Failure> {
+    let changes = resolve(handle, request.changes).await?;
+    match ask(handle, AdminRequest::Plan(changes)).await? {
+        AdminReply::Planned { present, joint } => {
+            let plan = plans::compute(Arc::from(joint)).await?.unwrap_or(Plan {
+                partitions: 0,
+                layouts: Vec::new(),
+            });
+            Ok(PlanView {
+                config_version: present.version.0,
+                estimated_bytes: estimate(handle, &present, &plan),
+                ..views::plan(&plan)
+            })
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+pub(crate) async fn commit(handle: &Handle, request: api::RingChanges) -> Result<Decided, Failure> {
+    let changes = resolve(handle, request.changes).await?;
+    let version = request.config_version.map(ConfigVersion);
+    decide(handle, AdminRequest::Commit { changes, version }).await
+}
+
+pub(crate) async fn change(handle: &Handle) -> Result<ChangeView, Failure> {
+    let status = status(handle).await?;
+    let plan = if status.phase == ChangePhase::Idle {
+        None
+    } else {
+        handle.0.plans.running(&status.config).await?
+    };
+    Ok(views::change(handle, &status, plan.as_deref()))
+}
+
+/// Creates or updates a bucket. A new one has no id in the result: the proposer assigns it.
+pub(crate) async fn put_bucket(
+    handle: &Handle,
+    name: String,
+    written: api::BucketRequest,
+) -> Result<api::Bucket, Failure> {
+    if let Some(other) = written.name.filter(|other| *other != name) {
+        let detail = format!(
+            "`name` is {other:?}, and the path names the bucket `{name}`: buckets keep their names"
+        );
+        return Err(Failure::Invalid(detail));
+    }
+    if let Some(n) = written.n.filter(|&n| n == 0 || n > REPLICAS_MAX) {
+        return Err(ConfigError::BadReplicas { n }.into());
+    }
+    let r = written.r.map(Quorum::try_from).transpose()?;
+    let w = written.w.map(Quorum::try_from).transpose()?;
+    let ttl = written
+        .ttl
+        .map(|ttl| ttl.map(|text| ttl_ms(&text)).transpose());
+    let ttl = ttl.transpose()?;
+    if written
+        .conflict
+        .is_some_and(|mode| mode != ConflictMode::Lww)
+    {
+        return Err(Failure::UnsupportedConflictMode);
+    }
+    let mut tries = 0;
+    let (bucket, created, reply) = loop {
+        // The newest config, which this node may not apply yet: what is left out is to stay as the last change left it.
+        let config = status(handle).await?.config;
+        let before = config.bucket(&name).cloned();
+        let created = before.is_none();
+        let mut bucket = before.unwrap_or_else(|| Bucket::new(BucketId(0), &name));
+        bucket.n = written.n.unwrap_or(bucket.n);
+        bucket.r = r.unwrap_or(bucket.r);
+        bucket.w = w.unwrap_or(bucket.w);
+        bucket.ttl_ms = ttl.unwrap_or(bucket.ttl_ms);
+        bucket.read_repair = written.read_repair.unwrap_or(bucket.read_repair);
+        bucket.sloppy = written.sloppy.unwrap_or(bucket.sloppy);
+        let change = BucketChange::Put {
+            name: name.clone(),
+            settings: BucketSettings::of(&bucket),
+            version: Some(config.version),
+        };
+        tries += 1;
+        match decide(handle, AdminRequest::Bucket(change)).await {
+            Ok(reply) => break (bucket, created, reply),
+            // Somebody else was quicker.
+            Err(Failure::Refused {
+                error: AdminError::Moved { .. } | AdminError::Overtaken { .. },
+                ..
+            }) if tries < TRIES_MAX => {}
+            Err(refused) => return Err(refused),
+        }
+    };
+    let mut result = views::bucket(&bucket);
+    result.settings.config_version = Some(reply.config_version);
+    if created {
+        result.settings.id = None;
+    }
+    Ok(result)
+}
+
+fn ttl_ms(text: &str) -> Result<u64, Failure> {
+    crate::config::parse_duration(text)
+        .filter(|ttl| !ttl.is_zero())
+        .map(|ttl| ttl.as_millis() as u64)
+        .ok_or_else(|| {
+            Failure::Invalid(
+                "`ttl` is a time above zero with its unit, such as 30s, 10m or 7d".into(),
+            )
+        })
+}
+
+/// From names to ids.
+async fn resolve(handle: &Handle, written: Vec<Change>) -> Result<Vec<RingChange>, Failure> {
+    if written.is_empty() || written.len() > CHANGES_MAX {
+        let detail = format!("`changes` holds 1 to {CHANGES_MAX} changes");
+        return Err(Failure::Invalid(detail));
+    }
+    let status = status(handle).await?;
+    let names = Names::new(&status.config, &status.waiting);
+    written
+        .into_iter()
+        .map(|change| {
+            Ok(match change {
+                Change::Join { node } => RingChange::Join {
+                    node: names.find(&node)?,
+                },
+                Change::Leave { node } => RingChange::Leave {
+                    node: names.find(&node)?,
+                },
+                Change::Remove { node } => RingChange::Remove {
+                    node: names.find(&node)?,
+                },
+                Change::Replace { dead, by } => RingChange::Replace {
+                    dead: names.find(&dead)?,
+                    by: names.find(&by)?,
+                },
+                Change::Reweigh { node, weight } => RingChange::Reweigh {
+                    node: names.find(&node)?,
+                    weight,
+                },
+                Change::Rezone { node, zone } => RingChange::Rezone {
+                    node: names.find(&node)?,
+                    zone,
+                },
+                Change::Replicas { bucket, n } => RingChange::Replicas { bucket, n },
+            })
+        })
+        .collect()
+}
+
+/// Members and nodes that want to be members, by name and by id.
+struct Names<'a>(BTreeMap<&'a str, NodeId>, Vec<NodeId>);
+
+impl<'a> Names<'a> {
+    fn new(config: &'a Config, waiting: &'a [Member]) -> Self {
+        // A member comes last and wins: a name is unique among members only.
+        let all = || waiting.iter().chain(config.all_members());
+        Self(
+            all().map(|m| (m.name.as_str(), m.id)).collect(),
+            all().map(|m| m.id).collect(),
+        )
+    }
+
+    fn find(&self, given: &str) -> Result<NodeId, Failure> {
+        let by_id = || self.1.iter().copied().find(|id| id.to_string() == given);
+        self.0
+            .get(given)
+            .copied()
+            .or_else(by_id)
+            .ok_or_else(|| Failure::UnknownNode(given.to_owned()))
+    }
+}
+
+/// About how many bytes would be copied, from what this node holds for its share.
+fn estimate(handle: &Handle, config: &Config, plan: &Plan) -> Option<u64> {
+    let properties = handle.parts()?.store.properties();
+    let own = handle.node();
+    let bytes = properties.disk_bytes + properties.memtable_bytes;
+    let held: u32 = plan
+        .layouts
+        .iter()
+        .flat_map(|layout| &layout.nodes)
+        .filter(|node| node.node == own && config.is_current(own))
+        .map(|node| node.before)
+        .sum();
+    let moved: u32 = plan.layouts.iter().map(|layout| layout.moved).sum();
+    (held > 0).then(|| bytes.saturating_mul(u64::from(moved)) / u64::from(held))
+}

@@ -1,0 +1,139 @@
+//! The node's health and metrics, side services included.
+
+use torc_client::api::{Component, Components, Health, HealthStatus, Membership};
+
+use super::Handle;
+use crate::metrics::{Scrape, SideGauges};
+use crate::side::Side;
+use crate::status::{Condition, State};
+
+impl Handle {
+    /// Returns the runtime's state with the condition of the side services.
+    #[must_use]
+    pub fn state(&self) -> State {
+        let mut state = self.0.runtime.state();
+        if let Some(cache) = &self.side().cache {
+            state.cache = cache.condition();
+        }
+        if let Some(queue) = &self.side().queue {
+            state.queue = queue.condition();
+        }
+        state
+    }
+
+    /// Returns the status of every component.
+    pub(crate) fn health(&self) -> Health {
+        let state = self.state();
+        let store = if state.disk_corrupt {
+            degraded("corrupt data: writes are refused, reads served; replace this node")
+        } else if state.disk_full {
+            degraded("disk full: writes are refused, reads served")
+        } else {
+            HealthStatus::Ok.into()
+        };
+        let clock = if state.clock_trusted {
+            HealthStatus::Ok.into()
+        } else {
+            degraded("clock outside the allowed drift: fresh writes are refused")
+        };
+        let membership = self.membership(&state);
+        let (cache, queue) = (component(&state.cache), component(&state.queue));
+        let all_ok = [&store, &membership.health, &clock, &cache, &queue]
+            .iter()
+            .all(|part| matches!(part.status, HealthStatus::Ok | HealthStatus::Absent));
+        let status = match membership.health.status {
+            HealthStatus::Down => HealthStatus::Down,
+            _ if all_ok => HealthStatus::Ok,
+            _ => HealthStatus::Degraded,
+        };
+        Health {
+            status,
+            components: Components {
+                store,
+                membership,
+                clock,
+                cache,
+                queue,
+            },
+        }
+    }
+
+    fn membership(&self, state: &State) -> Membership {
+        if let Err(reason) = self.ready() {
+            let reason = reason.to_string();
+            return Membership {
+                health: component(&Condition::Down { reason }),
+                members: None,
+                alive: None,
+                recovering: None,
+            };
+        }
+        let view = self.view();
+        let members = view.as_ref().map_or(&[][..], |view| &view.config.current);
+        let alive = state.alive(members);
+        let recovering = view.as_ref().map_or(0, |view| view.config.recovering.len());
+        let status = if alive < members.len() || recovering > 0 {
+            HealthStatus::Degraded
+        } else {
+            HealthStatus::Ok
+        };
+        Membership {
+            health: status.into(),
+            members: Some(members.len()),
+            alive: Some(alive),
+            recovering: Some(recovering),
+        }
+    }
+}
+
+fn degraded(reason: &str) -> Component {
+    Component {
+        status: HealthStatus::Degraded,
+        reason: Some(reason.to_owned()),
+    }
+}
+
+fn component(condition: &Condition) -> Component {
+    match condition {
+        Condition::Absent => HealthStatus::Absent.into(),
+        Condition::Ok => HealthStatus::Ok.into(),
+        Condition::Degraded { reason } => degraded(reason),
+        Condition::Down { reason } => Component {
+            status: HealthStatus::Down,
+            reason: Some(reason.clone()),
+        },
+    }
+}
+
+impl Scrape {
+    /// The node as it is now.
+    #[must_use]
+    pub fn of(handle: &Handle) -> Self {
+        let parts = handle.parts();
+        let peers = parts.map_or_else(Vec::new, |parts| parts.transport.peers());
+        Self {
+            metrics: handle.shared_metrics(),
+            side: gauges(handle.side()),
+            view: handle.view(),
+            state: handle.state(),
+            agreement: handle.agreement(),
+            floors: handle.floors(),
+            ready: handle.ready().is_ok(),
+            node: handle.node(),
+            rtt: peers
+                .into_iter()
+                .filter_map(|peer| Some((peer.node, peer.rtt?)))
+                .collect(),
+            store: parts.map(|parts| parts.store.properties()),
+            certificate_end: parts.map(|parts| parts.certificate_end),
+        }
+    }
+}
+
+fn gauges(side: &Side) -> SideGauges {
+    SideGauges {
+        cache: side.cache.as_ref().map(|cache| cache.state()),
+        queue: side.queue.as_ref().map(|queue| queue.state()),
+        outbox: side.outbox.as_ref().map(|outbox| outbox.waiting()),
+    }
+}

@@ -1,0 +1,86 @@
+//! What a request means, apart from how HTTP carries it.
+
+pub(crate) mod admin;
+pub mod config_update;
+mod health;
+pub(crate) mod keys;
+pub(crate) mod plans;
+pub(crate) mod views;
+
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+
+use tokio::sync::mpsc;
+use torc_ring::NodeId;
+
+use self::plans::Plans;
+use crate::config::Settings;
+use crate::metrics::Metrics;
+use crate::runtime::{RuntimeHandle, Submission};
+use crate::side::{Side, SideOwner};
+
+/// A node's services: its runtime together with its side services. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Handle(Arc<Services>);
+
+#[derive(Debug)]
+struct Services {
+    runtime: RuntimeHandle,
+    side: OnceLock<Side>,
+    plans: Plans,
+}
+
+impl Handle {
+    /// Creates a handle over these shards.
+    #[must_use]
+    pub fn new(
+        settings: Arc<Settings>,
+        metrics: Arc<Metrics>,
+        node: NodeId,
+        shards: Vec<mpsc::Sender<Submission>>,
+    ) -> Self {
+        Self(Arc::new(Services {
+            runtime: RuntimeHandle::new(settings, metrics, node, shards),
+            side: OnceLock::new(),
+            plans: Plans::default(),
+        }))
+    }
+
+    /// Returns a handle of the runtime alone.
+    #[must_use]
+    pub fn runtime(&self) -> RuntimeHandle {
+        self.0.runtime.clone()
+    }
+
+    /// Hands in the side services; only the first call counts, and none before it finds any.
+    pub fn set_side(&self, side: Side) {
+        let _ = self.0.side.set(side);
+    }
+
+    /// The side services.
+    #[must_use]
+    pub fn side(&self) -> &Side {
+        static NONE: Side = Side::NONE;
+        self.0.side.get().unwrap_or(&NONE)
+    }
+}
+
+impl Deref for Handle {
+    type Target = RuntimeHandle;
+
+    fn deref(&self) -> &RuntimeHandle {
+        &self.0.runtime
+    }
+}
+
+impl From<Handle> for RuntimeHandle {
+    fn from(handle: Handle) -> Self {
+        handle.runtime()
+    }
+}
+
+impl SideOwner for Handle {
+    fn adopt(&self, side: Side) {
+        self.set_side(side);
+    }
+}

@@ -1,0 +1,332 @@
+//! The node's state as the types of the HTTP API.
+//!
+//! The ring includes the seed of the key hash, which clients need for routing. No view may include the cluster secret.
+
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use torc_client::{
+    Agreement, BucketView, ChangeNode, ChangeView, CopyView, LastView, LayoutView, NodePlanView,
+    Owner, OwnersView, PlanView, ProgressView, RingBucket, RingMember, RingTable, Text, VerifyView,
+    WaitingView, api,
+};
+use torc_protocol::client::{Held, Holding};
+use torc_protocol::cluster_admin::Status;
+use torc_protocol::message::Refusal;
+use torc_protocol::shard_io::View;
+use torc_ring::config::DEFAULT_BUCKET;
+use torc_ring::{Bucket, Config, Member, NodeId, Plan};
+
+use super::Handle;
+use crate::config::format_duration;
+use crate::status::State;
+
+/// Returns bytes as JSON carries them, and the `encoding` field that goes with them.
+pub(crate) fn text(bytes: &[u8]) -> (String, Option<String>) {
+    let Text { text, is_base64 } = Text::of(bytes);
+    (text, is_base64.then(|| "base64".to_owned()))
+}
+
+/// Returns the JSON name of a unit variant.
+fn word(variant: impl serde::Serialize) -> String {
+    serde_json::json!(variant)
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
+}
+
+fn default_replicas(config: &Config) -> u8 {
+    config.bucket(DEFAULT_BUCKET).map_or(0, |bucket| bucket.n)
+}
+
+pub(crate) fn ring(handle: &Handle, view: &View) -> api::Ring {
+    let (config, state) = (&view.config, handle.state());
+    let moved = handle.progress(config.ring_version);
+    let tables = config.tables.iter().map(|table| RingTable {
+        n: table.n(),
+        owners: STANDARD.encode(table.as_bytes()),
+    });
+    api::Ring {
+        cluster: config.cluster.to_string(),
+        node: handle.node().to_string(),
+        config_version: config.version.0,
+        ring_version: config.ring_version.0,
+        partition_bits: config.partition_bits,
+        token_seed: format!("{:016x}", config.seed),
+        changing: config.target.is_some(),
+        transfer: config.target.is_some().then_some(api::Transfer {
+            done: moved.done,
+            total: moved.total,
+            bytes: moved.bytes,
+        }),
+        members: config
+            .all_members()
+            .map(|m| member(m, view, &state))
+            .collect(),
+        buckets: config.buckets.iter().map(bucket_brief).collect(),
+        tables: tables.collect(),
+    }
+}
+
+pub(crate) fn cluster(handle: &Handle, view: &View) -> api::ClusterView {
+    let (config, state) = (&view.config, handle.state());
+    let nodes = config.all_members().map(|m| {
+        let drift = state.drift.iter().find(|(id, _)| *id == m.id);
+        let hints = state.hints.iter().find(|(id, ..)| *id == m.id);
+        let load = handle.load(m.id);
+        api::ClusterNode {
+            member: member(m, view, &state),
+            clock_offset_us: drift.map(|&(_, micros)| micros),
+            hints_waiting: hints.map_or(0, |hint| hint.1),
+            hint_bytes: hints.map_or(0, |hint| hint.2),
+            requests_per_second: load.map(|load| load.requests),
+            agreement_age_seconds: load.map(|load| load.agreement_age),
+            disk_bytes: load.map(|load| load.disk_bytes),
+            disk_free_bytes: load.map(|load| load.free_bytes),
+            disk_full: load.map(|load| load.disk_full),
+        }
+    });
+    let (ready, replicas) = (handle.ready(), default_replicas(config));
+    api::ClusterView {
+        cluster: config.cluster.to_string(),
+        config_version: config.version.0,
+        ring_version: config.ring_version.0,
+        seen_from: api::SeenFrom {
+            id: handle.node().to_string(),
+            name: handle.settings().name.clone(),
+        },
+        ready: ready.is_ok(),
+        not_ready: ready.err().map(|reason| reason.to_string()),
+        members: config.current.len(),
+        alive: state.alive(&config.current),
+        replicas,
+        under_replicated: config.current.len() < usize::from(replicas),
+        disk_full: state.disk_full,
+        clock_trusted: Some(state.clock_trusted),
+        nodes: nodes.collect(),
+        buckets: config.buckets.iter().map(bucket_brief).collect(),
+    }
+}
+
+fn member(member: &Member, view: &View, state: &State) -> RingMember {
+    let config = &view.config;
+    let in_target = config
+        .target
+        .as_ref()
+        .is_none_or(|target| target.iter().any(|m| m.id == member.id));
+    let phase = match (config.is_current(member.id), in_target) {
+        (true, true) if config.recovers(member.id) => "recovering",
+        (true, true) => "member",
+        (true, false) => "leaving",
+        (false, _) => "joining",
+    };
+    RingMember {
+        id: member.id.to_string(),
+        name: member.name.clone(),
+        zone: member.zone.clone(),
+        weight: member.weight,
+        share: view.ring.share(default_replicas(config), member.id),
+        peer: member.peer.clone(),
+        http: member.http.clone(),
+        alive: !state.dead.contains(&member.id),
+        state: phase.to_owned(),
+    }
+}
+
+pub(crate) fn agreement(handle: &Handle) -> Agreement {
+    let agreement = handle.agreement();
+    Agreement {
+        node: handle.node().to_string(),
+        pairs: agreement.pairs,
+        doubts: agreement.doubts,
+        age_seconds: agreement.age.as_secs_f64(),
+        target_seconds: handle.settings().antientropy.age_target.as_secs_f64(),
+    }
+}
+
+pub(crate) fn bucket(bucket: &Bucket) -> api::Bucket {
+    api::Bucket {
+        settings: BucketView {
+            name: bucket.name.clone(),
+            id: Some(bucket.id.0),
+            config_version: None,
+            n: bucket.n,
+            r: bucket.r.to_string(),
+            w: bucket.w.to_string(),
+            conflict: word(bucket.conflict),
+            ttl: bucket
+                .ttl_ms
+                .map(|ms| format_duration(Duration::from_millis(ms))),
+            read_repair: word(bucket.read_repair),
+            sloppy: bucket.sloppy,
+        },
+    }
+}
+
+fn bucket_brief(bucket: &Bucket) -> api::BucketBrief {
+    api::BucketBrief {
+        bucket: RingBucket {
+            name: bucket.name.clone(),
+            id: bucket.id.0,
+            n: bucket.n,
+        },
+        conflict: word(bucket.conflict),
+    }
+}
+
+pub(crate) fn owners(view: &View, state: &State, bucket: &Bucket, key: &[u8]) -> api::Owners {
+    let token = view.ring.token(bucket.id, key);
+    let partition = view.ring.partition(token);
+    let list = |nodes: &[NodeId]| nodes.iter().map(|&id| owner(id, view, state)).collect();
+    let (key, encoding) = text(key);
+    api::Owners {
+        current: OwnersView {
+            bucket: bucket.name.clone(),
+            key,
+            encoding,
+            n: bucket.n,
+            token: format!("{:016x}", token.0),
+            partition: partition.0.into(),
+            owners: list(view.ring.owners(bucket.n, partition)),
+            stand_ins: list(view.ring.stand_ins(bucket.n, partition)),
+        },
+        next_owners: view.ring.target_owners(bucket.n, partition).map(list),
+    }
+}
+
+fn owner(id: NodeId, view: &View, state: &State) -> Owner {
+    let member = view.config.member(id);
+    Owner {
+        id: id.to_string(),
+        name: member.map(|m| m.name.clone()),
+        http: member.map(|m| m.http.clone()),
+        zone: member.map(|m| m.zone.clone()),
+        alive: !state.dead.contains(&id),
+    }
+}
+
+pub(crate) fn verified(
+    view: &View,
+    state: &State,
+    bucket: &Bucket,
+    key: &[u8],
+    held: &[Held],
+) -> VerifyView {
+    let replica = |held: &Held| {
+        let (answer, digest) = match held.holding {
+            Holding::State(Some(digest)) => ("holds", Some(digest)),
+            Holding::State(None) => ("nothing", None),
+            Holding::Refused(refusal) => (reason(refusal), None),
+            Holding::Silent => ("silent", None),
+        };
+        CopyView {
+            owner: owner(held.node, view, state),
+            answer: answer.to_owned(),
+            version: digest.map(|digest| digest.version.to_string()),
+            hash: digest.map(|digest| format!("{:016x}", digest.hash)),
+            floor_micros: (held.floor.0 > 0).then(|| held.floor.micros()),
+        }
+    };
+    let partition = view.ring.partition(view.ring.token(bucket.id, key));
+    let (key, encoding) = text(key);
+    VerifyView {
+        bucket: bucket.name.clone(),
+        key,
+        encoding,
+        n: bucket.n,
+        partition: partition.0.into(),
+        agree: agree(held),
+        owners: held.iter().map(replica).collect(),
+    }
+}
+
+/// Whether all owners have answered, and hold the same.
+fn agree(held: &[Held]) -> bool {
+    let answered = |held: &Held| matches!(held.holding, Holding::State(_));
+    held.iter().all(answered) && held.windows(2).all(|two| two[0].holding == two[1].holding)
+}
+
+/// Why an owner does not say what it holds.
+fn reason(refusal: Refusal) -> &'static str {
+    match refusal {
+        Refusal::RingVersion { .. } => "ring_version",
+        Refusal::NotOwner => "not_owner",
+        Refusal::Storage => "storage",
+        Refusal::Expired => "silent",
+        Refusal::DiskFull
+        | Refusal::Overloaded
+        | Refusal::ClockDrift
+        | Refusal::Closed
+        | Refusal::Inheriting => "not_ready",
+    }
+}
+
+/// Omits which partitions move: there may be thousands.
+pub(super) fn plan(plan: &Plan) -> PlanView {
+    let layouts = plan.layouts.iter().map(|layout| {
+        let nodes = layout.nodes.iter().map(|node| NodePlanView {
+            id: node.node.to_string(),
+            name: node.name.clone(),
+            before: node.before,
+            after: node.after,
+            gains: node.gains,
+            loses: node.loses,
+        });
+        LayoutView {
+            n_before: layout.n_before,
+            n_after: layout.n_after,
+            buckets: layout.buckets.clone(),
+            partitions_moving: layout.moves.len() as u32,
+            partitions_majority_abandoned: layout.majority_abandoned,
+            replicas_before: layout.replicas_before,
+            replicas_after: layout.replicas_after,
+            replicas_moved: layout.moved,
+            unavoidable: layout.unavoidable,
+            fullest_before: layout.fullest_before,
+            fullest_after: layout.fullest_after,
+            nodes: nodes.collect(),
+        }
+    });
+    PlanView {
+        config_version: 0,
+        partitions: plan.partitions,
+        estimated_bytes: None,
+        layouts: layouts.collect(),
+    }
+}
+
+pub(super) fn change(handle: &Handle, status: &Status, moves: Option<&Plan>) -> ChangeView {
+    let nodes = status.nodes.iter().map(|node| ChangeNode {
+        id: node.member.id.to_string(),
+        name: node.member.name.clone(),
+        role: node.role.name().to_owned(),
+        silent_ms: node.silent_us.map(|micros| micros / 1_000),
+        config_version: node.version.0,
+        progress: node.progress.map(|progress| ProgressView {
+            covered: progress.covered,
+            done: progress.done,
+            total: progress.total,
+            bytes: progress.bytes,
+        }),
+    });
+    let waiting = status.waiting.iter().map(|member| WaitingView {
+        id: member.id.to_string(),
+        name: member.name.clone(),
+        peer: member.peer.clone(),
+    });
+    let running = handle.changes_for(status.config.ring_version);
+    ChangeView {
+        phase: status.phase.name().to_owned(),
+        config_version: status.config.version.0,
+        ring_version: status.config.ring_version.0,
+        running_seconds: running.map(|since| since.as_secs_f64()),
+        nodes: nodes.collect(),
+        plan: moves.map(plan),
+        last: status.last.map(|last| LastView {
+            ring_version: last.ring.0,
+            end: word(last.end),
+        }),
+        waiting: waiting.collect(),
+    }
+}

@@ -1,0 +1,201 @@
+//! Plain data that describes a node, shared by gossip, metrics and health checks.
+
+use std::time::Duration;
+
+use torc_ring::{Member, NodeId};
+
+/// How far the copies of partitions at this node are known to agree with their other owners'.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Agreement {
+    /// Time since which the least verified pair is known to agree.
+    pub age: Duration,
+    /// Pairs of a partition and another owner of it.
+    pub pairs: u64,
+    /// Pairs that are in doubt and compared first.
+    pub doubts: u64,
+}
+
+/// How far the present ring change has come at this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransferProgress {
+    /// Partitions of buckets that have arrived and are verified.
+    pub done: u64,
+    /// Partitions of buckets that this node gains or must check.
+    pub total: u64,
+    /// Bytes received.
+    pub bytes: u64,
+}
+
+/// The node's state as health checks and status pages show it.
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    /// Why the node does not serve; `None` when it does.
+    pub not_ready: Option<NotReady>,
+    /// Nodes that are believed to be dead, as seen from here.
+    pub dead: Vec<NodeId>,
+    /// The disk is full.
+    pub disk_full: bool,
+    /// The store has met corrupt data and takes no writes.
+    pub disk_corrupt: bool,
+    /// This node's clock is within the allowed drift.
+    pub clock_trusted: bool,
+    /// Measured offset of each peer's clock in microseconds.
+    pub drift: Vec<(NodeId, i64)>,
+    /// Hints waiting: target, count, bytes.
+    pub hints: Vec<(NodeId, u64, u64)>,
+    /// The node is stopping.
+    pub stopping: bool,
+    /// The read cache. Requests go on without it.
+    pub cache: Condition,
+    /// The queue of writes. Everything but asynchronous writes goes on without it.
+    pub queue: Condition,
+}
+
+impl State {
+    /// How many of these members are not believed to be dead.
+    #[must_use]
+    pub fn alive(&self, members: &[Member]) -> usize {
+        let alive = |member: &&Member| !self.dead.contains(&member.id);
+        members.iter().filter(alive).count()
+    }
+}
+
+/// How a side service is, as `/health` shows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// None is configured.
+    #[default]
+    Absent,
+    /// It works.
+    Ok,
+    /// It works in part.
+    Degraded {
+        /// What does not, in words.
+        reason: String,
+    },
+    /// It does not answer, and is passed over.
+    Down {
+        /// Why, in words.
+        reason: String,
+    },
+}
+
+/// What the cache is like, for health and statistics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CacheState {
+    /// The server in use; `None` while there is none.
+    pub server: Option<String>,
+    /// Keys in it.
+    pub keys: u64,
+    /// Greatest number of keys.
+    pub keys_max: u64,
+    /// Its size in bytes.
+    pub bytes: u64,
+    /// Reads that it has answered for this node.
+    pub hits: u64,
+    /// Reads that it could not answer.
+    pub misses: u64,
+}
+
+/// What the queue is like, for health and metrics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueState {
+    /// Whether a broker is connected.
+    pub connected: bool,
+    /// Writes that wait, as last seen.
+    pub depth: u64,
+    /// Writes that were given up, as last seen.
+    pub dead: u64,
+}
+
+/// Why a node does not serve.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    /// It has no config yet.
+    #[error("this node has not joined a cluster yet")]
+    NoConfig,
+    /// It checks with its peers whether its disk is the newest one.
+    #[error("this node is checking with its peers that its disk is not an old copy")]
+    StartCheck,
+    /// It sees too few members.
+    #[error("this node sees {alive} of {members} members alive, which is no majority")]
+    NoMajority {
+        /// Members that are believed to be alive, this node included.
+        alive: usize,
+        /// Members.
+        members: usize,
+    },
+    /// One of its shards does nothing.
+    #[error("a part of this node has done nothing for {seconds} s: does its disk answer?")]
+    Stalled {
+        /// For so long.
+        seconds: u64,
+    },
+    /// It is stopping.
+    #[error("this node is stopping")]
+    Stopping,
+    /// It was removed from the ring.
+    #[error("this node is not a member of the ring any more")]
+    Removed,
+}
+
+/// How much a node does and holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    /// HTTP requests a second, over the last few seconds.
+    pub requests: u64,
+    /// Time since which its least verified copy is known to agree with its other owners', in seconds.
+    pub agreement_age: u64,
+    /// Bytes that its store takes: its tables, and what only the log and memory have yet.
+    pub disk_bytes: u64,
+    /// Bytes that are left on that disk.
+    pub free_bytes: u64,
+    /// Whether it refuses writes for want of room.
+    pub disk_full: bool,
+}
+
+impl Load {
+    /// Decimal numbers; later versions append more.
+    pub(crate) fn encode(self) -> String {
+        format!(
+            "{} {} {} {} {}",
+            self.requests,
+            self.agreement_age,
+            self.disk_bytes,
+            self.free_bytes,
+            u8::from(self.disk_full)
+        )
+    }
+
+    pub(crate) fn decode(text: &str) -> Option<Self> {
+        let mut numbers = text.split(' ').map(str::parse::<u64>);
+        let mut next = || numbers.next()?.ok();
+        Some(Self {
+            requests: next()?,
+            agreement_age: next()?,
+            disk_bytes: next()?,
+            free_bytes: next()?,
+            disk_full: next()? != 0,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_load_is_read_as_it_was_written_also_when_a_later_version_says_more() {
+        let load = Load {
+            requests: 1,
+            agreement_age: 2,
+            disk_bytes: 3,
+            free_bytes: 4,
+            disk_full: true,
+        };
+        assert_eq!(Load::decode(&load.encode()), Some(load));
+        assert_eq!(Load::decode(&format!("{} 7", load.encode())), Some(load));
+        assert_eq!(Load::decode("1 2 3"), None);
+        assert_eq!(Load::decode("many 2 3 4 0"), None);
+    }
+}

@@ -150,6 +150,7 @@ fn put(key: &Bytes) -> ClientOp {
         value: Some(Value {
             bytes: Bytes::from_static(VALUE),
             content_type: Bytes::new(),
+            expires_ms: None,
             ttl_ms: None,
         }),
         w: None,

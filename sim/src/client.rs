@@ -257,6 +257,7 @@ impl World {
         let value = Value {
             bytes: bytes.freeze(),
             content_type: Bytes::new(),
+            expires_ms: None,
             ttl_ms: (mortal && self.plan.ttl && self.rng.chance(300))
                 .then(|| self.rng.between(1, 3_000)),
         };
@@ -343,6 +344,7 @@ impl World {
         let value = Value {
             bytes: Bytes::copy_from_slice(&write.to_be_bytes()),
             content_type: Bytes::new(),
+            expires_ms: None,
             ttl_ms: None,
         };
         self.clients.writes.insert(write, key);

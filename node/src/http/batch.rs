@@ -19,6 +19,7 @@ use http::{HeaderName, HeaderValue, Response};
 use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
+use torc_client::api::QuorumSetting;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, Value};
 use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX, Kind};
 use torc_ring::{Bucket, BucketId, Quorum};
@@ -39,6 +40,7 @@ const LINES_MAX: usize = 1_000;
 pub(super) const BYTES_MAX: usize = 16 << 20;
 /// Operations in work at a time.
 const IN_FLIGHT: usize = 32;
+const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 const BATCH: HeaderName = HeaderName::from_static("x-torc-batch");
 
 /// One line.
@@ -54,8 +56,10 @@ struct Line<'a> {
     encoding: Option<Encoding>,
     content_type: Option<String>,
     ttl: Option<String>,
-    r: Option<String>,
-    w: Option<String>,
+    /// Absolute expiry in milliseconds since 1970; 0 for never.
+    expires_ms: Option<u64>,
+    r: Option<QuorumSetting>,
+    w: Option<QuorumSetting>,
 }
 
 /// A text in the memory of its line, where it stands there as it is. (Inside an `Option` serde copies a bare `Cow`.)
@@ -117,6 +121,12 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     let limits = &call.handle().settings().limits;
     let most = BYTES_MAX.max(limits.value_bytes.saturating_mul(3) / 2);
     let text = body::gather(call.guard, body, most).await?;
+    // Of an array with one element on each line, only the last would parse and be applied.
+    if text.trim_ascii_start().starts_with(b"[") {
+        return Err(Problem::bad_json(
+            "the body is a JSON array; send one object on each line",
+        ));
+    }
     let lines = split(&text);
     if lines.len() > LINES_MAX {
         return Err(Problem::too_many_lines(lines.len(), LINES_MAX));
@@ -165,7 +175,7 @@ struct Rules {
 
 fn plan(text: &Bytes, rules: &Rules) -> Planned {
     const FORM: &str = "a line is {\"op\":\"put\"|\"get\"|\"delete\",\"key\":…} with \"value\" for put, and optionally \
-                        \"encoding\":\"base64\", \"content_type\", \"ttl\", \"r\", \"w\"";
+                        \"encoding\":\"base64\", \"content_type\", \"ttl\", \"expires_ms\", \"r\", \"w\"";
     let line: Line<'_> = serde_json::from_slice(text).map_err(|error| {
         // Its lines are not those of the batch.
         let what = error
@@ -197,9 +207,18 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
             HeaderValue::from_bytes(&content_type)
                 .map_err(|_| Problem::bad_json("content_type is no header value"))?;
             let ttl = line.ttl.as_deref().map(query::ttl).transpose()?;
+            if line
+                .expires_ms
+                .is_some_and(|at| ttl.is_some() || at > EXPIRES_MS_MAX)
+            {
+                return Err(Problem::bad_json(
+                    "expires_ms is in milliseconds since 1970, before the year 10000, and excludes ttl",
+                ));
+            }
             let value = Value {
                 bytes: value,
                 content_type,
+                expires_ms: line.expires_ms,
                 ttl_ms: ttl.map(|ttl| ttl.as_millis() as u64),
             };
             write(key.clone(), Some(value), quorum("w", line.w, rules.n)?)
@@ -237,8 +256,16 @@ fn bytes(line: &Bytes, text: Cow<'_, str>, encoding: Option<Encoding>) -> Result
     }
 }
 
-fn quorum(name: &'static str, text: Option<String>, n: u8) -> Result<Option<Quorum>, Refused> {
-    let Some(text) = text else { return Ok(None) };
+fn quorum(
+    name: &'static str,
+    given: Option<QuorumSetting>,
+    n: u8,
+) -> Result<Option<Quorum>, Refused> {
+    let text = match given {
+        None => return Ok(None),
+        Some(QuorumSetting::Number(number)) => number.to_string(),
+        Some(QuorumSetting::Word(word)) => word,
+    };
     let quorum = query::quorum(name, &text)?;
     if quorum.fits(n) {
         Ok(Some(quorum))
@@ -397,7 +424,13 @@ fn failed(problem: &Problem) -> Json {
 
 /// Key and value in one line share one encoding: text only where both are.
 fn with_texts(mut line: Json, key: &[u8], value: &[u8]) -> Json {
-    if let (Ok(key), Ok(value)) = (std::str::from_utf8(key), std::str::from_utf8(value)) {
+    // JSON takes six bytes for a control character, so a large value full of them exceeds what clients accept.
+    let is_control = |byte: &&u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+    let inflates =
+        value.len() > BYTES_MAX / 2 && value.iter().filter(is_control).count() > value.len() / 16;
+    if !inflates
+        && let (Ok(key), Ok(value)) = (std::str::from_utf8(key), std::str::from_utf8(value))
+    {
         line["key"] = json!(key);
         line["value"] = json!(value);
     } else {

@@ -88,6 +88,7 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
     let value = Value {
         bytes: Bytes::from(value),
         content_type: Bytes::from_static(b"text/plain; charset=utf-8"),
+        expires_ms: None,
         ttl_ms: None,
     };
     write(call, Bytes::from(key), Some(value), "stored").await

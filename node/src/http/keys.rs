@@ -364,6 +364,7 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
     let value = Value {
         bytes,
         content_type,
+        expires_ms: None,
         ttl_ms,
     };
     store(call, &target, Some(value), &query, (time, context)).await

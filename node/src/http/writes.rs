@@ -293,6 +293,7 @@ async fn note(
     let value = Value {
         bytes: Bytes::from(said.to_string()),
         content_type: Bytes::from_static(b"application/json"),
+        expires_ms: None,
         ttl_ms: Some(queue.lifetime_ms()),
     };
     let op = ClientOp::Put {

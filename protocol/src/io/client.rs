@@ -108,6 +108,20 @@ pub struct Value {
     pub content_type: Bytes,
     /// Time to live in milliseconds; the bucket's default otherwise.
     pub ttl_ms: Option<u64>,
+    /// Absolute expiry in milliseconds since 1970, or 0 for never. Overrides any time to live.
+    pub expires_ms: Option<u64>,
+}
+
+impl Value {
+    /// Returns when a value written at `now_micros` expires, in microseconds since 1970.
+    #[must_use]
+    pub fn expiry(&self, now_micros: u64, bucket_ttl_ms: Option<u64>) -> Option<u64> {
+        if let Some(at) = self.expires_ms {
+            return (at != 0).then(|| at.saturating_mul(1_000));
+        }
+        let ttl = self.ttl_ms.or(bucket_ttl_ms)?;
+        Some(now_micros.saturating_add(ttl.saturating_mul(1_000)).max(1))
+    }
 }
 
 /// The record that a write under that version makes: a value, or a tombstone where there is none. A value
@@ -117,10 +131,7 @@ pub fn record_of(version: Version, value: Option<&Value>, bucket_ttl_ms: Option<
     let Some(value) = value else {
         return Record::tombstone(version);
     };
-    let expiry = value.ttl_ms.or(bucket_ttl_ms).map(|ttl| {
-        let micros = ttl.saturating_mul(1_000);
-        version.hlc.micros().saturating_add(micros).max(1)
-    });
+    let expiry = value.expiry(version.hlc.micros(), bucket_ttl_ms);
     Record::value(Parts {
         version,
         expiry,

@@ -120,6 +120,7 @@ fn an_expired_value_goes_when_its_version_and_its_expiry_are_below_the_floor() {
         *value = Some(Value {
             bytes: Bytes::from_static(b"v"),
             content_type: Bytes::new(),
+            expires_ms: None,
             ttl_ms: Some(30_000),
         });
     }
@@ -499,6 +500,7 @@ fn expires_though_a_disk_is_full(cluster: &mut Cluster) {
         *value = Some(Value {
             bytes: Bytes::from_static(b"v"),
             content_type: Bytes::new(),
+            expires_ms: None,
             ttl_ms: Some(1_000),
         });
     }

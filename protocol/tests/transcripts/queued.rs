@@ -25,6 +25,7 @@ fn prepare(
         value: value.map(|bytes| Value {
             bytes: Bytes::from_static(bytes),
             content_type: Bytes::new(),
+            expires_ms: None,
             ttl_ms,
         }),
         context,

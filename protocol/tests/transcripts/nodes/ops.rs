@@ -9,6 +9,7 @@ pub fn put(key: &[u8], value: &[u8]) -> ClientOp {
     let value = Value {
         bytes: Bytes::copy_from_slice(value),
         content_type: Bytes::new(),
+        expires_ms: None,
         ttl_ms: None,
     };
     let key = Bytes::copy_from_slice(key);

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use torc_protocol::hlc::Hlc;
+use torc_protocol::io::memory_store::PageLimits;
 use torc_protocol::message::{OpId, WritePurpose};
 use torc_protocol::record::{Kind, Parts, Record};
 use torc_protocol::shard_io::{Event, Input};
 use torc_protocol::store::{
-    Found, Hint, HintCounter, HintKey, HintTotal, Query, StateKey, StoreError, Sync, Write, page,
+    Found, HintCounter, HintTotal, Query, StateKey, StoreError, Sync, Write,
 };
 use torc_protocol::time::SECOND;
 use torc_protocol::version::Version;
@@ -34,7 +35,10 @@ impl Cluster {
         let (commit, batch) = node.commits.pop_front()?;
         let sync = batch.sync;
         if result.is_ok() {
-            batch.writes.into_iter().for_each(|write| node.apply(write));
+            batch
+                .writes
+                .into_iter()
+                .for_each(|write| node.tables.apply(write));
         }
         self.input(id, Input::Committed(commit, result));
         Some(sync)
@@ -106,14 +110,14 @@ impl Cluster {
 
     /// Partitions, of all buckets, of which a node has stored a floor or a close.
     pub fn marks(&self, id: NodeId) -> usize {
-        let states = self.peek(id).states.keys();
+        let states = self.peek(id).tables.states.keys();
         states
             .filter(|key| matches!(key, StateKey::Floor(..)))
             .count()
     }
 
     pub fn stored(&self, id: NodeId, key: &[u8]) -> Option<Record> {
-        self.peek(id).records.get(&record_key(key)).cloned()
+        self.peek(id).tables.records.get(&record_key(key)).cloned()
     }
 
     pub fn value(&self, id: NodeId, key: &[u8]) -> Option<Bytes> {
@@ -121,7 +125,9 @@ impl Cluster {
     }
 
     pub fn plant(&mut self, id: NodeId, key: &[u8], record: Record) {
-        self.node(id).apply(Write::merge(record_key(key), record));
+        self.node(id)
+            .tables
+            .apply(Write::merge(record_key(key), record));
     }
 
     /// A write of the replica that is committed, as a hint delivers it; nobody else hears of it.
@@ -135,7 +141,7 @@ impl Cluster {
 
     /// The disk loses a key, and nobody notices.
     pub fn lose(&mut self, id: NodeId, key: &[u8]) {
-        self.node(id).records.remove(&record_key(key));
+        self.node(id).tables.records.remove(&record_key(key));
     }
 
     /// A record newer than everything minted so far.
@@ -158,13 +164,13 @@ impl Cluster {
     }
 
     pub fn hints_on_disk(&self, id: NodeId) -> usize {
-        self.peek(id).hints.len()
+        self.peek(id).tables.hints.len()
     }
 
     /// The oldest hint on that node's disk is damaged.
     pub fn damage_oldest_hint(&mut self, id: NodeId) {
         let node = self.node(id);
-        let oldest = node.hints.keys().min_by_key(|at| at.seq).copied();
+        let oldest = node.tables.hints.keys().min_by_key(|at| at.seq).copied();
         node.bad_hints.extend(oldest);
     }
 
@@ -219,139 +225,23 @@ impl Node {
     }
 
     fn timestamp(&self, key: StateKey) -> Option<Hlc> {
-        let bytes = self.states.get(&key)?;
+        let bytes = self.tables.states.get(&key)?;
         let number = bytes[..].try_into().expect("eight bytes");
         Some(Hlc(u64::from_be_bytes(number)))
     }
 
     pub(super) fn totals(&self) -> Vec<HintTotal> {
-        HintCounter::count(&self.hints)
-    }
-
-    fn apply(&mut self, write: Write) {
-        match write {
-            Write::Merge {
-                key,
-                record,
-                newest,
-            } => {
-                let merged = match self.records.remove(&key) {
-                    Some(_) if newest => record,
-                    Some(old) => old.merge(record).expect("one conflict mode"),
-                    None => record,
-                };
-                self.records.insert(key, merged);
-            }
-            Write::Remove { key } => {
-                self.records.remove(&key);
-            }
-            Write::Drop(range) => self.records.retain(|key, _| {
-                key.bucket != range.bucket || !(range.first..=range.last).contains(&key.token)
-            }),
-            Write::HintPut { at, hint } => {
-                self.hints.insert(at, hint);
-            }
-            Write::HintDelete { at } => {
-                self.hints.remove(&at);
-            }
-            Write::StatePut { key, value } => {
-                self.states.insert(key, value);
-            }
-            Write::StateDelete { key } => {
-                self.states.remove(&key);
-            }
-        }
+        HintCounter::count(&self.tables.hints)
     }
 
     fn find(&self, query: &Query) -> Found {
-        match query {
-            Query::Record(key) => Found::Record(self.records.get(key).cloned()),
-            Query::List {
-                bucket,
-                first,
-                last,
-                after,
-                prefix,
-                limit,
-            } => {
-                let all = self.records.iter().filter(|(key, _)| {
-                    let place = (key.token, key.key.clone());
-                    key.bucket == *bucket
-                        && (*first..=*last).contains(&key.token)
-                        && after.as_ref().is_none_or(|after| place > *after)
-                        && key.key.starts_with(prefix)
-                });
-                let mut entries: Vec<_> = all
-                    .map(|(key, record)| (key.clone(), record.outline()))
-                    .collect();
-                let more = entries.len() > *limit;
-                entries.truncate(*limit);
-                let end = entries.last().map(|(key, _)| (key.token, key.key.clone()));
-                Found::List {
-                    entries,
-                    reached: end.filter(|_| more),
-                }
-            }
-            Query::Digests {
-                bucket,
-                first,
-                last,
-                after,
-                limit,
-            } => {
-                let (found, reached) = page(
-                    &self.records,
-                    (*bucket, *first, *last),
-                    after.as_ref(),
-                    *limit,
-                    usize::MAX,
-                );
-                Found::digests(found, reached)
-            }
-            Query::Page {
-                bucket,
-                first,
-                last,
-                after,
-                bytes,
-            } => {
-                let (entries, reached) = page(
-                    &self.records,
-                    (*bucket, *first, *last),
-                    after.as_ref(),
-                    usize::MAX,
-                    *bytes,
-                );
-                Found::Records { entries, reached }
-            }
-            Query::Keys { keys, bytes } => {
-                let (mut entries, mut reached, mut sum) = (Vec::new(), None, 0);
-                for (at, key) in keys.iter().enumerate() {
-                    if let Some(record) = self.records.get(key) {
-                        sum += record.len();
-                        entries.push((key.clone(), record.clone()));
-                    }
-                    if sum >= *bytes && at + 1 < keys.len() {
-                        reached = Some((key.token, key.key.clone()));
-                        break;
-                    }
-                }
-                Found::Records { entries, reached }
-            }
-            Query::Hints {
-                target,
-                slot,
-                after,
-                limit,
-            } => {
-                let of = |at: &HintKey| at.target == *target && at.slot == *slot && at.seq > *after;
-                let found = self.hints.iter().filter(|(at, _)| of(at)).take(*limit);
-                let whole = |(at, hint): (&HintKey, &Hint)| {
-                    let hint = (!self.bad_hints.contains(at)).then(|| hint.clone());
-                    (*at, hint)
-                };
-                Found::Hints(found.map(whole).collect())
+        let found = self.tables.query(query, PageLimits::default());
+        let mut found = found.expect("one conflict mode");
+        if let Found::Hints(hints) = &mut found {
+            for (at, hint) in hints {
+                hint.take_if(|_| self.bad_hints.contains(at));
             }
         }
+        found
     }
 }

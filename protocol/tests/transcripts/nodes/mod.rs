@@ -13,11 +13,12 @@ use bytes::{Bytes, BytesMut};
 use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, RequestId};
 use torc_protocol::floor::{FloorStatus, Mark};
 use torc_protocol::hlc::Hlc;
+use torc_protocol::io::memory_store::Tables;
 use torc_protocol::message::{PeerBody, PeerMessage, RecordKey};
 use torc_protocol::record::Record;
 use torc_protocol::shard::{Shard, ShardSettings};
 use torc_protocol::shard_io::{Event, Input, Output, View};
-use torc_protocol::store::{Batch, CommitId, Found, Hint, HintKey, Query, ReadId, StateKey, Write};
+use torc_protocol::store::{Batch, CommitId, Found, HintKey, Query, ReadId, StateKey, Write};
 use torc_protocol::sync_message::SYNC_BYTES_MAX;
 use torc_protocol::time::{Mono, Now, SECOND, Wall};
 use torc_protocol::wire;
@@ -36,10 +37,8 @@ struct Node {
     id: NodeId,
     shard: Shard,
     view: Arc<View>,
-    records: BTreeMap<RecordKey, Record>,
-    hints: BTreeMap<HintKey, Hint>,
+    tables: Tables,
     bad_hints: BTreeSet<HintKey>,
-    states: BTreeMap<StateKey, Bytes>,
     commits: VecDeque<(CommitId, Batch)>,
     hold_commits: bool,
     reads: VecDeque<(ReadId, Query, Option<Found>)>,
@@ -256,13 +255,13 @@ impl Cluster {
         let node = self.node(id);
         let fresh = Node::new(id, node.view.clone(), now, tune);
         let old = std::mem::replace(node, fresh);
-        (node.records, node.hints, node.states) = (old.records, old.hints, old.states);
+        node.tables = old.tables;
         node.events = old.events;
         let mut settings = settings(id, tune, node.bound());
         settings.newest_bound = node.newest_bound();
-        settings.store_empty = node.records.is_empty();
+        settings.store_empty = node.tables.records.is_empty();
         node.shard = Shard::new(settings, &node.totals(), now);
-        for (key, mark) in &node.states {
+        for (key, mark) in &node.tables.states {
             if let StateKey::Floor(bucket, partition) = key {
                 node.shard.restore_floor(*bucket, *partition, mark);
             }
@@ -272,7 +271,7 @@ impl Cluster {
     /// What a node has stored of the floor of the one partition.
     pub fn mark(&self, id: NodeId) -> Mark {
         let key = StateKey::Floor(BucketId(1), torc_ring::PartitionId(0));
-        let stored = self.peek(id).states.get(&key);
+        let stored = self.peek(id).tables.states.get(&key);
         stored
             .and_then(|bytes| Mark::decode(bytes))
             .unwrap_or_default()
@@ -285,7 +284,7 @@ impl Cluster {
     /// The node restarts, and finds that stored of the one partition.
     pub fn set_mark(&mut self, id: NodeId, mark: Mark) {
         let key = StateKey::Floor(BucketId(1), torc_ring::PartitionId(0));
-        self.node(id).states.insert(key, mark.encode());
+        self.node(id).tables.states.insert(key, mark.encode());
         self.restart(id);
     }
 
@@ -296,7 +295,7 @@ impl Cluster {
             ..self.mark(id)
         };
         let key = StateKey::Floor(BucketId(1), torc_ring::PartitionId(0));
-        self.node(id).states.insert(key, mark.encode());
+        self.node(id).tables.states.insert(key, mark.encode());
     }
 
     pub fn advance(&mut self, micros: u64) {
@@ -438,7 +437,7 @@ impl Cluster {
 
     /// Everything that a node has stored.
     pub fn records(&self, id: NodeId) -> &BTreeMap<RecordKey, Record> {
-        &self.peek(id).records
+        &self.peek(id).tables.records
     }
 
     pub fn scanned(&self, id: NodeId) -> usize {
@@ -453,10 +452,10 @@ impl Cluster {
         self.settle();
         assert!(self.peek(id).shard.is_idle(), "everything is written down");
         let node = self.node(id);
-        let (trees, others) = std::mem::take(&mut node.states)
+        let (trees, others) = std::mem::take(&mut node.tables.states)
             .into_iter()
             .partition(|(key, _)| matches!(key, StateKey::Tree(..)));
-        node.states = others;
+        node.tables.states = others;
         let trees: BTreeMap<StateKey, Bytes> = trees;
         self.restart_unconfigured(id);
         let node = self.node(id);
@@ -521,10 +520,8 @@ impl Node {
             id,
             shard: Shard::new(settings(id, tune, Hlc(0)), &[], now),
             view,
-            records: BTreeMap::new(),
-            hints: BTreeMap::new(),
+            tables: Tables::default(),
             bad_hints: BTreeSet::new(),
-            states: BTreeMap::new(),
             commits: VecDeque::new(),
             hold_commits: false,
             reads: VecDeque::new(),

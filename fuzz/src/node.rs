@@ -131,6 +131,7 @@ fn written(settings: &Settings) -> String {
     line("insecure", settings.insecure.to_string());
     line("partition_bits", settings.partition_bits.to_string());
     line("shards", settings.shards.to_string());
+    line("memory", size(settings.memory));
     line("deadline", time(settings.deadline));
     line("deadline_max", time(settings.deadline_max));
     let limits = &settings.limits;

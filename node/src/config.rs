@@ -1,11 +1,12 @@
 //! The node's settings: one validated value, made once from file, environment and flags, and handed down.
 //!
 //! `torc.toml` is overridden by `TORC_...` environment variables, and these by flags. Nothing here reads
-//! files or the environment: [`Layers`] is handed their content.
+//! that file or the environment: [`Layers`] is handed their content.
 
 mod error;
 mod keys;
 mod layers;
+mod memory;
 mod side;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,8 @@ use std::time::Duration;
 pub use error::{Origin, SettingsError};
 pub use keys::default_config;
 pub use layers::{FILE_BYTES_MAX, Layers};
+pub(crate) use memory::MemoryShares;
+pub use memory::default_memory;
 pub use side::{Cache, CachePlace, Queue};
 pub use units::{format_duration, format_size, parse_duration, parse_size};
 
@@ -66,6 +69,8 @@ pub struct Settings {
     pub partition_bits: u8,
     /// Number of shards, a power of two of at most 32 (the clock's last index is the cluster machine's).
     pub shards: usize,
+    /// Bytes from which the default sizes of caches and buffers are derived.
+    pub memory: u64,
     /// Bounds of the HTTP facade.
     pub limits: Limits,
     /// Deadline of requests that name none.

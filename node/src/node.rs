@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 use self::restore::{restore, take_trees};
 use self::stop::{Stopping, tell_rest};
-use crate::config::{Settings, Start};
+use crate::config::{MemoryShares, Settings, Start};
 pub use crate::error::NodeError;
 use crate::metrics::Metrics;
 use crate::pki;
@@ -458,9 +458,6 @@ fn cluster_settings(settings: &Settings) -> Result<ClusterSettings, NodeError> {
     })
 }
 
-/// Memory of all hash trees of a node.
-const TREE_BYTES_MAX: usize = 64 << 20;
-
 fn shard_settings(
     settings: &Settings,
     node: NodeId,
@@ -485,7 +482,7 @@ fn shard_settings(
         antientropy_age_target: settings.antientropy.age_target.as_micros() as u64,
         floor_interval: settings.floor_interval.as_micros() as u64,
         floor_margin: settings.floor_margin().as_micros() as u64,
-        tree_bytes_max: TREE_BYTES_MAX / count,
+        tree_bytes_max: MemoryShares::of(settings.memory).merkle_trees as usize / count,
         ..ShardSettings::new(node, index as u8, count as u8)
     })
 }

@@ -51,8 +51,12 @@ impl Cluster {
     pub(crate) fn plan(args: &DemoArgs, home: &Home) -> anyhow::Result<Self> {
         let kept = home.plan()?;
         let is_new = kept.is_none();
-        let node =
-            |at: usize, ports: Ports| Node::new(at + 1, ports, home.path(), &args.durability);
+        let count = kept
+            .as_ref()
+            .map_or(usize::from(args.nodes), |plan| plan.nodes.len());
+        let node = |at: usize, ports: Ports| {
+            Node::new(at + 1, ports, home.path(), &args.durability, count)
+        };
         let nodes = if let Some(plan) = kept {
             let ports = plan.nodes.into_iter().enumerate();
             let mut nodes: Vec<Node> = ports.map(|(at, ports)| node(at, ports)).collect();
@@ -263,7 +267,8 @@ impl Cluster {
         let (ports, held) = ports::choose(base.unwrap_or_default(), 1)?
             .pop()
             .context("no port is free")?;
-        let mut node = Node::new(count + 1, ports, &self.home, &self.durability).holding(held);
+        let mut node =
+            Node::new(count + 1, ports, &self.home, &self.durability, count + 1).holding(held);
         node.start(&Formation::Join(peer))?;
         let message = format!("started {}, which joins", node.name());
         self.nodes.push(node);

@@ -74,6 +74,8 @@ pub(crate) struct Node {
     data: PathBuf,
     pki: PathBuf,
     durability: String,
+    /// Its share of the memory, in bytes.
+    memory: u64,
     state: State,
     /// Its ports, until it binds them itself.
     held: Option<Held>,
@@ -82,7 +84,13 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(number: usize, ports: Ports, home: &Path, durability: &str) -> Self {
+    pub(crate) fn new(
+        number: usize,
+        ports: Ports,
+        home: &Path,
+        durability: &str,
+        nodes: usize,
+    ) -> Self {
         let name = node_name(number);
         Self {
             number,
@@ -91,6 +99,7 @@ impl Node {
             data: home.join(&name),
             pki: home.join("pki"),
             durability: durability.to_owned(),
+            memory: torc_node::config::default_memory(nodes.max(NODES_USUAL)),
             state: State::Stopped,
             held: None,
             cut: Vec::new(),
@@ -166,6 +175,7 @@ impl Node {
         command.args(["--peer", &address(self.ports.peer).to_string()]);
         command.arg("--pki").arg(&self.pki);
         command.args(["--durability", &self.durability]);
+        command.args(["--set", &format!("memory={}B", self.memory)]);
         match formation {
             Formation::Bootstrap => drop(command.arg("--bootstrap")),
             Formation::Join(peers) => drop(command.args(["--join", peers])),

@@ -269,6 +269,12 @@ pub(super) static KEYS: &[Key] = &[
         "Number of shards that a node's partitions are divided over, a power of two up to 32. `auto` is one \
          for each two cores, rounded up: the other half is for the network.",
     ),
+    optional(
+        "memory",
+        Kind::Size(super::memory::MIN..=super::memory::MAX),
+        "\"4GiB\"",
+        "Memory for caches, memtables and buffers. Without it: half of the cgroup limit or of the machine's RAM.",
+    ),
     key(
         "deadline",
         Kind::Time(1..=600 * SECOND),
@@ -307,12 +313,13 @@ pub(super) static KEYS: &[Key] = &[
         "1024",
         "Requests in work at a time; more are refused with 429.",
     ),
-    key(
+    optional(
         "limits.bodies",
         Kind::Size(MIB..=TIB),
         "\"256MiB\"",
         "Bodies of requests and answers that are in memory at a time; more are refused with 503. What one \
-         request may have always fits into an idle node.",
+         request may have always fits into an idle node. \
+         Without it: derived from `memory`.",
     ),
     key(
         "limits.header_timeout",
@@ -402,29 +409,33 @@ pub(super) static KEYS: &[Key] = &[
         "\"100ms\"",
         "Time between gossip rounds.",
     ),
-    key(
+    optional(
         "storage.block_cache",
         Kind::Size(MIB..=TIB),
         "\"64MiB\"",
-        "RocksDB's block cache.",
+        "RocksDB's block cache. \
+         Without it: derived from `memory`.",
     ),
-    key(
+    optional(
         "storage.record_cache",
         Kind::Size(0..=TIB),
         "\"64MiB\"",
-        "Records that are read often are kept in memory ready to be answered, up to that much; 0B for none.",
+        "Records that are read often are kept in memory ready to be answered, up to that much; 0B for none. \
+         Without it: derived from `memory`.",
     ),
-    key(
+    optional(
         "storage.write_buffer",
         Kind::Size(MIB..=16 * GIB),
         "\"32MiB\"",
-        "RocksDB's memtable; each start takes up to a quarter less, by chance, so that replicas do not all flush at once.",
+        "RocksDB's memtable; each start takes up to a quarter less, by chance, so that replicas do not all flush at once. \
+         Without it: derived from `memory`.",
     ),
-    key(
+    optional(
         "storage.reserve",
         Kind::Size(0..=TIB),
         "\"64MiB\"",
-        "Free space on the disk below which writes are refused.",
+        "Free space on the disk below which writes are refused. \
+         Without it: derived from `memory`.",
     ),
 ];
 

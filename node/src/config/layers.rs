@@ -14,6 +14,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::error::{Origin, SettingsError};
 use super::keys::{self, Key, Kind};
+use super::memory::{MemoryShares, default_memory};
 use super::units::{format_duration, parse_duration, parse_size};
 use super::{AntiEntropy, Durability, Hints, Limits, Settings, Start, Storage};
 
@@ -204,6 +205,8 @@ impl Layers {
     pub fn settings(&self) -> Result<Settings, SettingsError> {
         let http = self.socket("http")?;
         let peer = self.socket("peer")?;
+        let memory = self.number_or("memory", default_memory(1))?;
+        let shares = MemoryShares::of(memory);
         let settings = Settings {
             name: self.text("name")?,
             data: PathBuf::from(self.text("data")?),
@@ -225,11 +228,12 @@ impl Layers {
             replace: self.optional("replace")?,
             partition_bits: self.number("partition_bits")? as u8,
             shards: self.number("shards")? as usize,
+            memory,
             limits: Limits {
                 value_bytes: self.number("limits.value_bytes")? as usize,
                 connections: self.number("limits.connections")? as usize,
                 requests: self.number("limits.requests")? as usize,
-                bodies: self.number("limits.bodies")? as usize,
+                bodies: self.number_or("limits.bodies", shares.bodies)? as usize,
                 header_timeout: self.time("limits.header_timeout")?,
                 body_timeout: self.time("limits.body_timeout")?,
                 header_bytes: self.number("limits.header_bytes")? as usize,
@@ -253,10 +257,10 @@ impl Layers {
             floor_interval: self.time("floor.interval")?,
             gossip_interval: self.time("gossip.interval")?,
             storage: Storage {
-                block_cache: self.number("storage.block_cache")? as usize,
-                record_cache: self.number("storage.record_cache")? as usize,
-                write_buffer: self.number("storage.write_buffer")? as usize,
-                reserve: self.number("storage.reserve")?,
+                block_cache: self.number_or("storage.block_cache", shares.block_cache)? as usize,
+                record_cache: self.number_or("storage.record_cache", shares.record_cache)? as usize,
+                write_buffer: self.number_or("storage.write_buffer", shares.write_buffer)? as usize,
+                reserve: self.number_or("storage.reserve", shares.disk_reserve())?,
             },
             cache: self.cache()?,
             queue: self.queue()?,
@@ -430,6 +434,10 @@ impl Layers {
 
     pub(super) fn number(&self, name: &'static str) -> Result<u64, SettingsError> {
         self.required(name, number)
+    }
+
+    fn number_or(&self, name: &'static str, default: u64) -> Result<u64, SettingsError> {
+        Ok(self.read(name, number)?.unwrap_or(default))
     }
 
     pub(super) fn time(&self, name: &'static str) -> Result<Duration, SettingsError> {

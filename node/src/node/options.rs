@@ -1,6 +1,6 @@
 //! What the settings mean for the store.
 
-use crate::config::{Durability, Settings};
+use crate::config::{Durability, MemoryShares, Settings};
 
 pub(super) fn storage(settings: &Settings, open_tables: usize) -> torc_storage::Options {
     let mut options = torc_storage::Options::new(settings.data.clone());
@@ -13,6 +13,7 @@ pub(super) fn storage(settings: &Settings, open_tables: usize) -> torc_storage::
     options.record_cache = settings.storage.record_cache;
     options.write_buffer = settings.storage.write_buffer;
     options.reserve = settings.storage.reserve;
+    options.queue_bytes = MemoryShares::of(settings.memory).commit_queue as usize;
     options.open_tables = open_tables;
     options
 }

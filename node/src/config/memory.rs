@@ -1,0 +1,134 @@
+//! The `memory` setting: its default, and how it is divided.
+
+use std::path::Path;
+use std::sync::OnceLock;
+
+const MIB: u64 = 1 << 20;
+/// The smallest value of `memory`.
+pub(super) const MIN: u64 = 128 * MIB;
+/// The largest value of `memory`.
+pub(super) const MAX: u64 = 1 << 40;
+
+/// Sizes in bytes that follow from `memory`. Each applies unless its own key is set.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemoryShares {
+    pub(crate) block_cache: u64,
+    pub(crate) record_cache: u64,
+    pub(crate) write_buffer: u64,
+    pub(crate) bodies: u64,
+    pub(crate) merkle_trees: u64,
+    pub(crate) commit_queue: u64,
+}
+
+impl MemoryShares {
+    pub(crate) fn of(memory: u64) -> Self {
+        // Buffers reach a sufficient size early. From there on, most of the memory goes to the caches.
+        Self {
+            block_cache: (memory / 8).max((memory / 2).saturating_sub(384 * MIB)),
+            record_cache: memory / 8,
+            write_buffer: (memory / 16).min((memory / 512).clamp(32 * MIB, 128 * MIB)),
+            bodies: (memory / 4).min((memory / 64).max(256 * MIB)),
+            merkle_trees: (memory / 16).min(64 * MIB),
+            commit_queue: (memory / 8).min(128 * MIB),
+        }
+    }
+
+    /// Disk space to keep free, so that two memtables can be flushed.
+    pub(super) fn disk_reserve(self) -> u64 {
+        (2 * self.write_buffer).max(64 * MIB)
+    }
+}
+
+/// Returns the default of `memory` in bytes for each of `nodes` nodes on this machine. Together they get half of the
+/// cgroup limit or of the RAM, whichever is less; the page cache needs the rest.
+#[must_use]
+pub fn default_memory(nodes: usize) -> u64 {
+    static AVAILABLE: OnceLock<u64> = OnceLock::new();
+    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    let available = AVAILABLE.get_or_init(|| available(read).unwrap_or(1024 * MIB));
+    (available / 2 / nodes.max(1) as u64 / MIB * MIB).clamp(MIN, MAX)
+}
+
+/// Returns the least of the RAM and the limits of this process's cgroup and its ancestors.
+fn available(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
+    let mut total = meminfo
+        .split_whitespace()
+        .skip_while(|word| *word != "MemTotal:");
+    let ram = total
+        .nth(1)
+        .and_then(|kib| kib.parse::<u64>().ok()?.checked_mul(1024));
+    let mut limits = Vec::from_iter(ram);
+    for line in read(Path::new("/proc/self/cgroup"))
+        .unwrap_or_default()
+        .lines()
+    {
+        let (root, files, group) = match (line.strip_prefix("0::/"), line.split_once(":memory:/")) {
+            (Some(group), _) => ("/sys/fs/cgroup", &["memory.max", "memory.high"][..], group),
+            (_, Some((_, group))) => (
+                "/sys/fs/cgroup/memory",
+                &["memory.limit_in_bytes"][..],
+                group,
+            ),
+            _ => continue,
+        };
+        for group in Path::new(group).ancestors() {
+            let texts = files
+                .iter()
+                .filter_map(|file| read(&Path::new(root).join(group).join(file)));
+            limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
+        }
+    }
+    limits.into_iter().min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::parse_config;
+
+    #[test]
+    fn the_tightest_limit_counts() {
+        let with = |cgroup: &str, file: &str, limit: &str| {
+            available(|path| match path.to_str()? {
+                "/proc/meminfo" => Some("MemTotal:    8 kB\nMemFree: 1 kB\n".into()),
+                "/proc/self/cgroup" => Some(cgroup.into()),
+                path => (path.strip_prefix("/sys/fs/cgroup/")? == file).then(|| limit.into()),
+            })
+        };
+        assert_eq!(with("0::/\n", "memory.max", "max\n"), Some(8192));
+        assert_eq!(with("0::/\n", "memory.max", "9000\n"), Some(8192));
+        assert_eq!(with("0::/a/b\n", "a/b/memory.high", "500\n"), Some(500));
+        assert_eq!(with("0::/a/b\n", "a/memory.max", "600\n"), Some(600));
+        let v1 = "5:cpu:/x\n4:memory:/docker/x\n";
+        assert_eq!(with(v1, "memory/memory.limit_in_bytes", "700\n"), Some(700));
+        assert_eq!(available(|_| None), None);
+    }
+
+    #[test]
+    fn the_shares_fit_into_the_budget() {
+        for memory in (MIN..8192 * MIB).step_by(1 << 24).chain([1 << 36, MAX]) {
+            let it = MemoryShares::of(memory);
+            // Two memtables for records, and smaller ones for the other column families.
+            let buffers = 3 * it.write_buffer + it.bodies + it.merkle_trees + it.commit_queue;
+            assert!(
+                it.block_cache + it.record_cache + buffers <= memory / 8 * 7,
+                "{it:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn memory_sizes_whatever_is_not_set() {
+        let small = parse_config("memory = \"512MiB\"").unwrap();
+        assert_eq!(small.storage.block_cache, 64 << 20);
+        assert_eq!(small.limits.bodies, 128 << 20);
+        let large = parse_config("memory = \"32GiB\"\nstorage.record_cache = \"0B\"").unwrap();
+        assert_eq!(large.storage.block_cache, 16_000 << 20);
+        assert_eq!(large.storage.write_buffer, 64 << 20);
+        assert_eq!(large.storage.record_cache, 0);
+        assert_eq!(parse_config("").unwrap().memory, default_memory(1));
+        let error = parse_config("memory = \"1MiB\"").unwrap_err().to_string();
+        assert!(error.contains("128MiB"), "{error}");
+    }
+}

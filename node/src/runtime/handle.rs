@@ -11,6 +11,7 @@ use torc_protocol::time::{Mono, Now, Wall};
 use torc_ring::{NodeId, PartitionId, Token};
 use torc_storage::Store;
 
+use super::backpressure::Backpressure;
 use super::cluster_task::ClusterMail;
 use super::published::Published;
 use super::shard_task::Mail;
@@ -42,6 +43,7 @@ struct Inner {
     started: Instant,
     shards: Vec<mpsc::Sender<Submission>>,
     published: Published,
+    backpressure: Backpressure,
     /// Ways to tell the shards something.
     inlets: OnceLock<Vec<mpsc::UnboundedSender<Mail>>>,
     parts: OnceLock<Parts>,
@@ -75,6 +77,7 @@ impl RuntimeHandle {
         shards: Vec<mpsc::Sender<Submission>>,
     ) -> Self {
         Self(Arc::new(Inner {
+            backpressure: Backpressure::new(settings.deadline),
             settings,
             metrics,
             node,
@@ -180,6 +183,17 @@ impl RuntimeHandle {
         };
         let shard = usize::from(partition.0) & (self.0.shards.len() - 1);
         let left = request.deadline.since(self.now().mono);
+        let admission = self
+            .0
+            .backpressure
+            .admit(&request.op, Duration::from_micros(left));
+        let permit = match admission.await {
+            Ok(permit) => permit,
+            Err(error) => {
+                self.0.metrics.on_shed_count("write_backpressure", 1);
+                return ClientReply::Failed(error);
+            }
+        };
         let (reply, answer) = oneshot::channel();
         let Some(queue) = self.0.shards.get(shard) else {
             return ClientReply::Failed(ClientError::NotReady);
@@ -190,7 +204,12 @@ impl RuntimeHandle {
         // The shard answers by the deadline; the margin is for a shard that is late or gone.
         let margin = Duration::from_micros(left) + Duration::from_secs(1);
         match tokio::time::timeout(margin, answer).await {
-            Ok(Ok(reply)) => reply,
+            Ok(Ok(reply)) => {
+                if let Some(permit) = permit {
+                    permit.finish(&reply);
+                }
+                reply
+            }
             Ok(Err(_)) | Err(_) => ClientReply::Failed(ClientError::Quorum {
                 required: 0,
                 received: 0,

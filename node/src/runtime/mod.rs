@@ -1,5 +1,6 @@
 //! The tasks that drive the protocol's state machines, their mailboxes and their published status.
 
+mod backpressure;
 pub(crate) mod cluster_task;
 mod handle;
 pub(crate) mod join;

@@ -60,6 +60,8 @@ pub(crate) enum Command {
     Verify(VerifyArgs),
     /// Have a node compare its copies with their other owners' now; it does so all the time anyway
     Repair(RepairArgs),
+    /// Free the disk space of deleted and overwritten data now
+    Compact(crate::compact::CompactArgs),
     /// Look at buckets, make and change them
     Bucket(BucketArgs),
     /// Ask one node whether it is ready; for health checks of containers

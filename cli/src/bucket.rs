@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use torc_client::api::BucketUsage;
 use torc_client::{Admin, BucketView, BucketWish, Change};
 
 use crate::args::{BucketCommand, BucketSettings, Output};
@@ -10,13 +11,7 @@ use crate::output;
 
 pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
     match command {
-        BucketCommand::List(args) => {
-            let buckets = connect(&args)?.buckets().await?;
-            match args.output {
-                Output::Json => output::json(&serde_json::json!({ "buckets": buckets }))?,
-                Output::Text => output::line(table(&buckets))?,
-            }
-        }
+        BucketCommand::List(args) => list(&connect(&args)?, args.output).await?,
         BucketCommand::Create {
             name,
             settings,
@@ -71,6 +66,23 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+async fn list(admin: &Admin, output: Output) -> anyhow::Result<()> {
+    let buckets = admin.buckets().await?;
+    // Older nodes have no estimates, and the list is useful without them.
+    let usage = admin.usage().await.unwrap_or_default().buckets;
+    if output == Output::Text {
+        return output::line(table(&buckets, &usage));
+    }
+    let rows = buckets.iter().map(|bucket| {
+        let usage = usage.iter().find(|usage| usage.name == bucket.name);
+        let mut row = serde_json::json!(bucket);
+        row["keys"] = usage.map(|usage| usage.keys).into();
+        row["bytes"] = usage.map(|usage| usage.bytes).into();
+        row
+    });
+    output::json(&serde_json::json!({ "buckets": rows.collect::<Vec<_>>() }))
+}
+
 async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Result<BucketView> {
     let ttl = settings.ttl.map(|ttl| (ttl != "none").then_some(ttl));
     let wish = BucketWish {
@@ -88,12 +100,13 @@ async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Res
 fn show(bucket: &BucketView, output: Output) -> anyhow::Result<()> {
     match output {
         Output::Json => output::json(bucket),
-        Output::Text => output::line(table(std::slice::from_ref(bucket))),
+        Output::Text => output::line(table(std::slice::from_ref(bucket), &[])),
     }
 }
 
-fn table(buckets: &[BucketView]) -> String {
+fn table(buckets: &[BucketView], usage: &[BucketUsage]) -> String {
     let rows = buckets.iter().map(|bucket| {
+        let usage = usage.iter().find(|usage| usage.name == bucket.name);
         vec![
             bucket.name.clone(),
             bucket.n.to_string(),
@@ -103,6 +116,8 @@ fn table(buckets: &[BucketView]) -> String {
             bucket.ttl.clone().unwrap_or_else(|| "-".to_owned()),
             bucket.read_repair.clone(),
             if bucket.sloppy { "yes" } else { "no" }.to_owned(),
+            usage.map_or_else(|| "-".to_owned(), |usage| format!("~{}", usage.keys)),
+            usage.map_or_else(|| "-".to_owned(), |usage| output::size(usage.bytes)),
         ]
     });
     output::table(
@@ -115,6 +130,8 @@ fn table(buckets: &[BucketView]) -> String {
             "TTL",
             "READ REPAIR",
             "SLOPPY",
+            "KEYS",
+            "SIZE",
         ],
         rows,
     )

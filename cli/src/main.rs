@@ -8,6 +8,7 @@ mod autoscale;
 mod bench;
 mod bucket;
 mod change;
+mod compact;
 mod config;
 mod demo;
 mod exit;
@@ -61,6 +62,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Ring(args) => block_on(ring::run(args.command)),
         Command::Verify(args) => block_on(verify::run(args)),
         Command::Repair(args) => block_on(repair::run(args)),
+        Command::Compact(args) => block_on(compact::run(args)),
         Command::Bucket(args) => block_on(bucket::run(args.command)),
         Command::Health(args) => block_on(health::run(args)),
         Command::Import(args) => block_on(import::run(*args)),

@@ -1,5 +1,7 @@
 //! A node's admin listener: the ring, a key's owners, the picture of the whole.
 
+mod storage;
+
 use std::time::Duration;
 
 use http::header::CONTENT_TYPE;

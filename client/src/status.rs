@@ -178,7 +178,7 @@ impl Status {
             .filter(|(name, told)| *name != here && told.disk_full == Some(true));
         let full = others.map(|(name, _)| *name);
         for name in full.chain(cluster.disk_full.then_some(here)) {
-            reasons.push(format!("The disk of {name} is full: it refuses writes."));
+            reasons.push(format!("The disk of {name} is full: it refuses writes. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node."));
         }
         if cluster.clock_trusted == Some(false) {
             reasons.push(format!(
@@ -383,7 +383,12 @@ mod tests {
             .iter()
             .filter(|r| r.contains("full"))
             .collect();
-        assert_eq!(full, ["The disk of node-2 is full: it refuses writes."]);
+        assert_eq!(
+            full,
+            [
+                "The disk of node-2 is full: it refuses writes. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node."
+            ]
+        );
     }
 
     #[test]

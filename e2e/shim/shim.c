@@ -3,6 +3,7 @@
  *
  * SHIM_CLOCK=FILE   the wall clock is off by the nanoseconds in FILE (eight bytes, native order),
  *                        which may change at any time. The monotonic clock is left alone.
+ * SHIM_DISK_RATE=N  write(2) to a regular file takes as long as it would at N bytes per second.
  * SHIM_ROOT=DIR     every change under DIR, and every fsync of something under DIR, is appended to
  * SHIM_LOG=FILE     this file in the order in which it took effect (powercut/journal.rs reads it).
  *
@@ -55,9 +56,12 @@ static uint64_t changes;
 static int log_fd = -1;
 static char root[PATH_MAX];
 static size_t root_len;
+static uint64_t disk_rate;
 static const volatile int64_t *clock_offset;
 
 __attribute__((constructor)) static void start(void) {
+  const char *rate = getenv("SHIM_DISK_RATE");
+  if (rate) disk_rate = strtoull(rate, NULL, 10);
   const char *clock_path = getenv("SHIM_CLOCK");
   if (clock_path) {
     int fd = syscall(SYS_openat, AT_FDCWD, clock_path, O_RDONLY | O_CLOEXEC, 0);
@@ -231,6 +235,8 @@ static ssize_t write_at(int fd, const struct iovec *data, int pieces, int64_t of
 }
 
 EXPORT ssize_t write(int fd, const void *data, size_t len) {
+  struct stat file;
+  if (disk_rate && fd > 2 && fstat(fd, &file) == 0 && S_ISREG(file.st_mode)) usleep(len * 1000000 / disk_rate);
   if (!is_ours(fd)) return syscall(SYS_write, fd, data, len);
   struct iovec one = {(void *)data, len};
   return write_at(fd, &one, 1, -1);

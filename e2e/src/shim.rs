@@ -49,6 +49,14 @@ fn compile(library: &Path) {
         .unwrap_or_else(|error| panic!("put {} into place: {error}", library.display()));
 }
 
+/// Returns the environment in which each thread of a node writes files at no more than this rate.
+pub fn slow_disk(bytes_per_second: usize) -> [(String, String); 2] {
+    [
+        ("LD_PRELOAD".to_owned(), library().display().to_string()),
+        ("SHIM_DISK_RATE".to_owned(), bytes_per_second.to_string()),
+    ]
+}
+
 /// A wall clock that can be put wrong while a node runs.
 #[derive(Debug)]
 pub struct Clock {

@@ -1,8 +1,8 @@
 //! The store on RocksDB: opening, closing, and the committer's writes.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use rocksdb::{
 };
 use torc_protocol::changes::Lane;
 use torc_protocol::store::{Found, HintCounter, HintTotal, Leftover, Query, StateKey, StoreError};
-use torc_ring::{BucketId, PartitionId};
+use torc_ring::{BucketId, PartitionId, Token};
 
 use crate::audit;
 use crate::backlog;
@@ -27,9 +27,11 @@ use crate::pace::Pace;
 use crate::place::Place;
 use crate::properties::Properties;
 use crate::recent::Recent;
+use crate::reclaim::{Compaction, Reclaimer};
 use crate::schema::{self, FAMILIES, HINTS, RECORDS, States};
 use crate::space::{Room, Space};
 use crate::tune::{self, TABLES_SLOW};
+use crate::usage::Usage;
 use crate::writer::Writer;
 
 /// A node's store. Clones share it. When the last of them goes, what waits is written and the directory is free.
@@ -74,6 +76,7 @@ pub(crate) struct Inner {
     pub(crate) pace: Pace,
     pub(crate) mark: Mark,
     pub(crate) space: Space,
+    pub(crate) reclaimer: Reclaimer,
     pub(crate) options: Options,
     /// Set by a [`Fatal`] that did not end the process: nothing is written any more.
     pub(crate) broken: AtomicBool,
@@ -87,6 +90,7 @@ pub(crate) struct Inner {
 struct Threads {
     committer: Mutex<Option<Running>>,
     keeper: Mutex<Option<Keeper>>,
+    reclaimer: Mutex<Option<(Weak<Inner>, JoinHandle<()>)>>,
 }
 
 struct Running {
@@ -156,6 +160,7 @@ impl Store {
             from_memory,
             anywhere: ReadOptions::default(),
             pace: Pace::new(),
+            reclaimer: Reclaimer::default(),
             mark,
             space: Space::new(options.path.clone(), options.reserve),
             options,
@@ -167,6 +172,12 @@ impl Store {
             .map_err(StorageError::io("start a thread for", inner.place.path()))?;
         let threads = Arc::new(Threads::default());
         *threads.keeper.lock() = Some(keeper);
+        let shared = Arc::clone(&inner);
+        let thread = thread::Builder::new()
+            .name("torc-reclaim".into())
+            .spawn(move || shared.reclaimer.run(&shared))
+            .map_err(StorageError::io("start a thread for", inner.place.path()))?;
+        *threads.reclaimer.lock() = Some((Arc::downgrade(&inner), thread));
         Ok((Self { threads, inner }, opened))
     }
 
@@ -311,6 +322,31 @@ impl Store {
         self.inner.corrupt.load(Ordering::Acquire)
     }
 
+    /// Starts compacting one bucket, or everything. Returns false if the last request has not finished.
+    pub fn compact(&self, bucket: Option<BucketId>) -> bool {
+        self.inner.reclaimer.request(bucket)
+    }
+
+    /// Returns the state of the last [`Store::compact`].
+    pub fn compaction(&self) -> Compaction {
+        self.inner.reclaimer.compaction()
+    }
+
+    /// Estimates this store's part of a bucket by reading about `budget` bytes. May block.
+    /// `share_up_to` returns the fraction of this node's tokens that lie below a token.
+    ///
+    /// # Errors
+    /// If the records cannot be read.
+    pub fn usage(
+        &self,
+        bucket: BucketId,
+        now_micros: u64,
+        budget: usize,
+        share_up_to: impl Fn(Token) -> f64,
+    ) -> Result<Usage, StorageError> {
+        self.inner.usage(bucket, now_micros, budget, share_up_to)
+    }
+
     /// Figures for metrics; cheap enough for once a second.
     pub fn properties(&self) -> Properties {
         Properties::of(&self.inner)
@@ -361,6 +397,12 @@ impl Threads {
         if let Some(keeper) = self.keeper.lock().take() {
             join(keeper.stop());
         }
+        if let Some((inner, thread)) = self.reclaimer.lock().take() {
+            if let Some(inner) = inner.upgrade() {
+                inner.reclaimer.stop(&inner);
+            }
+            join(thread);
+        }
     }
 }
 
@@ -388,15 +430,18 @@ impl Inner {
             .expect("every family is opened with the database")
     }
 
+    /// Flushes all memtables and waits for the result.
+    pub(crate) fn flush_all(&self) -> Result<(), rocksdb::Error> {
+        let families = FAMILIES.map(|name| self.family(name));
+        self.db.flush_cfs_opt(&families, &FlushOptions::default())
+    }
+
     fn flush(&self) {
         // RocksDB would wait until compactions leave room for one more table.
         if backlog::tables(self) >= TABLES_SLOW - 1 {
             return;
         }
-        let mut wait = FlushOptions::default();
-        wait.set_wait(true);
-        let families: Vec<_> = FAMILIES.iter().map(|name| self.family(name)).collect();
-        if let Err(error) = self.db.flush_cfs_opt(&families, &wait) {
+        if let Err(error) = self.flush_all() {
             // Nothing is lost: the next start replays the log instead.
             tracing::warn!(path = %self.options.path.display(), %error, "write buffers could not be flushed while closing");
         }

@@ -102,6 +102,14 @@ pub(crate) fn record_key_after(bucket: BucketId, token: Token) -> Option<Vec<u8>
     Some(record_key(BucketId(next.0), Token(next.1), &[]))
 }
 
+/// Returns two keys that enclose exactly the records of these tokens. No record has the upper one.
+pub(crate) fn record_bounds(bucket: BucketId, first: Token, last: Token) -> [Vec<u8>; 2] {
+    [
+        record_key(bucket, first, &[]),
+        record_key(bucket, last, &[u8::MAX; KEY_LEN_MAX + 1]),
+    ]
+}
+
 /// Above every record's key.
 pub(crate) fn record_key_end() -> Vec<u8> {
     vec![u8::MAX; 4 + 8 + KEY_LEN_MAX + 1]

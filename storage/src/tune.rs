@@ -116,6 +116,11 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks
 }
 
+/// Maximum input of one compaction: RocksDB's default of 25 SST files.
+pub(crate) fn compaction_bytes_max(options: &Options) -> u64 {
+    25 * options.write_buffer.max(SMALL_BUFFER) as u64
+}
+
 /// That many bytes or up to a quarter less, by chance. Replicas take the same writes: with buffers of one
 /// size they would all flush, and compact, in the same moment, and no quorum could do without the slow ones.
 fn staggered(buffer: usize) -> usize {

@@ -54,6 +54,9 @@ impl Writer {
         let writes = group.iter().filter(|waiting| takes(waiting));
         for write in writes.flat_map(|waiting| &waiting.batch.writes) {
             self.inner.recent.written(write, taken);
+            if taken {
+                self.inner.reclaimer.written(write);
+            }
         }
     }
 
@@ -114,6 +117,11 @@ impl Backend for Writer {
         if room.is_none() {
             outcomes.extend(group.iter().map(|_| Err(StoreError::Full)));
             return;
+        }
+        if room != Some(Room::All) {
+            for waiting in group {
+                inner.delete_dropped_files(&waiting.batch, &self.synced);
+            }
         }
         let fits = |waiting: &Waiting| Some(space::needs(&waiting.batch)) <= room;
         let sync = inner.options.durability == Durability::Fsync;

@@ -9,9 +9,11 @@ mod cluster;
 mod health;
 mod keys;
 mod ring;
+mod storage;
 
 pub use self::buckets::*;
 pub use self::cluster::*;
 pub use self::health::*;
 pub use self::keys::*;
 pub use self::ring::*;
+pub use self::storage::*;

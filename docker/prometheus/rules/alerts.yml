@@ -76,7 +76,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} refuses writes: its disk is full"
-          description: "Reads are served. It takes writes again by itself when there is room (storage.reserve)."
+          description: "Reads are served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. It takes writes again by itself when there is room (storage.reserve)."
 
       - alert: TorcDiskFilling
         expr: torc_disk_free_bytes < 50 * 1024 * 1024 * 1024 and predict_linear(torc_disk_free_bytes[6h], 24 * 3600) < 0

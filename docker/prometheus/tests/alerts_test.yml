@@ -145,7 +145,7 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
               summary: "node-1:9081 refuses writes: its disk is full"
-              description: "Reads are served. It takes writes again by itself when there is room (storage.reserve)."
+              description: "Reads are served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. It takes writes again by itself when there is room (storage.reserve)."
   - name: the disk loses a gigabyte an hour
     interval: 15s
     input_series:

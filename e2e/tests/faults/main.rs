@@ -2,6 +2,8 @@
 
 mod chaos;
 mod disk_full;
+mod disk_space;
 mod failures;
 mod linearizable;
 mod power_loss;
+mod slow_disk;

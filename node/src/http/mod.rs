@@ -28,6 +28,7 @@ mod route;
 mod router;
 mod routes;
 mod server;
+mod storage;
 mod tags;
 #[cfg(test)]
 mod tests;

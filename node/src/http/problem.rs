@@ -5,6 +5,7 @@
 
 mod operator;
 mod refusals;
+mod storage;
 
 use std::borrow::Cow;
 use std::time::Duration;

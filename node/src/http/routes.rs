@@ -9,7 +9,7 @@ use super::route::Listener::{Admin, Both, Data};
 use super::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Write};
 use super::route::Subject::{Handler, Key, Prefix};
 use super::route::{IntoReply, Route, routes};
-use super::{admin, batch, compat, console, health, keys, list, operate, writes};
+use super::{admin, batch, compat, console, health, keys, list, operate, storage, writes};
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes! {
@@ -37,6 +37,9 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Administer => admin::verify(call).await;
         Admin, Monitor => admin::agreement(call);
         Admin, Administer => admin::repair(call);
+        Admin, Monitor => storage::usage(call).await;
+        Admin, Monitor => storage::compaction(call);
+        Admin, Administer => storage::compact(call);
 
         Admin, Monitor => operate::change(call).await;
         Admin, Administer => operate::plan(call, body).await;

@@ -27,7 +27,9 @@ impl Handle {
         let store = if state.disk_corrupt {
             degraded("corrupt data: writes are refused, reads served; replace this node")
         } else if state.disk_full {
-            degraded("disk full: writes are refused, reads served")
+            degraded(
+                "disk full: writes are refused, reads served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on this node",
+            )
         } else {
             HealthStatus::Ok.into()
         };

@@ -5,6 +5,7 @@ pub mod config_update;
 mod health;
 pub(crate) mod keys;
 pub(crate) mod plans;
+pub(crate) mod storage;
 pub(crate) mod views;
 
 use std::ops::Deref;

@@ -1,0 +1,116 @@
+//! Manual compaction that also works on a nearly full disk.
+
+use rocksdb::{BottommostLevelCompaction, CompactOptions, WriteBatch, WriteOptions, properties};
+use torc_protocol::store::{Batch, Write};
+
+use crate::garbage::Scope;
+use crate::properties::Properties;
+use crate::rocks::Inner;
+use crate::schema::{self, FAMILIES, RECORDS, STATE};
+use crate::tune::{self, TABLES_SLOW};
+
+/// Why a compaction did not finish.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CompactError {
+    #[error("flushing the memtables needs {needed} free bytes, and the disk has {free}")]
+    NoSpace { needed: u64, free: u64 },
+    #[error("RocksDB aborted the compaction, usually for lack of disk space; see db/LOG")]
+    Aborted,
+    #[error("the node is shutting down")]
+    Closing,
+    #[error(transparent)]
+    Rocks(#[from] rocksdb::Error),
+}
+
+impl Inner {
+    /// Flushes, and compacts `scope` down to the last level. `rewrite` includes files that are there already.
+    pub(crate) fn compact(&self, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
+        let Properties {
+            memtable_bytes: needed,
+            free_bytes: free,
+            ..
+        } = Properties::of(self);
+        // A flush that runs out of space stops all writes, votes and deletes included.
+        if free < needed {
+            return Err(CompactError::NoSpace { needed, free });
+        }
+        let usual = tune::compaction_bytes_max(&self.options);
+        let tight = free / 2 < usual || self.space.free_and_full().1;
+        if !tight {
+            return self.flush_and_compact(scope, rewrite);
+        }
+        // A manual flush waits while level 0 is crowded, which on a full disk only this flush can end.
+        let result = self
+            .set_limits(i32::MAX as u64, usual.min(free / 2))
+            .and_then(|()| self.flush_and_compact(scope, rewrite));
+        self.set_limits(TABLES_SLOW, usual).and(result)
+    }
+
+    fn set_limits(&self, slowdown_files: u64, compaction_bytes: u64) -> Result<(), CompactError> {
+        let (files, bytes) = (slowdown_files.to_string(), compaction_bytes.to_string());
+        let options = [
+            ("level0_slowdown_writes_trigger", files.as_str()),
+            ("max_compaction_bytes", bytes.as_str()),
+        ];
+        let results = FAMILIES.map(|name| self.db.set_options_cf(self.family(name), &options));
+        Ok(results.into_iter().collect::<Result<(), _>>()?)
+    }
+
+    fn flush_and_compact(&self, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
+        self.flush_all()?;
+        // The binding discards a compaction's status.
+        let errors = || self.db.property_int_value(properties::BACKGROUND_ERRORS);
+        let before = errors()?;
+        self.compact_range(scope, rewrite);
+        if errors()? == before {
+            return Ok(());
+        }
+        // After running out of space, RocksDB rejects large compactions, however small their output, until the input
+        // of the last one that it admitted would fit (`free_space_trigger_` in sst_file_manager_impl.cc). A tiny one
+        // lowers that threshold, and RocksDB resumes at its next check, within 5 s.
+        self.compact_range(Scope::Family(STATE), true);
+        Err(CompactError::Aborted)
+    }
+
+    fn compact_range(&self, scope: Scope, rewrite: bool) {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        if rewrite {
+            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        }
+        let ([first, last], family) = (scope.bounds(), self.family(scope.family()));
+        self.db
+            .compact_range_cf_opt(family, Some(first), Some(last), &options);
+    }
+
+    /// If `batch` only drops ranges, deletes the SST files inside them, which needs no free space.
+    ///
+    /// The committer calls this just before it writes the batch, so no newer record can be in those files. The range
+    /// tombstones are synced first, because deleting a file can expose older versions below it. The batch then writes
+    /// them again, in case a compaction had moved them into a deleted file.
+    pub(crate) fn delete_dropped_files(&self, batch: &Batch, synced: &WriteOptions) {
+        let bounds = |write: &Write| match write {
+            Write::Drop(range) => {
+                Some(schema::record_bounds(range.bucket, range.first, range.last))
+            }
+            _ => None,
+        };
+        let ranges: Option<Vec<_>> = batch.writes.iter().map(bounds).collect();
+        let Some(ranges) = ranges.filter(|ranges| !ranges.is_empty()) else {
+            return;
+        };
+        let (records, mut tombstones) = (self.family(RECORDS), WriteBatch::default());
+        for [first, last] in &ranges {
+            tombstones.delete_range_cf(records, first, last);
+        }
+        if self.write(tombstones, synced, true).is_err() {
+            return;
+        }
+        for [first, last] in &ranges {
+            if let Err(error) = self.db.delete_file_in_range_cf(records, first, last) {
+                tracing::warn!(%error, "failed to delete the SST files of a dropped range");
+                return;
+            }
+        }
+    }
+}

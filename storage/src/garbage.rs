@@ -1,0 +1,186 @@
+//! Tracks removals, and decides when they are worth a compaction.
+//!
+//! RocksDB compacts in response to bytes written. A removal writes almost none, so a quiet node would keep the
+//! removed data forever.
+
+use std::time::{Duration, Instant};
+
+use rocksdb::Range;
+use torc_protocol::record::Kind;
+use torc_protocol::store::{StateKey, Write};
+use torc_ring::{BucketId, Token};
+
+use crate::rocks::Inner;
+use crate::schema::{self, CHANGES, HINTS, RECORDS};
+
+/// A burst of deletes has ended after this long without one.
+const QUIET: Duration = Duration::from_secs(2);
+/// Deletes that never pause are assessed this often.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Deleting one in this many entries justifies rewriting the others. Bounds the added write amplification.
+const DELETED_ONE_IN: u64 = 4;
+/// Less garbage than this is left to RocksDB's own compactions.
+const BYTES_MIN: u64 = 1 << 20;
+
+/// A key range that is compacted as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Scope {
+    Bucket(BucketId),
+    Family(&'static str),
+}
+
+impl Scope {
+    /// Returns the scope from which a write removes data, if it does.
+    pub(crate) fn of(write: &Write) -> Option<Self> {
+        match write {
+            Write::Drop(range) => Some(Self::Bucket(range.bucket)),
+            Write::Remove { key } => Some(Self::Bucket(key.bucket)),
+            Write::Merge { key, record, .. } if record.kind() == Kind::Tombstone => {
+                Some(Self::Bucket(key.bucket))
+            }
+            Write::HintDelete { .. } => Some(Self::Family(HINTS)),
+            Write::StateDelete {
+                key: StateKey::Change(..),
+            } => Some(Self::Family(CHANGES)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn family(self) -> &'static str {
+        match self {
+            Self::Bucket(_) => RECORDS,
+            Self::Family(name) => name,
+        }
+    }
+
+    /// Returns the lowest and the highest possible key.
+    pub(crate) fn bounds(self) -> [Vec<u8>; 2] {
+        match self {
+            Self::Bucket(bucket) => schema::record_bounds(bucket, Token(0), Token(u64::MAX)),
+            Self::Family(_) => [Vec::new(), schema::record_key_end()],
+        }
+    }
+
+    /// Estimates what the SST files hold of this scope, removed data included.
+    pub(crate) fn size(self, inner: &Inner) -> Size {
+        let [first, last] = self.bounds();
+        let bytes = inner.sst_bytes(self.family(), &first, &last);
+        let (mut file_bytes, mut file_entries) = (1, 0);
+        for file in inner.db.live_files().unwrap_or_default() {
+            // RocksDB loads entry counts lazily, and reports 0 until then.
+            if file.column_family_name == self.family()
+                && file.num_entries > 0
+                && file.start_key.is_some_and(|key| key <= last)
+                && file.end_key.is_some_and(|key| key >= first)
+            {
+                file_bytes += file.size as u128;
+                file_entries += u128::from(file.num_entries);
+            }
+        }
+        let entries = match file_entries {
+            0 => bytes >> 10,
+            _ => (u128::from(bytes) * file_entries / file_bytes) as u64,
+        };
+        Size { bytes, entries }
+    }
+}
+
+impl Inner {
+    /// Returns the approximate bytes that SST files hold between two keys.
+    pub(crate) fn sst_bytes(&self, family: &str, first: &[u8], last: &[u8]) -> u64 {
+        let ranges = [Range::new(first, last)];
+        let sizes = self
+            .db
+            .get_approximate_sizes_cf(self.family(family), &ranges);
+        sizes.iter().sum()
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Size {
+    bytes: u64,
+    entries: u64,
+}
+
+/// Removals from one scope since its last compaction.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Garbage {
+    range_drops: u64,
+    deletes: u64,
+    /// Times of the first and the last removal since the last assessment.
+    burst: Option<[Instant; 2]>,
+}
+
+impl Garbage {
+    pub(crate) fn add(&mut self, write: &Write, now: Instant) {
+        match write {
+            Write::Drop(_) => self.range_drops += 1,
+            _ => self.deletes += 1,
+        }
+        self.burst.get_or_insert([now; 2])[1] = now;
+    }
+
+    /// Returns true once for each burst, when it is time to assess it.
+    pub(crate) fn take_due(&mut self, now: Instant) -> bool {
+        let dropped = self.range_drops > 0;
+        self.burst
+            .take_if(|[first, last]| dropped || now >= *last + QUIET || now >= *first + WAIT_MAX)
+            .is_some()
+    }
+
+    pub(crate) fn is_worth_compacting(&self, size: Size, disk_full: bool) -> bool {
+        if self.range_drops > 0 || disk_full {
+            return size.bytes >= BYTES_MIN;
+        }
+        let bytes = size.bytes / size.entries.max(1) * self.deletes.min(size.entries.max(1));
+        bytes >= BYTES_MIN && self.deletes >= size.entries / DELETED_ONE_IN
+    }
+
+    /// Forgets the removals in `handled`. Returns whether others have arrived since.
+    pub(crate) fn subtract(&mut self, handled: &Self) -> bool {
+        self.range_drops -= handled.range_drops;
+        self.deletes -= handled.deletes;
+        self.range_drops + self.deletes > 0
+    }
+}
+
+impl Size {
+    pub(crate) fn is_negligible(self) -> bool {
+        self.bytes < BYTES_MIN
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::key;
+
+    #[test]
+    fn a_few_deletes_cause_a_rewrite_only_on_a_full_disk() {
+        let size = Size {
+            bytes: 1 << 30,
+            entries: 1_000,
+        };
+        let deleted = |deletes| Garbage {
+            deletes,
+            ..Garbage::default()
+        };
+        assert!(!deleted(249).is_worth_compacting(size, false));
+        assert!(deleted(250).is_worth_compacting(size, false));
+        assert!(deleted(1).is_worth_compacting(size, true));
+    }
+
+    #[test]
+    fn deletes_are_assessed_when_they_pause_or_once_a_minute() {
+        let (mut garbage, start) = (Garbage::default(), Instant::now());
+        let mut due = Vec::new();
+        for second in 0..200 {
+            let now = start + Duration::from_secs(second);
+            if second <= 70 {
+                garbage.add(&Write::Remove { key: key() }, now);
+            }
+            due.extend(garbage.take_due(now).then_some(second));
+        }
+        assert_eq!(due, [60, 72]);
+    }
+}

@@ -1,0 +1,170 @@
+//! The thread that frees disk space: it compacts after bulk removals, and when an operator asks.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use torc_protocol::store::Write;
+use torc_ring::BucketId;
+
+use crate::compact::CompactError;
+use crate::garbage::{Garbage, Scope};
+use crate::rocks::Inner;
+use crate::schema::FAMILIES;
+
+const TICK: Duration = Duration::from_secs(1);
+/// A failed compaction is retried for this long, which covers RocksDB's recovery from a full disk.
+const RETRY_FOR: Duration = Duration::from_secs(12);
+/// After that, automatic compaction of its scope pauses for this long, unless more is removed.
+const BACKOFF: Duration = Duration::from_secs(60);
+
+/// The state of the compaction that was last requested with [`crate::Store::compact`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Compaction {
+    /// None was requested since the store was opened.
+    #[default]
+    Idle,
+    /// It is queued or running.
+    Running,
+    /// It succeeded.
+    Done,
+    /// It failed for this reason.
+    Failed(String),
+}
+
+#[derive(Default)]
+pub(crate) struct Reclaimer {
+    state: Mutex<State>,
+    wake: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// At most one entry for each bucket and column family.
+    garbage: BTreeMap<Scope, Garbage>,
+    requested: Vec<Scope>,
+    compaction: Compaction,
+    compacting: bool,
+    stopping: bool,
+}
+
+impl Reclaimer {
+    /// Records a committed write.
+    pub(crate) fn written(&self, write: &Write) {
+        if let Some(scope) = Scope::of(write) {
+            let garbage = &mut self.state.lock().garbage;
+            garbage.entry(scope).or_default().add(write, Instant::now());
+        }
+    }
+
+    /// Queues a compaction. Returns false if the last request has not finished.
+    pub(crate) fn request(&self, bucket: Option<BucketId>) -> bool {
+        let mut state = self.state.lock();
+        if state.compaction == Compaction::Running {
+            return false;
+        }
+        state.compaction = Compaction::Running;
+        state.requested = match bucket {
+            Some(bucket) => vec![Scope::Bucket(bucket)],
+            None => FAMILIES.map(Scope::Family).into(),
+        };
+        self.wake.notify_one();
+        true
+    }
+
+    pub(crate) fn compaction(&self) -> Compaction {
+        self.state.lock().compaction.clone()
+    }
+
+    /// Makes [`Self::run`] return. Interrupting a compaction ends all of RocksDB's background work for good.
+    pub(crate) fn stop(&self, inner: &Inner) {
+        let mut state = self.state.lock();
+        state.stopping = true;
+        if state.compacting {
+            inner.db.cancel_all_background_work(false);
+        }
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn run(&self, inner: &Inner) {
+        let mut retry_at = None;
+        while self.pause() {
+            let now = Instant::now();
+            let retry = retry_at.take_if(|at| now >= *at).is_some();
+            let mut due = Vec::new();
+            for (scope, garbage) in &mut self.state.lock().garbage {
+                if garbage.take_due(now) || retry {
+                    due.push((*scope, *garbage));
+                }
+            }
+            for (scope, garbage) in due {
+                if let Err(error) = self.reclaim(inner, scope, &garbage) {
+                    tracing::warn!(?scope, %error, "failed to free the disk space of removed data");
+                    retry_at = Some(Instant::now() + BACKOFF);
+                }
+            }
+            let requested = std::mem::take(&mut self.state.lock().requested);
+            if !requested.is_empty() {
+                let compact = |scope| self.compact(inner, scope, true);
+                let outcome = match requested.into_iter().try_for_each(compact) {
+                    Ok(()) => Compaction::Done,
+                    Err(error) => Compaction::Failed(error.to_string()),
+                };
+                self.state.lock().compaction = outcome;
+            }
+        }
+    }
+
+    /// Sleeps for a tick. Returns false when the store is closing.
+    fn pause(&self) -> bool {
+        let mut state = self.state.lock();
+        state.compacting = false;
+        if !state.stopping {
+            self.wake.wait_for(&mut state, TICK);
+        }
+        !state.stopping
+    }
+
+    fn reclaim(&self, inner: &Inner, scope: Scope, garbage: &Garbage) -> Result<(), CompactError> {
+        let size = scope.size(inner);
+        if garbage.is_worth_compacting(size, inner.space.free_and_full().1) {
+            self.compact(inner, scope, false)?;
+        } else if !size.is_negligible() {
+            // These deletes count towards the next assessment.
+            return Ok(());
+        }
+        let all = &mut self.state.lock().garbage;
+        if all
+            .get_mut(&scope)
+            .is_some_and(|now| !now.subtract(garbage))
+        {
+            all.remove(&scope);
+        }
+        Ok(())
+    }
+
+    fn compact(&self, inner: &Inner, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
+        let started = Instant::now();
+        loop {
+            let mut state = self.state.lock();
+            if state.stopping {
+                return Err(CompactError::Closing);
+            }
+            state.compacting = true;
+            drop(state);
+            let result = inner.compact(scope, rewrite);
+            if self.state.lock().stopping {
+                return Err(CompactError::Closing);
+            }
+            if result.is_ok() {
+                tracing::info!(?scope, took = ?started.elapsed(), "compaction finished");
+            }
+            if result.is_ok() || started.elapsed() >= RETRY_FOR || !self.pause() {
+                return result;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,132 @@
+use torc_protocol::changes::Lane;
+use torc_protocol::message::RecordKey;
+use torc_protocol::record::{Parts, Record};
+use torc_protocol::store::{Found, Hint, HintKey, Leftover, Query, StateKey};
+use torc_ring::{NodeId, Token};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::*;
+use crate::testing::{Writer, key, record};
+use crate::{Options, Store};
+
+const COUNT: u64 = 128;
+
+fn numbered(number: u64) -> RecordKey {
+    let token = Token(number);
+    RecordKey { token, ..key() }
+}
+
+/// 32 KiB that do not compress.
+fn large(number: u64) -> Record {
+    let words = (0..4096).map(|at: u64| xxh3_64(&(number << 32 | at).to_le_bytes()));
+    let value: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+    Record::value(Parts {
+        version: record(1).version(),
+        expiry: None,
+        content_type: b"",
+        value: &value,
+    })
+}
+
+fn put(number: u64) -> Write {
+    Write::merge(numbered(number), large(number))
+}
+
+fn wait_until(what: &str, is_met: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !is_met() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Stores and flushes `COUNT` entries, removes all but every eighth, and waits for their space.
+fn frees(add: impl Fn(u64) -> Write, remove: impl Fn(u64) -> Write, then: impl Fn(&Store)) {
+    let directory = tempfile::tempdir().unwrap();
+    let mut options = Options::new(directory.path());
+    options.reserve = 0;
+    let (store, _) = Store::open(options).unwrap();
+    let mut writer = Writer::new(&store);
+    writer.commit((0..COUNT).map(&add).collect()).unwrap();
+    store.inner().flush_all().unwrap();
+    let before = store.properties().disk_bytes;
+    assert!(before >= 4 << 20);
+    let removed = (0..COUNT).filter(|number| number % 8 != 0);
+    writer.commit(removed.map(remove).collect()).unwrap();
+    then(&store);
+    wait_until("space", || store.properties().disk_bytes < before / 4);
+    assert!(store.properties().disk_bytes > before / 9, "the rest stays");
+    for kept in (0..COUNT).step_by(8).map(add) {
+        if let Write::Merge { key, record, .. } = kept {
+            assert_eq!(
+                store.query(&Query::Record(key)),
+                Ok(Found::Record(Some(record)))
+            );
+        }
+    }
+}
+
+#[test]
+fn dropped_partitions_free_their_space() {
+    let range = |n| Leftover {
+        bucket: key().bucket,
+        first: Token(n),
+        last: Token(n),
+    };
+    frees(put, |n| Write::Drop(range(n)), |_| ());
+}
+
+#[test]
+fn deleted_keys_free_their_space() {
+    let tombstone = || Record::tombstone(record(2).version());
+    frees(put, |n| Write::merge(numbered(n), tombstone()), |_| ());
+}
+
+#[test]
+fn collected_keys_free_their_space() {
+    frees(put, |n| Write::Remove { key: numbered(n) }, |_| ());
+}
+
+#[test]
+fn delivered_hints_free_their_space() {
+    let at = |seq| HintKey {
+        target: NodeId(1),
+        slot: 0,
+        seq,
+    };
+    let hint = |n| Hint {
+        key: key(),
+        record: large(n),
+        counted: false,
+    };
+    frees(
+        |n| Write::HintPut {
+            at: at(n),
+            hint: hint(n),
+        },
+        |n| Write::HintDelete { at: at(n) },
+        |_| (),
+    );
+}
+
+#[test]
+fn published_changes_free_their_space() {
+    let at = |n| StateKey::Change(Lane::First, n);
+    let add = |n| Write::StatePut {
+        key: at(n),
+        value: large(n).as_bytes().clone(),
+    };
+    frees(add, |n| Write::StateDelete { key: at(n) }, |_| ());
+}
+
+#[test]
+fn a_requested_compaction_frees_overwritten_values() {
+    for bucket in [None, Some(key().bucket)] {
+        let compact = |store: &Store| {
+            assert_eq!(store.compaction(), Compaction::Idle);
+            assert!(store.compact(bucket));
+            wait_until("the end", || store.compaction() == Compaction::Done);
+        };
+        frees(put, |n| Write::merge(numbered(n), record(2)), compact);
+    }
+}

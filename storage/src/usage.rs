@@ -1,0 +1,111 @@
+//! Estimates a bucket's size from a sample. Records are ordered by hash, so the first ones are a random sample.
+
+use rocksdb::ReadOptions;
+use torc_protocol::record;
+use torc_ring::{BucketId, Token};
+
+use crate::error::StorageError;
+use crate::rocks::Inner;
+use crate::schema::{self, Copies, RECORDS};
+
+/// Each record costs at least this much of the budget, which so bounds the number of records too.
+const RECORD_COST_MIN: usize = 4 << 10;
+/// Sizes of SST ranges are rounded to blocks, so smaller ones say too little.
+const SST_SAMPLE_MIN: u64 = 128 << 10;
+
+/// One store's part of a bucket. Exact if it fits the sample.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Keys that are neither deleted nor expired.
+    pub keys: u64,
+    /// Uncompressed bytes of those keys and their records.
+    pub bytes: u64,
+    /// Approximate bytes in SST files, including data that awaits compaction.
+    pub disk_bytes: u64,
+}
+
+impl Inner {
+    pub(crate) fn usage(
+        &self,
+        bucket: BucketId,
+        now_micros: u64,
+        mut budget: usize,
+        share_up_to: impl Fn(Token) -> f64,
+    ) -> Result<Usage, StorageError> {
+        let [first, last] = schema::record_bounds(bucket, Token(0), Token(u64::MAX));
+        let mut usage = Usage {
+            disk_bytes: self.sst_bytes(RECORDS, &first, &last),
+            ..Usage::default()
+        };
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        options.set_iterate_upper_bound(last);
+        let mut records = self.db.raw_iterator_cf_opt(self.family(RECORDS), options);
+        records.seek(&first);
+        while budget > 0
+            && let Some((key, value)) = records.item()
+        {
+            budget = budget.saturating_sub(value.len().max(RECORD_COST_MIN));
+            let outline = record::check_outline(value);
+            if outline.is_ok_and(|it| it.live && it.expiry.is_none_or(|at| at > now_micros)) {
+                usage.keys += 1;
+                usage.bytes += (key.len() + value.len()) as u64;
+            }
+            records.next();
+        }
+        records
+            .status()
+            .map_err(StorageError::rocks("sample a bucket", &self.options.path))?;
+        if let Some(next) = records.key() {
+            // File sizes also hold for unevenly filled partitions; tokens also hold for data in memtables.
+            let share = match self.sst_bytes(RECORDS, &first, next) {
+                sampled @ SST_SAMPLE_MIN.. => sampled as f64 / usage.disk_bytes as f64,
+                _ => schema::parse_record_key(next, &mut Copies::in_pieces_of(0))
+                    .map_or(1.0, |key| share_up_to(key.token)),
+            };
+            if share > 0.0 && share < 1.0 {
+                usage.keys = (usage.keys as f64 / share) as u64;
+                usage.bytes = (usage.bytes as f64 / share) as u64;
+            }
+        }
+        Ok(usage)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use torc_protocol::message::RecordKey;
+    use torc_protocol::record::Record;
+    use torc_protocol::store::Write;
+    use xxhash_rust::xxh3::xxh3_64;
+
+    use super::*;
+    use crate::testing::{Writer, key, record};
+    use crate::{Options, Store};
+
+    #[test]
+    fn live_keys_are_counted_or_estimated_within_a_tenth() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut options = Options::new(directory.path());
+        options.reserve = 0;
+        let (store, _) = Store::open(options).unwrap();
+        let writes = (0..30_000_u64).map(|n| {
+            let token = Token(xxh3_64(&n.to_le_bytes()));
+            let state = match n % 3 {
+                0 => Record::tombstone(record(n).version()),
+                _ => record(n),
+            };
+            Write::merge(RecordKey { token, ..key() }, state)
+        });
+        Writer::new(&store).commit(writes.collect()).unwrap();
+        let share = |token: Token| token.0 as f64 / u64::MAX as f64;
+        let usage = |bucket, budget| store.usage(bucket, 0, budget, share).unwrap();
+        for place in ["memtable", "SST file"] {
+            assert_eq!(usage(key().bucket, usize::MAX).keys, 20_000, "{place}");
+            let estimate = usage(key().bucket, 32 << 20).keys;
+            assert!(estimate.abs_diff(20_000) < 2_000, "{place}: {estimate}");
+            assert_eq!(usage(BucketId(0), 1 << 20), Usage::default());
+            store.inner().flush_all().unwrap();
+        }
+    }
+}

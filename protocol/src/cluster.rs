@@ -11,12 +11,14 @@
 //! of an Understandable Consensus Algorithm" (2014), section 6, for what a change of members may overlap.
 //! It does not move data: the shards do (`transfer.rs`), and tell when they have it.
 
+mod address;
 mod admin;
 pub mod agree;
 mod change;
 pub mod clocks;
 mod configs;
 mod drive;
+mod forced;
 mod history;
 mod join;
 mod leave;
@@ -74,6 +76,7 @@ pub struct Cluster {
     probes: probe::Probes,
     commits: BTreeMap<CommitId, After>,
     next_commit: u64,
+    started: Mono,
     data_format: ClusterVersion,
     local: VecDeque<ClusterMessage>,
     out: VecDeque<ClusterOutput>,
@@ -156,6 +159,7 @@ impl Cluster {
             rng,
             commits: BTreeMap::new(),
             next_commit: 0,
+            started: now.mono,
             data_format: latest
                 .as_ref()
                 .map_or(ClusterVersion::BASE, |c| c.cluster_version),
@@ -203,6 +207,7 @@ impl Cluster {
                 self.bootstrap(config);
             }
             ClusterInput::Contacts(contacts) => self.on_contacts(contacts, now),
+            ClusterInput::Peer { from, .. } if self.is_excluded(from) => {}
             ClusterInput::Peer { from, hlc, message } => {
                 self.clock.observe(hlc, now.wall);
                 self.peers.heard(from, now.mono);
@@ -487,7 +492,14 @@ impl Cluster {
         }
     }
 
+    fn is_excluded(&self, node: NodeId) -> bool {
+        self.latest().is_some_and(|config| config.is_excluded(node))
+    }
+
     fn send(&mut self, to: NodeId, message: ClusterMessage) {
+        if self.is_excluded(to) {
+            return;
+        }
         if to == self.node {
             self.local.push_back(message);
             return;

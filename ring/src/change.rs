@@ -11,11 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::address::is_address_change;
 use crate::config::{
     Bucket, BucketId, Config, ConfigError, ConfigVersion, Member, NodeId, RingVersion,
 };
 use crate::next_tables::{fresh_tables, target_tables};
 use crate::owner_table::OwnerTable;
+use crate::recovery::is_forced_recovery;
 
 /// One change of the ring; several may be staged into one plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,6 +140,15 @@ pub fn stage(
     let target: Vec<Member> = staged.members.into_values().collect();
     if target.is_empty() {
         return Err(StageError::NobodyLeft);
+    }
+    for joiner in target.iter().filter(|m| !config.is_current(m.id)) {
+        if target
+            .iter()
+            .any(|m| m.id != joiner.id && m.peer == joiner.peer)
+        {
+            let peer = joiner.peer.clone();
+            return Err(ConfigError::DuplicatePeer { peer }.into());
+        }
     }
     if target == config.current && staged.target_n.is_empty() {
         return Err(StageError::Nothing);
@@ -282,14 +293,14 @@ impl Config {
         Some(next)
     }
 
-    /// The joint phase is taken back: the current ring stays. `None` outside one.
+    /// The joint phase is taken back: the current ring stays. `None` outside one, and in a forced recovery.
     #[must_use]
     pub fn aborted(&self, why: ChangeEnd) -> Option<Self> {
-        self.target.as_ref()?;
+        self.target.as_ref().filter(|_| !self.is_forced())?;
         Some(self.ended(why))
     }
 
-    fn ended(&self, end: ChangeEnd) -> Self {
+    pub(crate) fn ended(&self, end: ChangeEnd) -> Self {
         let last = LastChange {
             ring: self.ring_version,
             end,
@@ -410,7 +421,15 @@ pub fn follows(decided: &Config, next: &Config) -> bool {
         extensions: next.extensions.clone(),
         ..decided.clone()
     };
-    let allowed = [is_plain, is_joint, is_end, is_recovery, is_upgrade];
+    let allowed = [
+        is_plain,
+        is_joint,
+        is_end,
+        is_recovery,
+        is_upgrade,
+        is_address_change,
+        is_forced_recovery,
+    ];
     allowed.iter().any(|is_such| is_such(&decided, next))
 }
 
@@ -431,7 +450,7 @@ fn is_plain(decided: &Config, next: &Config) -> bool {
         && next.buckets.iter().all(keeps)
 }
 
-fn is_joint(decided: &Config, next: &Config) -> bool {
+pub(crate) fn is_joint(decided: &Config, next: &Config) -> bool {
     let begun = Config {
         target: next.target.clone(),
         target_n: next.target_n.clone(),

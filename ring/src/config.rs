@@ -463,9 +463,11 @@ impl Config {
                 version: self.version.0,
             });
         }
-        validate_members(&self.current)?;
+        // A member may move to the recorded address of another that has yet to report its new one.
+        let unique_peers = !self.supports(crate::Feature::MembershipRepair);
+        validate_members(&self.current, unique_peers)?;
         if let Some(target) = &self.target {
-            validate_members(target)?;
+            validate_members(target, unique_peers)?;
         }
         self.validate_joint()?;
         let in_order = self.recovering.windows(2).all(|pair| pair[0] < pair[1]);
@@ -524,7 +526,7 @@ impl Config {
     }
 }
 
-fn validate_members(members: &[Member]) -> Result<(), ConfigError> {
+fn validate_members(members: &[Member], unique_peers: bool) -> Result<(), ConfigError> {
     if members.is_empty() {
         return Err(ConfigError::NoMembers);
     }
@@ -547,7 +549,7 @@ fn validate_members(members: &[Member]) -> Result<(), ConfigError> {
     }
     let mut peers: Vec<&str> = members.iter().map(|m| m.peer.as_str()).collect();
     peers.sort_unstable();
-    if let Some(pair) = peers.windows(2).find(|pair| pair[0] == pair[1]) {
+    if unique_peers && let Some(pair) = peers.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(ConfigError::DuplicatePeer {
             peer: pair[0].to_owned(),
         });

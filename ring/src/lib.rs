@@ -1,6 +1,7 @@
 //! The consistent-hash ring of torc as pure values: tokens, partitions, placement, members, the
 //! cluster configuration, and what a change of it would move. No I/O, no clocks, no randomness.
 
+mod address;
 mod assign;
 pub mod change;
 pub mod config;

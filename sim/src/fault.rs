@@ -45,6 +45,7 @@ impl World {
             faults.relics,
             faults.changes,
             faults.stops,
+            faults.addresses,
         ];
         let total: u64 = weights.iter().sum();
         let after = self.rng.tailed(faults.every);
@@ -78,6 +79,7 @@ impl World {
                 11 => self.twin(node),
                 12 => self.lose_file(node),
                 13 => self.change_ring(node),
+                15 => self.change_addresses(node),
                 _ => {
                     self.count("fault: stopped in order");
                     self.stop(node);

@@ -142,7 +142,7 @@ impl World {
             })
     }
 
-    fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.note(format_args!("faults end"));
         self.faults.calm();
         self.cuts.clear();
@@ -180,7 +180,7 @@ impl World {
     }
 
     /// Where the cluster stands, for whoever has to find out why it does not go on.
-    fn standing(&self) -> String {
+    pub(crate) fn standing(&self) -> String {
         let latest = self.agreed.latest();
         let mut text = latest.map_or_else(String::new, |config| {
             let (moves, recovering) = (config.target.is_some(), &config.recovering);
@@ -242,7 +242,7 @@ impl World {
         self.rng.pick(&serving)
     }
 
-    fn pass(&mut self, span: u64) {
+    pub(crate) fn pass(&mut self, span: u64) {
         let end = self.now + span;
         while self.goes_on() && self.now < end {
             self.step();
@@ -427,7 +427,7 @@ impl World {
     }
 
     /// The owners of a key that are there, by the newest config, and what each has.
-    fn owned(&mut self, key: u64) -> States {
+    pub(crate) fn owned(&mut self, key: u64) -> States {
         let record_key = self.record_key(key);
         let Some(placed) = self.newest() else {
             return Vec::new();

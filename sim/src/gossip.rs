@@ -25,6 +25,7 @@ impl World {
             // The nodes that it is started with may be others than those that it remembers.
             self.name_contacts(node);
         }
+        self.gossip_addresses(node);
         self.look_who_lives(node);
         self.look_at_news(node);
     }

@@ -275,7 +275,7 @@ impl World {
         self.cluster_input(node, ClusterInput::Propose(Arc::new(joint)));
     }
 
-    fn some_of<T: Clone>(&mut self, all: &[T], count: usize) -> Vec<T> {
+    pub(crate) fn some_of<T: Clone>(&mut self, all: &[T], count: usize) -> Vec<T> {
         let mut left: Vec<T> = all.to_vec();
         let mut some = Vec::new();
         while some.len() < count && !left.is_empty() {

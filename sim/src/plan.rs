@@ -86,10 +86,12 @@ pub struct Plan {
     pub run: u64,
     /// Faults that are left out, by their number in the run.
     pub skip: BTreeSet<u64>,
+    /// Set during a run, once a majority of the members is destroyed.
+    pub majority_lost: bool,
 }
 
 /// Numbers of a plan that can be set by name; those from `loss` on are rates of faults, 0 for none.
-pub const NAMES: [&str; 46] = [
+pub const NAMES: [&str; 48] = [
     "nodes",
     "ops",
     "run",
@@ -136,6 +138,8 @@ pub const NAMES: [&str; 46] = [
     "slow_configs",
     "full_at_close",
     "stops",
+    "addresses",
+    "disaster",
 ];
 
 /// Nothing in a plan is called so.
@@ -223,6 +227,10 @@ pub struct Faults {
     pub full_at_close: u64,
     /// Weight of nodes that are stopped in order, and started again.
     pub stops: u64,
+    /// Weight of restarts at new addresses.
+    pub addresses: u64,
+    /// Whether a majority is destroyed after the clients have finished: 0 or 1.
+    pub disaster: u64,
 }
 
 impl Plan {
@@ -332,6 +340,7 @@ impl Plan {
             mutant: None,
             run: 0,
             skip: BTreeSet::new(),
+            majority_lost: false,
         };
         if gentle {
             plan.faults.spare_hints();
@@ -426,6 +435,8 @@ impl Plan {
             "slow_configs" => &mut faults.slow_configs,
             "full_at_close" => &mut faults.full_at_close,
             "stops" => &mut faults.stops,
+            "addresses" => &mut faults.addresses,
+            "disaster" => &mut faults.disaster,
             _ => return Err(NoSuchName),
         };
         *place = value;
@@ -435,7 +446,7 @@ impl Plan {
     /// Whether data that was reported committed may be gone later.
     #[must_use]
     pub fn forgets(&self) -> bool {
-        !self.fsync && self.faults.end_lives() && self.faults.power == 0
+        self.majority_lost || (!self.fsync && self.faults.end_lives() && self.faults.power == 0)
     }
 }
 
@@ -482,6 +493,8 @@ impl Faults {
             slow_configs: 0,
             full_at_close: 0,
             stops: 0,
+            addresses: 0,
+            disaster: 0,
             every: rng.pick(&[50 * MS, 300 * MS, SECOND, 4 * SECOND]),
         }
     }
@@ -496,7 +509,7 @@ impl Faults {
     pub(crate) fn end_lives(&self) -> bool {
         let faults =
             self.crashes > 0 || self.power > 0 || self.wipes > 0 || self.images > 0 || self.rot > 0;
-        faults || self.force > 0
+        faults || self.force > 0 || self.addresses > 0 || self.disaster > 0
     }
 
     /// The same without anything that goes wrong by itself.

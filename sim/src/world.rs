@@ -32,7 +32,9 @@ pub(crate) use self::node::{EPOCH, Fate, Node, Place, Slot};
 pub(crate) use self::stop::Stopping;
 use torc_protocol::message::{OpId, RecordKey};
 
+mod addresses;
 mod cluster;
+mod disaster;
 mod disks;
 mod network;
 mod node;
@@ -83,6 +85,9 @@ pub fn run(plan: &Plan, trace: bool) -> Outcome {
     let lived = catch_unwind(AssertUnwindSafe(|| {
         world.form();
         world.live();
+        if world.goes_on() && plan.faults.disaster > 0 {
+            world.lose_majority();
+        }
         if world.goes_on() {
             world.finish();
         }
@@ -198,6 +203,8 @@ pub(crate) struct World {
     keys: Vec<RecordKey>,
     pub(crate) places: Places,
     pub(crate) cuts: BTreeSet<(usize, usize)>,
+    /// The address that one node has heard of another.
+    gossiped: BTreeMap<(usize, usize), String>,
     /// Links that are slow, and by how much.
     pub(crate) lags: BTreeMap<(usize, usize), u64>,
     /// Number of the next fault.
@@ -260,6 +267,7 @@ impl World {
             nodes: nodes.collect(),
             places: Places::default(),
             cuts: BTreeSet::new(),
+            gossiped: BTreeMap::new(),
             lags: BTreeMap::new(),
             next_fault: 0,
             next_wish: 0,

@@ -15,7 +15,7 @@ use torc_ring::{
 use super::Cluster;
 use crate::io::admin::{
     AdminError, AdminId, AdminReply, AdminRequest, BucketChange, BucketSettings, ChangePhase,
-    NodeStatus, Role, Status,
+    NodeStatus, RecoveryRefusal, Role, Status,
 };
 use crate::io::cluster::ClusterOutput;
 use crate::types::time::{MS, Mono, Now, SECOND};
@@ -29,7 +29,7 @@ const STATUS_WAIT: u64 = 300 * MS;
 /// Nodes that want to be taken in are remembered for so long, in microseconds.
 const WAITING_AGE_MAX: u64 = 30 * SECOND;
 /// A node that was heard of within this time is not dead, in microseconds.
-const ALIVE: u64 = 5 * SECOND;
+pub(super) const ALIVE: u64 = 5 * SECOND;
 
 #[derive(Debug, Default)]
 pub(super) struct Admin {
@@ -67,7 +67,7 @@ impl Cluster {
         }
     }
 
-    fn reply(&mut self, id: AdminId, reply: Result<AdminReply, AdminError>) {
+    pub(super) fn reply(&mut self, id: AdminId, reply: Result<AdminReply, AdminError>) {
         self.out.push_back(ClusterOutput::AdminReply(id, reply));
     }
 
@@ -79,9 +79,12 @@ impl Cluster {
         if matches!(request, AdminRequest::Status) {
             return self.admin_status(id, now);
         }
+        if let AdminRequest::Recover(request) = &request {
+            return self.force_recovery(id, request, now);
+        }
         let latest = self.deciding()?;
         match request {
-            AdminRequest::Status => Ok(()),
+            AdminRequest::Status | AdminRequest::Recover(_) => Ok(()),
             AdminRequest::Plan(changes) => {
                 let joint = self.staged(&latest, &changes, now)?;
                 let reply = AdminReply::Planned {
@@ -96,6 +99,7 @@ impl Cluster {
                 let joint = self.staged(&latest, &changes, now)?;
                 self.commit_wish(id, (latest, joint), now)
             }
+            AdminRequest::Abort if latest.is_forced() => Err(RecoveryRefusal::CannotAbort.into()),
             AdminRequest::Abort => {
                 let back = latest
                     .aborted(ChangeEnd::Aborted)
@@ -166,7 +170,7 @@ impl Cluster {
     }
 
     /// Proposes `wish`, and remembers who waits for it.
-    fn commit_wish(
+    pub(super) fn commit_wish(
         &mut self,
         id: AdminId,
         (base, wish): (Arc<Config>, Config),
@@ -179,6 +183,18 @@ impl Cluster {
         if self.votes.is_proposing() || !self.propose(Arc::clone(&wish), now) {
             return Err(AdminError::Busy(Box::new(self.status(&base, now))));
         }
+        self.await_decision(id, base, wish, now);
+        Ok(())
+    }
+
+    /// Answers request `id` once the version after `base` is decided, or at the timeout.
+    pub(super) fn await_decision(
+        &mut self,
+        id: AdminId,
+        base: Arc<Config>,
+        wish: Arc<Config>,
+        now: Now,
+    ) {
         self.admin.commits.push(Commit {
             id,
             base,
@@ -186,7 +202,6 @@ impl Cluster {
             decided: false,
             until: now.mono.plus(COMMIT_WAIT),
         });
-        Ok(())
     }
 
     /// A config was decided: it is what somebody waits for, or stands in its place.
@@ -231,8 +246,13 @@ impl Cluster {
                 let known = if id == node { mine } else { peers.decided(id) };
                 known >= version
             };
-            let count = commit.base.current.iter().filter(|m| knows(m.id)).count();
-            commit.decided && count > commit.base.current.len() / 2
+            let voters = || {
+                commit
+                    .base
+                    .voters()
+                    .filter(|m| !commit.wish.is_excluded(m.id))
+            };
+            commit.decided && voters().filter(|m| knows(m.id)).count() > voters().count() / 2
         };
         let (done, rest): (Vec<Commit>, Vec<Commit>) = std::mem::take(&mut self.admin.commits)
             .into_iter()
@@ -406,7 +426,7 @@ impl Cluster {
 }
 
 /// Refuses what was made for another version than the present one.
-fn is_still(version: Option<ConfigVersion>, latest: &Config) -> Result<(), AdminError> {
+pub(super) fn is_still(version: Option<ConfigVersion>, latest: &Config) -> Result<(), AdminError> {
     let now = latest.version;
     match version {
         Some(planned) if planned != now => Err(AdminError::Moved { planned, now }),

@@ -43,7 +43,7 @@ impl Proposer {
             decided.version.0 + 1,
             "a proposal follows a decided version"
         );
-        let acceptors = decided.current.iter().map(|member| member.id).collect();
+        let acceptors = decided.voters().map(|member| member.id).collect();
         let round = paxos::Proposer::new(ballot, vec![acceptors]);
         Self { round, wish }
     }

@@ -157,7 +157,7 @@ impl Cluster {
         let members: BTreeSet<NodeId> = latest
             .all_members()
             .map(|member| member.id)
-            .filter(|id| *id != self.node)
+            .filter(|id| *id != self.node && !latest.is_excluded(*id))
             .collect();
         let peers = &mut self.peers;
         let gone = peers
@@ -308,6 +308,7 @@ impl Cluster {
         self.judge_clock(now);
         self.store_bounds();
         self.drop_old_probes(now);
+        self.record_addresses(now);
     }
 
     fn store_bounds(&mut self) {

@@ -84,7 +84,7 @@ impl Cluster {
             .flat_map(|config| config.all_members());
         members
             .map(|member| member.id)
-            .filter(|id| *id != self.node)
+            .filter(|id| *id != self.node && !self.is_excluded(*id))
             .collect()
     }
 

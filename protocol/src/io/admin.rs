@@ -4,7 +4,7 @@
 //! [`crate::io::cluster::ClusterOutput::AdminReply`] for each, within about ten seconds. Any member can be
 //! asked, at any time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use torc_ring::change::StageError;
@@ -45,11 +45,48 @@ pub enum AdminRequest {
         /// All sections.
         extensions: Box<Extensions>,
     },
+    /// Plan or force a recovery without a majority. Also works before the start check has passed.
+    Recover(RecoveryRequest),
     /// Raise the cluster version to this build's newest. Answered by [`AdminReply::Committed`].
     Finalize {
         /// The newest version that each reachable peer supports.
         supported: BTreeMap<NodeId, ClusterVersion>,
     },
+}
+
+/// The parameters of a forced recovery.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryRequest {
+    /// The surviving members.
+    pub keep: BTreeSet<NodeId>,
+    /// The newest cluster version that each reachable peer supports.
+    pub supported: BTreeMap<NodeId, ClusterVersion>,
+    /// The config version of the plan to carry out; `None` only plans.
+    pub commit: Option<ConfigVersion>,
+}
+
+/// The reason why a request about a forced recovery is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs)] // the messages say it
+pub enum RecoveryRefusal {
+    #[error(
+        "a majority of the members is reachable: remove dead ones with `torc ring remove NODE --force`"
+    )]
+    MajorityReachable,
+    #[error("`{name}` is running: add it to --keep, or stop it")]
+    StillRunning { name: String },
+    #[error("`{name}` is unreachable: start it, or leave it out of --keep")]
+    Unreachable { name: String },
+    #[error("`{name}` runs an older binary: upgrade it first")]
+    OldBinary { name: String },
+    #[error("this node has not finished joining: send the request to a kept member")]
+    NotMember,
+    #[error("the kept nodes are still starting or exchanging configs: try again in a few seconds")]
+    Unsettled,
+    #[error(
+        "a forced recovery cannot be aborted: if a kept node is lost too, run `torc ring recover` again"
+    )]
+    CannotAbort,
 }
 
 /// A change of one bucket.
@@ -290,6 +327,9 @@ pub enum AdminError {
     /// The request needs a higher cluster version.
     #[error(transparent)]
     NotFinalized(#[from] NotFinalized),
+    /// A forced recovery is not possible.
+    #[error(transparent)]
+    Recovery(#[from] RecoveryRefusal),
     /// Some members are old or unreachable.
     #[error("cannot finalize the upgrade: {}", .reasons.join("; "))]
     UpgradeBlocked {

@@ -242,7 +242,7 @@ pub enum JoinRefusal {
     },
     /// The name is taken.
     #[error(
-        "a member is called `{name}` already: give this node another --name (a node that lost its data is a new node)"
+        "a member is called `{name}` already: if this node takes its place after a loss of data, start it with --replace {name}; otherwise give it another --name"
     )]
     NameTaken {
         /// The name.

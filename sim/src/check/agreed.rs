@@ -36,6 +36,11 @@ impl Agreed {
         }
     }
 
+    /// Forgets the configs after `version`, which were destroyed with all nodes that knew them.
+    pub fn forget_after(&mut self, version: ConfigVersion) {
+        self.decided.retain(|&known, _| known <= version);
+    }
+
     /// The config decided under that version.
     #[must_use]
     pub fn at(&self, version: u64) -> Option<&Arc<Config>> {

@@ -344,7 +344,8 @@ impl World {
             ClusterMessage::Accepted { version, ballot } => {
                 self.vote_is_kept(node, id, StateKey::Acceptor(*version), (*ballot, true))
             }
-            ClusterMessage::Learn { config } => {
+            // A forced config is decided only once its receiver has stored it.
+            ClusterMessage::Learn { config } if !self.plan.majority_lost => {
                 // Whoever cannot read it says so.
                 let _ = self.heard_decided(&config.0);
                 return;

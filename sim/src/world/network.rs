@@ -41,7 +41,7 @@ impl World {
             return;
         };
         self.messages += 1;
-        let cut = self.cuts.contains(&(node, target));
+        let cut = self.cuts.contains(&(node, target)) || !self.are_connected(node, target);
         if cut || self.rng.chance(self.faults.loss) || self.loses(node, to, message) {
             self.count("fault: message lost");
             return;

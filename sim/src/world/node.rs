@@ -226,7 +226,9 @@ impl World {
                 if !is_member && !open {
                     return true;
                 }
-                is_member
+                latest
+                    .member(node.member.id)
+                    .is_some_and(|m| m.peer == node.member.peer)
                     && node.serving
                     && node
                         .machine
@@ -252,6 +254,9 @@ impl World {
         let seeds = (self.token_seed, SECRET);
         let mut config = Config::bootstrap(ClusterId(1), seeds, self.plan.bits, members[0].clone());
         config.current = members;
+        if self.plan.faults.addresses > 0 {
+            config.cluster_version = torc_ring::ClusterVersion::LATEST;
+        }
         let bucket = &mut config.buckets[0];
         (bucket.n, bucket.r, bucket.w) = (self.plan.n, self.plan.r, self.plan.w);
         bucket.read_repair = self.plan.repair;

@@ -74,6 +74,9 @@ impl Problem {
             AdminError::UpgradeBlocked { .. } => {
                 conflict("upgrade-blocked", "The upgrade cannot be finalized", text)
             }
+            AdminError::Recovery(_) => {
+                conflict("recovery-refused", "The recovery is refused", text)
+            }
             AdminError::Alive { .. } => conflict("node-alive", "The node is alive", text),
             AdminError::ConflictMode { .. } => {
                 conflict("conflict-mode", "The conflict mode cannot change", text)

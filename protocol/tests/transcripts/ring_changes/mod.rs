@@ -4,6 +4,7 @@
 
 mod buckets;
 mod driving;
+mod forced;
 mod joining;
 mod leaving;
 mod plans;

@@ -18,10 +18,7 @@ pub(super) fn unfinalized(seed: u64) -> World {
     world
 }
 
-pub(super) fn finalize(
-    world: &mut World,
-    versions: &[ClusterVersion],
-) -> Result<AdminReply, AdminError> {
+fn finalize(world: &mut World, versions: &[ClusterVersion]) -> Result<AdminReply, AdminError> {
     let nodes = world.nodes.iter().map(|node| node.id);
     let supported = nodes.zip(versions.iter().copied()).collect();
     world.ask(0, AdminRequest::Finalize { supported })

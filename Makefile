@@ -35,7 +35,7 @@ PHASE := $(ENV) scripts/phase.sh
 RELEASE = scripts/release.sh $(LOCKED) -p torc && scripts/large-pieces.sh "$$CARGO_TARGET_DIR/release/torc"
 PARTS := fmt-check length purity script-lint deny clippy doc-check
 
-.PHONY: help deps services build install demo up down check test test-long mutant-seeds lint $(PARTS) fmt doc bench fuzz chaos soak clean
+.PHONY: help deps services build install demo up down check test test-long mutant-seeds lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -114,6 +114,9 @@ bench: deps ## measure torc beside its limits, and write the ratios to target/be
 
 fuzz: deps ## fuzz everything that parses bytes from outside (FUZZ_SECONDS=... or FUZZ_RUNS=...)
 	@$(ENV) scripts/fuzz.sh
+
+upgrade-test: deps ## a rolling upgrade from the released commit, under load (TORC_OLD_BIN=...)
+	@CARGO="$(CARGO)" scripts/upgrade-test.sh $(LOCKED)
 
 chaos: deps ## faults of every kind on a cluster of processes under load (CHAOS_SECONDS=120, CHAOS_SEED=...)
 	@$(ENV) $(CARGO) build $(LOCKED) -p torc && CHAOS_SECONDS=$(CHAOS_SECONDS) $(if $(CHAOS_SEED),CHAOS_SEED=$(CHAOS_SEED)) \

@@ -1,15 +1,57 @@
 //! Has the linker lay out the program for huge pages: code and constants, some 40 MB, then take twenty entries of
 //! the processor's address tables instead of ten thousand (docs/performance.md).
+//! Also finds the commit for `torc --version`.
 
 use std::env;
+use std::path::Path;
+use std::process::Command;
 
 /// Size of a huge page of x86-64 in bytes.
 const HUGE_PAGE: u32 = 2 << 20;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+    println!(
+        "cargo::rustc-env=BUILD_COMMIT={:.12}",
+        commit().as_deref().unwrap_or("unknown")
+    );
     let is = |name, value| env::var(name).is_ok_and(|found| found == value);
     if is("CARGO_CFG_TARGET_OS", "linux") && is("CARGO_CFG_TARGET_ARCH", "x86_64") {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,max-page-size={HUGE_PAGE}");
     }
+}
+
+/// Returns the commit from `BUILD_COMMIT`, from the stamp that `git archive` fills in, or from the checkout.
+fn commit() -> Option<String> {
+    const ARCHIVED: &str = "$Format:%H$";
+    println!("cargo::rerun-if-env-changed=BUILD_COMMIT");
+    if let Some(given) = env::var("BUILD_COMMIT")
+        .ok()
+        .filter(|given| !given.is_empty())
+    {
+        return Some(given);
+    }
+    if !ARCHIVED.starts_with('$') {
+        return Some(ARCHIVED.to_owned());
+    }
+    let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;
+    for name in ["HEAD", "logs/HEAD", &branch] {
+        // Cargo treats a missing file as always changed.
+        if let Some(path) =
+            git(&["rev-parse", "--git-path", name]).filter(|path| Path::new(path).exists())
+        {
+            println!("cargo::rerun-if-changed={path}");
+        }
+    }
+    git(&["rev-parse", "HEAD"])
+}
+
+fn git(args: &[&str]) -> Option<String> {
+    let output = Command::new("git")
+        .arg("--git-dir=../.git")
+        .args(args)
+        .output()
+        .ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    output.status.success().then(|| text.trim().to_owned())
 }

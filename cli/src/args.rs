@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use torc_client::Quorum;
 
 use crate::bench::args::BenchArgs;
+use crate::status::StatusArgs;
 
 pub(crate) const DATA_DEFAULT: &str = "127.0.0.1:8081";
 const ADMIN_DEFAULT: &str = "127.0.0.1:9081";
@@ -22,7 +23,7 @@ const COMPLETIONS: &str = "For this shell and all later ones:\n  \
     zsh:   torc completions zsh > a folder of $fpath, as _torc";
 
 #[derive(Debug, Parser)]
-#[command(name = "torc", version, about = "A key-value store without a leader", after_help = EXIT_CODES)]
+#[command(name = "torc", version = crate::VERSION, about = "A key-value store without a leader", after_help = EXIT_CODES)]
 #[command(arg_required_else_help = true, propagate_version = true)]
 pub(crate) struct Cli {
     #[command(subcommand)]
@@ -56,6 +57,9 @@ pub(crate) enum Command {
     Status(StatusArgs),
     /// Look at the ring, and change it
     Ring(RingArgs),
+    /// Follow and finalize a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(crate::upgrade::UpgradeCommand),
     /// Say what each owner holds of a key, and whether they agree
     Verify(VerifyArgs),
     /// Have a node compare its copies with their other owners' now; it does so all the time anyway
@@ -214,28 +218,6 @@ pub(crate) struct BatchArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct StatusArgs {
-    #[command(flatten)]
-    pub(crate) admin: AdminArgs,
-    /// Print again every second until Ctrl-C
-    #[arg(long, conflicts_with = "until")]
-    pub(crate) watch: bool,
-    /// Wait until the cluster is in this state; for scripts
-    #[arg(long, value_enum, value_name = "STATE")]
-    pub(crate) until: Option<Until>,
-    /// How long to wait with --until
-    #[arg(long, value_name = "TIME", value_parser = time, default_value = "60s", requires = "until")]
-    pub(crate) timeout: Duration,
-}
-
-/// What `torc status --until` waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Until {
-    /// Every member is alive, and nothing waits.
-    Healthy,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct RingArgs {
     #[command(subcommand)]
     pub(crate) command: RingCommand,
@@ -279,6 +261,8 @@ pub(crate) enum RingCommand {
         #[command(flatten)]
         how: ChangeArgs,
     },
+    /// Continue with the surviving members after a majority is lost for good
+    Recover(crate::recover::RecoverArgs),
     /// Take out a dead node and put in one that waits to join
     Replace {
         /// Name or id of the dead node

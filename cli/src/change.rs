@@ -50,6 +50,7 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
         RingCommand::Rezone { node, zone, how } => {
             make(vec![Change::Rezone { node, zone }], &how).await
         }
+        RingCommand::Recover(args) => crate::recover::run(args).await,
         RingCommand::Abort { how } => abort(&how).await,
         RingCommand::Follow(admin) => {
             let connection = connect(&admin)?;

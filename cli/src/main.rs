@@ -18,10 +18,12 @@ mod import;
 mod keys;
 mod output;
 mod pki;
+mod recover;
 mod repair;
 mod ring;
 mod serve;
 mod status;
+mod upgrade;
 mod verify;
 mod worker;
 
@@ -38,7 +40,11 @@ use crate::args::{Cli, Command};
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
+/// The release and the commit.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ")");
+
 fn main() -> ExitCode {
+    torc_node::transport::Build::set_binary(VERSION);
     let cli = Cli::parse();
     match run(cli.command) {
         Ok(code) => code,
@@ -60,6 +66,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Batch(args) => block_on(keys::batch(args)),
         Command::Status(args) => block_on(status::run(args)),
         Command::Ring(args) => block_on(ring::run(args.command)),
+        Command::Upgrade(command) => block_on(upgrade::run(command)),
         Command::Verify(args) => block_on(verify::run(args)),
         Command::Repair(args) => block_on(repair::run(args)),
         Command::Compact(args) => block_on(compact::run(args)),

@@ -1,22 +1,53 @@
 //! `torc status`: the verdict first, then why, then a line for each node.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use clap::{Args, ValueEnum};
+use torc_client::api::Finding;
 use torc_client::{Admin, Status, Verdict};
 
-use crate::args::{Output, StatusArgs};
-use crate::exit::{UNREACHABLE, Unreachable};
+use crate::args::{AdminArgs, Output, time};
+use crate::exit::{REFUSED, UNREACHABLE, Unreachable};
 use crate::output;
 
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_UNTIL: Duration = Duration::from_millis(200);
 const DEADLINE: Duration = Duration::from_secs(5);
 
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    pub(crate) admin: AdminArgs,
+    /// Print again every second until Ctrl-C
+    #[arg(long, conflicts_with = "until")]
+    pub(crate) watch: bool,
+    /// Wait until the cluster is in this state; for scripts
+    #[arg(long, value_enum, value_name = "STATE")]
+    pub(crate) until: Option<Until>,
+    /// Exit 0 only if every partition keeps its quorum without this node
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["watch", "until"])]
+    pub(crate) safe_to_stop: Option<String>,
+    /// How long to wait with --until
+    #[arg(long, value_name = "TIME", value_parser = time, default_value = "60s", requires = "until")]
+    pub(crate) timeout: Duration,
+}
+
+/// What `torc status --until` waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Until {
+    /// Every member is alive, and nothing waits.
+    Healthy,
+}
+
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let admin = Admin::new(args.admin.admin.clone(), DEADLINE)?;
+    if let Some(node) = &args.safe_to_stop {
+        return safe_to_stop(&admin, node, args.admin.output).await;
+    }
     if args.watch {
         return watch(&admin, args.admin.output).await;
     }
@@ -24,7 +55,7 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
         return until_healthy(&admin, &args).await;
     }
     let status = admin.status().await?;
-    show(&status, args.admin.output)?;
+    show(&admin, &status, args.admin.output).await?;
     Ok(match status.verdict {
         Verdict::Healthy | Verdict::Degraded => ExitCode::SUCCESS,
         Verdict::Unavailable => ExitCode::from(UNREACHABLE),
@@ -40,7 +71,7 @@ async fn watch(admin: &Admin, output: Output) -> anyhow::Result<ExitCode> {
             output::raw(b"\x1b[H\x1b[2J")?;
         }
         match status {
-            Ok(status) => show(&status, output)?,
+            Ok(status) => show(admin, &status, output).await?,
             Err(error) if output == Output::Text => output::line(format!("unknown: {error}"))?,
             Err(_) => {}
         }
@@ -56,7 +87,7 @@ async fn until_healthy(admin: &Admin, args: &StatusArgs) -> anyhow::Result<ExitC
         let seen = match tokio::time::timeout(left, admin.status()).await {
             Ok(Ok(status)) if status.verdict == Verdict::Healthy => {
                 progress.finish();
-                show(&status, args.admin.output)?;
+                show(admin, &status, args.admin.output).await?;
                 return Ok(ExitCode::SUCCESS);
             }
             Ok(Ok(status)) => status.reasons.join(" "),
@@ -72,11 +103,48 @@ async fn until_healthy(admin: &Admin, args: &StatusArgs) -> anyhow::Result<ExitC
     }
 }
 
-fn show(status: &Status, output: Output) -> anyhow::Result<()> {
-    match output {
-        Output::Json => output::json(status),
-        Output::Text => output::line(text(status)),
+async fn safe_to_stop(admin: &Admin, node: &str, output: Output) -> anyhow::Result<ExitCode> {
+    let reason = admin.safe_to_stop(node).await?.err();
+    match (output, &reason) {
+        (Output::Json, _) => output::json(
+            &serde_json::json!({"node": node, "safe": reason.is_none(), "reason": reason}),
+        )?,
+        (Output::Text, None) => output::line(format!("{node} is safe to stop"))?,
+        (Output::Text, Some(reason)) => {
+            output::line(format!("{node} is not safe to stop: {reason}"))?
+        }
     }
+    Ok(reason.map_or(ExitCode::SUCCESS, |_| ExitCode::from(REFUSED)))
+}
+
+/// A status with the findings that leave its verdict alone.
+#[derive(serde::Serialize)]
+struct Report<'a> {
+    #[serde(flatten)]
+    status: &'a Status,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    notices: BTreeSet<String>,
+}
+
+async fn show(admin: &Admin, status: &Status, output: Output) -> anyhow::Result<()> {
+    // The verdict stands without the notices.
+    let findings = admin
+        .cluster()
+        .await
+        .unwrap_or_default()
+        .findings
+        .into_iter();
+    let notices = findings
+        .filter(|f| !f.unhealthy && f.kind != Finding::NOT_READY)
+        .map(|f| f.message)
+        .collect();
+    if output == Output::Json {
+        return output::json(&Report { status, notices });
+    }
+    output::line(text(status))?;
+    notices
+        .iter()
+        .try_for_each(|notice| output::line(format!("\nNote: {notice}")))
 }
 
 fn text(status: &Status) -> String {

@@ -1,5 +1,6 @@
 //! A node's admin listener: the ring, a key's owners, the picture of the whole.
 
+mod operations;
 mod storage;
 
 use std::time::Duration;
@@ -9,7 +10,7 @@ use http::{HeaderValue, Method};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::{Buckets, ClusterView, RingChanges};
+use crate::api::{Buckets, RingChanges};
 use crate::call::{Operation, Repeat};
 use crate::change::{BucketView, BucketWish, Change, ChangeView, Decided, PlanView};
 use crate::client::{Client, found};
@@ -95,10 +96,7 @@ impl Admin {
     /// Like [`Admin::ring`].
     pub async fn status(&self) -> Result<Status, Error> {
         let ring = self.ring().await?;
-        let cluster: ClusterView = self
-            .get("/cluster".to_owned())
-            .await?
-            .json("the cluster's state")?;
+        let cluster = self.cluster().await?;
         let change = if ring.changing {
             Some(self.change().await?)
         } else {

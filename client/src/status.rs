@@ -167,6 +167,11 @@ impl Status {
         if let Some(reason) = &cluster.not_ready {
             reasons.push(format!("{here} is not ready: {reason}."));
         }
+        for finding in cluster.findings.iter().filter(|finding| finding.unhealthy) {
+            if !reasons.contains(&finding.message) {
+                reasons.push(finding.message.clone());
+            }
+        }
         // What others have told is a few seconds old.
         let told = cluster.nodes.iter().filter_map(|told| {
             let mut living = nodes.iter().filter(|node| node.alive);
@@ -243,7 +248,7 @@ fn moving(change: Option<&ChangeStatus>) -> String {
 
 /// Live owners beyond what reads and writes need, of the partition that has the fewest of them; below zero
 /// where a quorum is missing; `None` when the ring makes no sense.
-fn spare(ring: &RingView, nodes: &[NodeStatus]) -> Option<i64> {
+pub(crate) fn spare(ring: &RingView, nodes: &[NodeStatus]) -> Option<i64> {
     let routes = Routes::compute(ring).ok()?;
     let tables = routes.ring();
     let alive = |id: &torc_ring::NodeId| {

@@ -167,6 +167,7 @@ impl Cluster {
             pki: self.pki.clone(),
             options: self.options.clone(),
             prefix: Vec::new(),
+            binary: None,
             child: None,
         };
         self.nodes.push(node);

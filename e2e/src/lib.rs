@@ -13,6 +13,7 @@ pub mod http;
 pub mod linearize;
 pub mod netns;
 pub mod node;
+mod operator;
 pub mod ports;
 pub mod powercut;
 pub mod process;

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 
 use crate::cluster::{Formation, Options, READY_MAX, REQUEST_MAX, STOP_MAX};
 use crate::http::{self, Request, Response};
-use crate::process::{spawn, torc_behind};
+use crate::process::{command, spawn};
 use crate::usage::Usage;
 use crate::wait;
 
@@ -36,6 +36,8 @@ pub struct Node {
     pub options: Options,
     /// What its command line begins with, for example to run it in a network namespace.
     pub prefix: Vec<String>,
+    /// Another binary than the tested one; used from the next start on.
+    pub binary: Option<PathBuf>,
     pub(crate) log: PathBuf,
     pub(crate) pki: PathBuf,
     pub(crate) child: Option<Child>,
@@ -46,7 +48,12 @@ impl Node {
     #[track_caller]
     pub fn launch(&mut self, formation: &Formation) {
         assert!(!self.is_launched(), "{} runs already", self.name);
-        let mut command = torc_behind(&self.prefix, self.log.parent().unwrap_or(Path::new("/")));
+        let binary = self.binary.as_deref().unwrap_or(crate::binary::torc());
+        let mut command = command(
+            &self.prefix,
+            binary,
+            self.log.parent().unwrap_or(Path::new("/")),
+        );
         command.arg("serve");
         command
             .args(["--name", &self.name])

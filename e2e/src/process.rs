@@ -27,7 +27,7 @@ pub fn torc_behind(prefix: &[String], home: &Path) -> Command {
     command(prefix, binary::torc(), home)
 }
 
-fn command(prefix: &[String], program: &Path, home: &Path) -> Command {
+pub(crate) fn command(prefix: &[String], program: &Path, home: &Path) -> Command {
     let mut words: Vec<OsString> = prefix.iter().map(OsString::from).collect();
     if die_with_parent() {
         words.extend(["setpriv", "--pdeathsig", "KILL", "--"].map(OsString::from));

@@ -62,7 +62,7 @@ pub enum NodeError {
         "this data directory knows no cluster: start it with --bootstrap to make one, or with --join ADDRESS to join one"
     )]
     NoCluster,
-    /// The addresses in the config are others than those given.
+    /// No longer returned: a node may change its addresses.
     #[error(
         "the cluster knows this node at {known}, but it was started at {given}: give it its old address (a change of addresses needs a ring change)"
     )]
@@ -71,6 +71,30 @@ pub enum NodeError {
         known: String,
         /// Given.
         given: String,
+    },
+    /// Another process has this node's identity.
+    #[error(
+        "another process with the same node id is already running ({evidence}): this data directory is a copy. Stop the other process to move the node, or join with an empty data directory and another --name"
+    )]
+    Duplicate {
+        /// How the other process was noticed.
+        evidence: String,
+    },
+    /// It was bootstrapped although it is a member of a running cluster.
+    #[error(
+        "a running cluster has `{name}` as a member at this address, but --bootstrap has created a second cluster here. Empty the data directory and start the node with `--join ADDRESS --replace {name}`"
+    )]
+    SecondCluster {
+        /// This node's name.
+        name: String,
+    },
+    /// A forced recovery has excluded it.
+    #[error(
+        "a forced recovery has excluded this node, as `{by}` reports. Its data is untouched; to add the machine again, start it with an empty data directory and --join"
+    )]
+    Excluded {
+        /// The member that refused it.
+        by: String,
     },
     /// No cluster takes it in.
     #[error("the cluster does not take this node in: {0}")]

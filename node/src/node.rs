@@ -21,7 +21,7 @@ use torc_protocol::hlc::Hlc;
 use torc_protocol::shard::{Shard, ShardSettings};
 use torc_protocol::store::{Batch, CommitId, StateKey, StoreError, Sync, Write};
 use torc_ring::config::Secret;
-use torc_ring::{ClusterId, Member, NodeId};
+use torc_ring::{ClusterId, Config, Member, NodeId};
 use torc_storage::{Committer, Deliver, Observe, States, Store};
 use tracing::{info, warn};
 
@@ -93,7 +93,18 @@ pub async fn run(
     let (transport, certificate_end) = start_transport(&settings, node, switchboard)?;
     if let Some(known) = persisted.decided.last() {
         // Before the first dial: a node of this cluster greets as one.
-        transport.set_cluster(known.cluster);
+        transport.set_config(known);
+        if let Some(old) = known
+            .member(node)
+            .filter(|old| old.peer != settings.advertise_peer)
+        {
+            info!(
+                from = old.peer,
+                to = settings.advertise_peer,
+                "this node's peer address has changed"
+            );
+            crate::runtime::identity::check_vacated(&transport, &old.peer).await?;
+        }
     }
     handle.set_inlets(inlets.iter().map(|inlet| inlet.mail.clone()).collect());
     handle.set_parts(Parts {
@@ -133,7 +144,7 @@ pub async fn run(
         shards.spawn(shard_task::run(shard, tools(index), outlets));
     }
 
-    let fresh = persisted.decided.is_empty();
+    let known = persisted.decided.last().cloned();
     let of_cluster = ClusterSettings {
         lost: opened.dirty_boot,
         ..cluster_settings(&settings)?
@@ -164,10 +175,15 @@ pub async fn run(
     handle.set_operators(cluster_mail.clone());
     // A node that cannot listen has founded no cluster and joined none.
     let listeners = crate::http::Listeners::bind(&settings).await?;
-    begin(&settings, fresh, &cluster_mail, (&transport, &handle))?;
+    begin(
+        &settings,
+        known.as_deref(),
+        &cluster_mail,
+        (&transport, &handle),
+    )?;
     let mut cluster_run = tokio::spawn(cluster_task::run(cluster, tools, outlets));
     let watcher = tokio::spawn(watch_disk(handle.clone(), store.clone()));
-    let calendar = tokio::spawn(watch_certificate(settings.name.clone(), certificate_end));
+    let calendar = tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
     follow_cuts(&transport, cuts);
 
     let (stop_http, stopping) = watch::channel(false);
@@ -263,6 +279,9 @@ fn start_transport(
     let metrics = Arc::clone(&switchboard.metrics);
     let of_node = TransportSettings { advertise, ..usual };
     let transport = Transport::start(of_node, metrics, Arc::new(switchboard))?;
+    if let Some(dir) = &settings.pki {
+        tokio::spawn(transport.clone().watch_certificates(dir.clone()));
+    }
     Ok((transport, certificate_end))
 }
 
@@ -364,12 +383,6 @@ fn check_start(settings: &Settings, persisted: &Persisted) -> Result<(), NodeErr
         };
     };
     if let Some(known) = latest.member(persisted.node) {
-        if known.peer != persisted.member.peer {
-            return Err(NodeError::OtherAddress {
-                known: known.peer.clone(),
-                given: persisted.member.peer.clone(),
-            });
-        }
         warn_of_differences(known, &persisted.member);
     }
     if settings.start == Start::Bootstrap {
@@ -395,13 +408,6 @@ fn warn_of_differences(known: &Member, given: &Member) {
             ring = known.weight,
             given = given.weight,
             "the ring has another weight for this node, which holds: `torc ring reweigh` changes it"
-        );
-    }
-    if known.http != given.http {
-        tracing::warn!(
-            ring = known.http,
-            given = given.http,
-            "the ring has another HTTP address for this node, to which clients go that follow the ring: let the node leave and join again"
         );
     }
 }
@@ -490,12 +496,12 @@ fn shard_settings(
 /// Tells the cluster machine what the user asked for.
 fn begin(
     settings: &Settings,
-    fresh: bool,
+    known: Option<&Config>,
     mail: &mpsc::UnboundedSender<ClusterMail>,
     (transport, handle): (&Transport, &Handle),
 ) -> Result<(), NodeError> {
     match &settings.start {
-        Start::Bootstrap if fresh => {
+        Start::Bootstrap if known.is_none() => {
             let mut secret = [0_u8; 32];
             fill_random(&mut secret)?;
             let input = ClusterInput::Bootstrap {
@@ -510,6 +516,11 @@ fn begin(
             tokio::spawn(join::contact(
                 transport.clone(),
                 addresses.clone(),
+                known
+                    .into_iter()
+                    .flat_map(Config::all_members)
+                    .map(|m| m.peer.clone())
+                    .collect(),
                 mail.clone(),
                 handle.runtime(),
             ));
@@ -556,11 +567,11 @@ async fn watch_disk(handle: Handle, store: Store) {
 }
 
 /// Says once a day that the certificate expires, when it is time to do something about it.
-async fn watch_certificate(name: String, end: SystemTime) {
+async fn watch_certificate(name: String, transport: Transport) {
     const DAY: Duration = Duration::from_secs(24 * 3600);
     loop {
         tokio::time::sleep(DAY).await;
-        pki::warn_before(&name, end);
+        pki::warn_before(&name, transport.certificate_end());
     }
 }
 

@@ -6,6 +6,7 @@
 //! Nothing here checks what a certificate's owner may do.
 
 mod files;
+mod reload;
 
 use std::fmt;
 use std::io;
@@ -194,7 +195,7 @@ pub(crate) fn warn_before(name: &str, end: SystemTime) {
     if left < RENEW_BEFORE {
         warn!(
             days = left.as_secs() / DAY.as_secs(),
-            "the certificate of `{name}` expires soon, and no peer takes it after that; issue a new one with `torc pki issue {name}`, and start the node again"
+            "the certificate of `{name}` expires soon, and no peer takes it after that; issue a new one with `torc pki issue {name}`"
         );
     }
 }

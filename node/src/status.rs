@@ -2,7 +2,33 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+use torc_client::api::Finding;
 use torc_ring::{Member, NodeId};
+
+/// Every kind of finding. Each has a `torc_finding` series, also while it is absent.
+pub(crate) const FINDING_KINDS: &[&str] = &[
+    "address-not-recorded",
+    "certificate-expired",
+    "certificate-expiring",
+    "certificate-invalid",
+    "identity-conflict",
+    "majority-lost",
+    Finding::NOT_READY,
+    "peer-refused",
+    "store-corrupt",
+    "upgrade-not-finalized",
+];
+
+/// A node's gossip about itself, as JSON. The first release sends none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// Its peer address, which the config may not have yet.
+    pub peer: Option<String>,
+    /// Its findings.
+    pub findings: Vec<Finding>,
+}
 
 /// How far the copies of partitions at this node are known to agree with their other owners'.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +75,10 @@ pub struct State {
     pub cache: Condition,
     /// The queue of writes. Everything but asynchronous writes goes on without it.
     pub queue: Condition,
+    /// This node's findings.
+    pub findings: Vec<Finding>,
+    /// The findings of the other live members.
+    pub peer_findings: Vec<Finding>,
 }
 
 impl State {

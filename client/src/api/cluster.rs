@@ -39,6 +39,12 @@ pub struct ClusterView {
     pub nodes: Vec<ClusterNode>,
     /// Buckets, by name.
     pub buckets: Vec<BucketBrief>,
+    /// Conditions that the live members report.
+    #[serde(default)]
+    pub findings: Vec<super::Finding>,
+    /// Forced recoveries, oldest first.
+    #[serde(default)]
+    pub recoveries: Vec<super::RecoveryRecord>,
 }
 
 /// The node that responded.

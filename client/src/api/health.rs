@@ -18,6 +18,9 @@ pub struct Health {
     pub status: HealthStatus,
     /// The status of each component.
     pub components: Components,
+    /// Conditions that this node reports, each with its remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<super::Finding>,
 }
 
 /// The components of a node.

@@ -8,6 +8,7 @@ mod buckets;
 mod cluster;
 mod health;
 mod keys;
+mod operations;
 mod ring;
 mod storage;
 
@@ -15,5 +16,6 @@ pub use self::buckets::*;
 pub use self::cluster::*;
 pub use self::health::*;
 pub use self::keys::*;
+pub use self::operations::*;
 pub use self::ring::*;
 pub use self::storage::*;

@@ -108,7 +108,46 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "After that its peers refuse it. Issue a new one with `torc pki issue`, and start the node again."
+          description: "After that its peers refuse it. Issue a new one with `torc pki issue`; no restart is needed."
+
+      - alert: TorcMajorityLost
+        expr: torc_finding{kind="majority-lost"} == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} reaches no majority"
+          description: "Start the missing members. If they are gone for good: `torc ring recover --keep NODE[,NODE...] --unsafe`."
+
+      - alert: TorcIdentityConflict
+        expr: torc_finding{kind="identity-conflict"} == 1
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has met a copied or wiped node"
+          description: "`torc status` names it. Delete a copy; start a wiped node with `--join ADDRESS --replace NAME`."
+
+      - alert: TorcCertificateUnusable
+        expr: torc_finding{kind=~"certificate-expired|certificate-invalid"} == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} has an expired or invalid peer certificate"
+          description: "Renew it with `torc pki issue NAME`; no restart is needed."
+
+      - alert: TorcPeerRefused
+        expr: torc_finding{kind="peer-refused"} == 1
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} and another member refuse each other"
+          description: "`torc status` gives the reason and the remedy."
+
+      - alert: TorcAddressNotRecorded
+        expr: torc_finding{kind="address-not-recorded"} == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} runs at addresses that the ring does not list"
+          description: "Recording them needs a majority and `torc upgrade finalize --yes`."
 
       - alert: TorcConfigDiverged
         expr: max by (job) (torc_config_version) - min by (job) (torc_config_version) > 0

@@ -199,7 +199,72 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
               summary: "the certificate of node-1:9081 expires in 13d 23h 49m 0s"
-              description: "After that its peers refuse it. Issue a new one with `torc pki issue`, and start the node again."
+              description: "After that its peers refuse it. Issue a new one with `torc pki issue`; no restart is needed."
+  - name: a node reports majority-lost
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="majority-lost"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcMajorityLost, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TorcMajorityLost
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: majority-lost, severity: page}
+            exp_annotations:
+              summary: "node-1:9081 reaches no majority"
+              description: "Start the missing members. If they are gone for good: `torc ring recover --keep NODE[,NODE...] --unsafe`."
+  - name: a node reports identity-conflict
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="identity-conflict"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: TorcIdentityConflict, exp_alerts: []}
+      - eval_time: 1m
+        alertname: TorcIdentityConflict
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: identity-conflict, severity: ticket}
+            exp_annotations:
+              summary: "node-1:9081 has met a copied or wiped node"
+              description: "`torc status` names it. Delete a copy; start a wiped node with `--join ADDRESS --replace NAME`."
+  - name: a node reports certificate-expired
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="certificate-expired"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcCertificateUnusable, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TorcCertificateUnusable
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: certificate-expired, severity: page}
+            exp_annotations:
+              summary: "node-1:9081 has an expired or invalid peer certificate"
+              description: "Renew it with `torc pki issue NAME`; no restart is needed."
+  - name: a node reports peer-refused
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="peer-refused"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: TorcPeerRefused, exp_alerts: []}
+      - eval_time: 3m
+        alertname: TorcPeerRefused
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: peer-refused, severity: ticket}
+            exp_annotations:
+              summary: "node-1:9081 and another member refuse each other"
+              description: "`torc status` gives the reason and the remedy."
+  - name: a node reports address-not-recorded
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="address-not-recorded"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: TorcAddressNotRecorded, exp_alerts: []}
+      - eval_time: 11m
+        alertname: TorcAddressNotRecorded
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: address-not-recorded, severity: ticket}
+            exp_annotations:
+              summary: "node-1:9081 runs at addresses that the ring does not list"
+              description: "Recording them needs a majority and `torc upgrade finalize --yes`."
   - name: one node stays behind
     interval: 15s
     input_series:

@@ -1,7 +1,11 @@
 //! Cluster formation, ring changes and background maintenance.
 
 mod antientropy;
+mod certificates;
+mod disasters;
 mod floor;
 mod lifecycle;
+mod released_client;
+mod released_data;
 mod ring;
 mod soak;

@@ -15,6 +15,7 @@ mod conn;
 mod console;
 mod health;
 mod keys;
+mod lifecycle;
 mod list;
 mod openapi;
 mod operate;

@@ -9,7 +9,9 @@ use super::route::Listener::{Admin, Both, Data};
 use super::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Write};
 use super::route::Subject::{Handler, Key, Prefix};
 use super::route::{IntoReply, Route, routes};
-use super::{admin, batch, compat, console, health, keys, list, operate, storage, writes};
+use super::{
+    admin, batch, compat, console, health, keys, lifecycle, list, operate, storage, writes,
+};
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes! {
@@ -45,6 +47,10 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Administer => operate::plan(call, body).await;
         Admin, Administer => operate::commit(call, body).await;
         Admin, Administer => operate::abort(call, body).await;
+        Admin, Administer => lifecycle::plan_recovery(call, body).await;
+        Admin, Administer => lifecycle::recover(call, body).await;
+        Admin, Monitor => lifecycle::upgrade_status(call).await;
+        Admin, Administer => lifecycle::finalize(call, body).await;
 
         Admin, Monitor => admin::buckets(call);
         Admin, Monitor => admin::bucket(call);

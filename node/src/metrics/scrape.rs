@@ -264,6 +264,18 @@ impl Scrape {
             "1 when this node's clock is within the allowed drift",
             f64::from(u8::from(self.state.clock_trusted)),
         )?;
+        let help = "1 while this node reports a finding of this kind; GET /health has the remedy";
+        let mut findings = out.family("torc_finding", help, MetricType::Gauge)?;
+        for &kind in crate::status::FINDING_KINDS {
+            let present = self
+                .state
+                .findings
+                .iter()
+                .any(|finding| finding.kind == kind);
+            findings
+                .encode_family(&[("kind", kind)])?
+                .encode_gauge(&f64::from(u8::from(present)))?;
+        }
         if let Some(end) = self.certificate_end {
             let left = end.duration_since(SystemTime::now()).unwrap_or_default();
             out.gauge(

@@ -21,7 +21,8 @@ use crate::error::NodeError;
 use crate::runtime::RuntimeHandle;
 use crate::runtime::load::Meter;
 use crate::runtime::shard_task::{Inlets, Mail, ShardNews};
-use crate::status::NotReady;
+use crate::runtime::{findings, identity};
+use crate::status::{NotReady, Report};
 use crate::transport::Transport;
 use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, News};
 
@@ -94,6 +95,8 @@ pub(crate) async fn run(
         operators: BTreeMap::new(),
         next_operator: 0,
         left: None,
+        dialled: Vec::new(),
+        ready_at: Instant::now(),
     };
     let mut beat = tokio::time::interval(Duration::from_millis(500));
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -122,7 +125,12 @@ pub(crate) async fn run(
             },
             Some(news) = outlets.news.recv() => task.on_shard(&news),
             () = changed(&mut view) => task.on_gossip(),
-            _ = beat.tick() => task.on_gossip(),
+            _ = beat.tick() => {
+                task.on_gossip();
+                if let Some(config) = task.cluster.latest() {
+                    identity::check(&task.tools.transport, config, task.cluster.is_serving())?;
+                }
+            }
             () = tokio::time::sleep_until(due) => task.input(ClusterInput::Tick),
         }
     }
@@ -215,6 +223,10 @@ struct ClusterTask {
     operators: BTreeMap<AdminId, oneshot::Sender<Result<AdminReply, AdminError>>>,
     next_operator: u64,
     left: Option<Left>,
+    /// The members as the transport knows them.
+    dialled: Vec<Member>,
+    /// When this node was last ready, or started.
+    ready_at: Instant,
 }
 
 impl ClusterTask {
@@ -292,6 +304,7 @@ impl ClusterTask {
                 self.tools
                     .handle
                     .update_state(|state| state.not_ready = None);
+                self.on_gossip();
                 info!("this node serves");
             }
             ClusterOutput::Recovered => self.settle_dirty_boot(),
@@ -364,11 +377,10 @@ impl ClusterTask {
         let view = tokio::task::spawn_blocking(move || View::new(owned))
             .await
             .map_err(|_| NodeError::Stopped)?;
-        self.tools.transport.set_cluster(config.cluster);
+        self.tools.transport.set_config(config);
         // First of all: what members send from now on is delivered to the shard of its partition.
         self.tools.routing.set_partition_bits(config.partition_bits);
-        let members: Vec<Member> = config.all_members().cloned().collect();
-        self.tools.transport.set_members(&members);
+        self.connect_members(config);
         self.tools.handle.set_view(Arc::clone(&view));
         self.tools.handle.update_state(|state| {
             if state.not_ready == Some(NotReady::NoConfig) {
@@ -461,9 +473,64 @@ impl ClusterTask {
             self.to_shards(|| Input::Liveness(dead.clone()));
             self.tools.handle.update_state(|state| state.dead = dead);
         }
+        self.exchange_reports(seen.reports);
         for (node, version) in newer {
             self.input(ClusterInput::NewerConfig(node, version));
         }
+    }
+
+    /// Tells the transport the members. A gossiped address precedes the config's, which needs a majority to change.
+    fn connect_members(&mut self, config: &Config) {
+        let mut members: Vec<Member> = config
+            .all_members()
+            .filter(|m| !config.is_excluded(m.id))
+            .cloned()
+            .collect();
+        if let Some((_, seen)) = &self.gossip {
+            let reports = &seen.borrow().reports;
+            for member in &mut members {
+                if let Some(peer) = reports
+                    .get(&member.id)
+                    .and_then(|report| report.peer.as_ref())
+                {
+                    member.peer.clone_from(peer);
+                }
+            }
+        }
+        if members != self.dialled {
+            self.tools.transport.set_members(&members);
+            self.dialled = members;
+        }
+    }
+
+    /// Publishes this node's address and findings, and takes in those of the others.
+    fn exchange_reports(&mut self, mut reports: BTreeMap<NodeId, Report>) {
+        let (Some((gossip, _)), Some(view)) = (&self.gossip, self.view.clone()) else {
+            return;
+        };
+        let handle = &self.tools.handle;
+        if handle.ready().is_ok() {
+            self.ready_at = Instant::now();
+        }
+        let own = Report {
+            peer: Some(handle.settings().advertise_peer.clone()),
+            findings: findings::local(
+                handle,
+                &self.tools.transport,
+                &view.config,
+                self.ready_at.into_std(),
+            ),
+        };
+        gossip.set_report(&own);
+        reports.retain(|node, _| !self.dead.contains(node));
+        handle.update_state(|state| {
+            state.findings = own.findings;
+            state.peer_findings = reports
+                .into_values()
+                .flat_map(|report| report.findings)
+                .collect();
+        });
+        self.connect_members(&view.config);
     }
 
     fn on_admin(

@@ -1,5 +1,6 @@
 //! Dialling the addresses of `--join`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -23,6 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 pub(crate) async fn contact(
     transport: Transport,
     addresses: Vec<String>,
+    member_addresses: Vec<String>,
     mail: mpsc::UnboundedSender<ClusterMail>,
     handle: RuntimeHandle,
 ) {
@@ -46,8 +48,19 @@ pub(crate) async fn contact(
                 Ok(Err(error)) if is_final(&error) => {
                     warn!(%address, %error, "this node cannot join through this address");
                     candidates.retain(|candidate| *candidate != address);
-                    let foreign = error.reason() == Some(Reason::OtherCluster);
-                    if foreign || (candidates.is_empty() && handle.view().is_none()) {
+                    // At a member's address it is the other node that is in the wrong cluster.
+                    let foreign = error.reason() == Some(Reason::OtherCluster)
+                        && !member_addresses.contains(&address);
+                    let barred = matches!(
+                        error.reason(),
+                        Some(Reason::Excluded | Reason::DuplicateId | Reason::OwnId)
+                    );
+                    if foreign
+                        || (barred && handle.ready().is_err())
+                        || (candidates.is_empty()
+                            && member_addresses.is_empty()
+                            && handle.view().is_none())
+                    {
                         // The receiver is gone only when the node stops anyway.
                         let _ =
                             mail.send(ClusterMail::Fatal(Box::new(NodeError::Transport(error))));
@@ -64,9 +77,8 @@ pub(crate) async fn contact(
                 }
             }
         }
-        if handle.view().is_some() {
-            // A member needs nobody's address any more: the config has them all.
-            return;
+        if !member_addresses.is_empty() || handle.view().is_some() {
+            return rediscover(&transport, &candidates, &mail).await;
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
@@ -75,6 +87,37 @@ pub(crate) async fn contact(
         } else {
             still
         };
+    }
+}
+
+/// Dials `addresses` whenever a member has no connection: all recorded addresses may be stale.
+async fn rediscover(
+    transport: &Transport,
+    addresses: &[String],
+    mail: &mpsc::UnboundedSender<ClusterMail>,
+) {
+    let mut found: BTreeMap<&str, NodeId> = BTreeMap::new();
+    while !mail.is_closed() {
+        tokio::time::sleep(PAUSE_MAX).await;
+        for address in addresses {
+            let peers = transport.peers();
+            let missing = peers
+                .iter()
+                .filter(|peer| peer.member && peer.rtt.is_none())
+                .count();
+            let members = 1 + peers.iter().filter(|peer| peer.member).count();
+            // A name may stand for several nodes, so without a majority it is tried again.
+            let connected = found
+                .get(address.as_str())
+                .is_some_and(|&node| transport.address_of(node).is_some());
+            if missing > 0
+                && (!connected || 2 * missing >= members)
+                && let Ok(Ok(node)) = tokio::time::timeout(DIAL, transport.dial(address)).await
+            {
+                found.insert(address, node);
+                let _ = mail.send(ClusterMail::Input(ClusterInput::Contacts(vec![node])));
+            }
+        }
     }
 }
 
@@ -89,6 +132,8 @@ fn is_final(error: &TransportError) -> bool {
                 | Reason::CertificateName
                 | Reason::OwnId
                 | Reason::SelfDial
+                | Reason::Excluded
+                | Reason::DuplicateId
         )
     )
 }

@@ -2,7 +2,9 @@
 
 mod backpressure;
 pub(crate) mod cluster_task;
+mod findings;
 mod handle;
+pub(crate) mod identity;
 pub(crate) mod join;
 mod load;
 pub(crate) mod outbox;

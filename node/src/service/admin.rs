@@ -250,10 +250,10 @@ async fn resolve(handle: &Handle, written: Vec<Change>) -> Result<Vec<RingChange
 }
 
 /// Members and nodes that want to be members, by name and by id.
-struct Names<'a>(BTreeMap<&'a str, NodeId>, Vec<NodeId>);
+pub(super) struct Names<'a>(BTreeMap<&'a str, NodeId>, Vec<NodeId>);
 
 impl<'a> Names<'a> {
-    fn new(config: &'a Config, waiting: &'a [Member]) -> Self {
+    pub(super) fn new(config: &'a Config, waiting: &'a [Member]) -> Self {
         // A member comes last and wins: a name is unique among members only.
         let all = || waiting.iter().chain(config.all_members());
         Self(
@@ -262,7 +262,7 @@ impl<'a> Names<'a> {
         )
     }
 
-    fn find(&self, given: &str) -> Result<NodeId, Failure> {
+    pub(super) fn find(&self, given: &str) -> Result<NodeId, Failure> {
         let by_id = || self.1.iter().copied().find(|id| id.to_string() == given);
         self.0
             .get(given)

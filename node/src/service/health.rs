@@ -45,11 +45,14 @@ impl Handle {
             .all(|part| matches!(part.status, HealthStatus::Ok | HealthStatus::Absent));
         let status = match membership.health.status {
             HealthStatus::Down => HealthStatus::Down,
-            _ if all_ok => HealthStatus::Ok,
+            _ if all_ok && !state.findings.iter().any(|finding| finding.unhealthy) => {
+                HealthStatus::Ok
+            }
             _ => HealthStatus::Degraded,
         };
         Health {
             status,
+            findings: state.findings,
             components: Components {
                 store,
                 membership,
@@ -127,7 +130,7 @@ impl Scrape {
                 .filter_map(|peer| Some((peer.node, peer.rtt?)))
                 .collect(),
             store: parts.map(|parts| parts.store.properties()),
-            certificate_end: parts.map(|parts| parts.certificate_end),
+            certificate_end: parts.map(|parts| parts.transport.certificate_end()),
         }
     }
 }

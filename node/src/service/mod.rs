@@ -5,7 +5,9 @@ pub mod config_update;
 mod health;
 pub(crate) mod keys;
 pub(crate) mod plans;
+pub(crate) mod recovery;
 pub(crate) mod storage;
+pub(crate) mod upgrade;
 pub(crate) mod views;
 
 use std::ops::Deref;

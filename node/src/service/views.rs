@@ -104,6 +104,14 @@ pub(crate) fn cluster(handle: &Handle, view: &View) -> api::ClusterView {
         under_replicated: config.current.len() < usize::from(replicas),
         disk_full: state.disk_full,
         clock_trusted: Some(state.clock_trusted),
+        findings: [&state.findings[..], &state.peer_findings].concat(),
+        recoveries: config
+            .extensions
+            .recoveries
+            .0
+            .iter()
+            .map(super::recovery::record)
+            .collect(),
         nodes: nodes.collect(),
         buckets: config.buckets.iter().map(bucket_brief).collect(),
     }

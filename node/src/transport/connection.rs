@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -24,7 +24,7 @@ use super::frame::{PREFIX_LEN, Splitter, TooLong};
 use super::hello::Hello;
 use super::peer::{Link, NotAdded, Peer};
 use super::queue::SMALL_LEN_MAX;
-use super::{Inner, tls};
+use super::{Build, Inner, tls};
 use crate::pki::PEER_DNS_NAME;
 
 /// Time for a handshake and both greetings.
@@ -108,14 +108,15 @@ async fn dial_one(
     addr: SocketAddr,
     expected: Option<NodeId>,
 ) -> Result<NodeId, TransportError> {
+    let config = inner.credentials.lock().client.clone();
     let connecting = inner
         .endpoint
-        .connect(addr, PEER_DNS_NAME)
+        .connect_with(config, addr, PEER_DNS_NAME)
         .map_err(|source| TransportError::Connect { addr, source })?;
     let lost = |source| TransportError::of(addr, source);
     let connection = connecting.await.map_err(lost)?;
     let (mut out, mut from) = connection.open_bi().await.map_err(lost)?;
-    if inner.hello().send(&mut out).await.is_err() {
+    if inner.hello(expected).send(&mut out).await.is_err() {
         return Err(lost(connection.closed().await));
     }
     let hello = match Hello::receive(&mut from).await {
@@ -131,6 +132,7 @@ async fn dial_one(
     };
     if let Some(expected) = expected
         && expected != hello.node
+        && !inner.is_missing(hello.node)
     {
         connection.close(Reason::OtherNode.code(), expected.to_string().as_bytes());
         return Err(TransportError::OtherNode {
@@ -182,7 +184,11 @@ async fn receive_one(inner: &Arc<Inner>, incoming: quinn::Incoming) -> Result<()
         None => return Err(lost(connection.closed().await)),
     };
     judge(inner, &hello, &connection).map_err(|refused| refuse(&connection, addr, refused))?;
-    if inner.hello().send(&mut out).await.is_err() {
+    inner
+        .check_incoming(&hello, addr)
+        .await
+        .map_err(|refused| refuse(&connection, addr, refused))?;
+    if inner.hello(None).send(&mut out).await.is_err() {
         return Err(lost(connection.closed().await));
     }
     admit(inner, hello, connection.clone(), (out, from))
@@ -217,18 +223,26 @@ fn judge(inner: &Inner, hello: &Hello, connection: &Connection) -> Result<(), Re
         return Err((Reason::CertificateName, what));
     }
     if hello.node == inner.settings.node {
+        inner.note_duplicate(&hello.name);
         return Err((
             Reason::OwnId,
             format!("node id {}, named `{}`", hello.node, hello.name),
         ));
     }
-    match (inner.state.read().cluster, hello.cluster) {
-        (Some(ours), Some(theirs)) if ours != theirs => Err((
+    let state = inner.state.read();
+    if let (Some(ours), Some(theirs)) = (state.cluster, hello.cluster)
+        && ours != theirs
+    {
+        let target = hello.tail.target.as_ref();
+        if target.is_some_and(|(_, name)| name == inner.settings.identity.name()) {
+            inner.conflicts.lock().claimed = Some(Instant::now());
+        }
+        return Err((
             Reason::OtherCluster,
             format!("cluster {theirs} meets cluster {ours}"),
-        )),
-        _ => Ok(()),
+        ));
     }
+    state.check(hello.node, &Build::of_peer(hello.tail.build.as_ref()))
 }
 
 /// Puts the connection into use.
@@ -247,6 +261,7 @@ fn admit(
         process: hello.process,
         name: hello.name,
         advertise: hello.advertise,
+        build: Build::of_peer(hello.tail.build.as_ref()),
         out: tokio::sync::Mutex::new(out),
         active_ms: AtomicU64::new(inner.clock_ms()),
     });

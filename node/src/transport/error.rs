@@ -41,7 +41,7 @@ pub enum Reason {
     /// The address is this node's own.
     #[error("the address is the node's own; give --join the address of another node")]
     SelfDial,
-    /// Another process with this node id took over.
+    /// Another process with this node id is connected.
     #[error(
         "another process with the same node id is connected; is a copy of the data directory in use?"
     )]
@@ -76,10 +76,15 @@ pub enum Reason {
     /// The node stops.
     #[error("the node is stopping")]
     Stopping,
+    /// A forced recovery has excluded the node.
+    #[error(
+        "a forced recovery has excluded the node; keep it stopped, or let it join with an empty data directory"
+    )]
+    Excluded,
 }
 
 impl Reason {
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::WireVersion,
         Self::Certificate,
         Self::OtherCluster,
@@ -97,6 +102,7 @@ impl Reason {
         Self::Replaced,
         Self::Idle,
         Self::Stopping,
+        Self::Excluded,
     ];
 
     /// The label in metrics.
@@ -120,6 +126,7 @@ impl Reason {
             Self::Replaced => "replaced",
             Self::Idle => "idle",
             Self::Stopping => "stopping",
+            Self::Excluded => "excluded",
         }
     }
 

@@ -24,7 +24,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 use tracing::warn;
 
-use crate::status::Load;
+use crate::status::{Load, Report};
 use crate::transport::Transport;
 
 /// Gossip messages that wait to be looked at; what comes beyond is dropped, the next round repeats it.
@@ -33,6 +33,8 @@ const ARRIVALS_MAX: usize = 256;
 const NEWS_KEY: &str = "news";
 /// The key under which a node tells its load.
 const LOAD_KEY: &str = "load";
+/// The key of a node's address and findings.
+const REPORT_KEY: &str = "report";
 /// Bits of a generation that count restarts of chitchat within one process.
 const RESTART_BITS: u32 = 16;
 /// Wait before chitchat is started again.
@@ -83,6 +85,8 @@ pub struct GossipView {
     pub news: BTreeMap<NodeId, News>,
     /// The last load that each has told, dead ones too.
     pub loads: BTreeMap<NodeId, Load>,
+    /// The last report of each, dead ones too.
+    pub reports: BTreeMap<NodeId, Report>,
 }
 
 /// Why gossip does not start.
@@ -127,6 +131,7 @@ pub struct Gossip(Arc<Shared>);
 struct Shared {
     news: watch::Sender<News>,
     load: watch::Sender<Load>,
+    report: watch::Sender<String>,
     members: watch::Sender<Vec<NodeId>>,
     view: watch::Receiver<GossipView>,
     stop: watch::Sender<bool>,
@@ -159,6 +164,7 @@ pub async fn start(
     let shared = Arc::new(Shared {
         news: watch::channel(News::default()).0,
         load: watch::channel(Load::default()).0,
+        report: watch::channel(String::new()).0,
         members: watch::channel(Vec::new()).0,
         view: view_receiver,
         stop: watch::channel(false).0,
@@ -172,6 +178,7 @@ pub async fn start(
         transport,
         news: shared.news.subscribe(),
         load: shared.load.subscribe(),
+        report: shared.report.subscribe(),
         members: shared.members.subscribe(),
         stop: shared.stop.subscribe(),
         view,
@@ -194,6 +201,13 @@ impl Gossip {
     /// Tells the others how much this node has to carry, with the next round.
     pub fn set_load(&self, load: Load) {
         self.0.load.send_replace(load);
+    }
+
+    /// Publishes this node's report with the next round.
+    pub fn set_report(&self, report: &Report) {
+        self.0
+            .report
+            .send_replace(serde_json::to_string(report).unwrap_or_default());
     }
 
     /// The members to speak with and to judge, with or without this node.
@@ -242,6 +256,7 @@ struct Runner {
     carrier: Carrier,
     news: watch::Receiver<News>,
     load: watch::Receiver<Load>,
+    report: watch::Receiver<String>,
     members: watch::Receiver<Vec<NodeId>>,
     stop: watch::Receiver<bool>,
     view: watch::Sender<GossipView>,
@@ -318,6 +333,7 @@ impl Runner {
                     let own_state = chitchat.self_node_state();
                     own_state.set(NEWS_KEY, &news);
                     own_state.set(LOAD_KEY, &load);
+                    own_state.set(REPORT_KEY, &*self.report.borrow());
                     self.look(
                         chitchat,
                         members.iter().copied().filter(|node| *node != own),
@@ -390,6 +406,9 @@ impl Runner {
             {
                 view.loads.insert(node, load);
             }
+            let report =
+                state.and_then(|(_, state)| serde_json::from_str(state.get(REPORT_KEY)?).ok());
+            view.reports.extend(report.map(|report| (node, report)));
             heartbeats.insert(node, heartbeat);
         }
         self.heartbeats = heartbeats;

@@ -2,15 +2,17 @@
 //!
 //! Layout (integers little endian): length of the rest `u16`, `b"torc"`, handshake version `u8`, wire
 //! version `u8`, node `u64`, process `u64`, flag `u8` and cluster `u64`, length `u8` and name, length
-//! `u8` and peer address as text. Later versions may append: what follows is ignored.
+//! `u8` and peer address as text. A JSON object may follow, which the first release ignores.
 
 use std::net::SocketAddr;
 
 use bytes::{Buf, BufMut, BytesMut};
 use quinn::{RecvStream, SendStream};
+use serde::{Deserialize, Serialize};
 use torc_ring::config::is_node_name;
 use torc_ring::{ClusterId, NodeId};
 
+use super::Build;
 use super::error::Reason;
 
 /// Version of this layout.
@@ -34,6 +36,15 @@ pub(crate) struct Hello {
     pub(crate) name: String,
     /// Where others reach it.
     pub(crate) advertise: SocketAddr,
+    pub(crate) tail: Tail,
+}
+
+/// The optional end of a greeting. Unknown fields are ignored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tail {
+    pub(crate) build: Option<Build>,
+    /// Id and name of the member that the sender has dialled.
+    pub(crate) target: Option<(NodeId, String)>,
 }
 
 impl Hello {
@@ -49,6 +60,9 @@ impl Hello {
         out.put_u64_le(self.cluster.map_or(0, |cluster| cluster.0));
         put_text(&mut out, &self.name);
         put_text(&mut out, &self.advertise.to_string());
+        if self.tail != Tail::default() {
+            out.put_slice(&serde_json::to_vec(&self.tail).unwrap_or_default());
+        }
         let len = (out.len() - 2) as u16;
         out[..2].copy_from_slice(&len.to_le_bytes());
         out
@@ -83,6 +97,7 @@ impl Hello {
             cluster: known.then_some(cluster),
             name,
             advertise,
+            tail: serde_json::from_slice(bytes).unwrap_or_default(),
         })
     }
 
@@ -134,7 +149,20 @@ mod tests {
             cluster: Some(ClusterId(9)),
             name: "node-1".into(),
             advertise: ([127, 0, 0, 1], 7081).into(),
+            tail: Tail::default(),
         }
+    }
+
+    #[test]
+    fn the_tail_leaves_the_fields_of_the_first_release_in_place() {
+        let tail = Tail {
+            build: Some(Build::own()),
+            target: Some((NodeId(u64::MAX), "b".into())),
+        };
+        let longer = Hello { tail, ..hello() };
+        let bytes = longer.encode();
+        assert!(bytes[2..].starts_with(&hello().encode()[2..]));
+        assert_eq!(Hello::decode(&bytes[2..]), Ok(longer));
     }
 
     #[test]

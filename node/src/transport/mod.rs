@@ -7,6 +7,8 @@
 //! Measurements behind this shape: docs/architecture.md. Nothing here knows what messages mean, beyond
 //! which of them a node that is not a member may send.
 
+mod admission;
+mod build;
 mod connection;
 mod error;
 mod frame;
@@ -15,6 +17,7 @@ mod hello;
 mod listener;
 mod peer;
 mod queue;
+mod renewal;
 mod sender;
 mod tls;
 
@@ -34,8 +37,10 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use torc_protocol::message::PeerMessage;
 use torc_protocol::wire::WIRE_VERSION;
-use torc_ring::{ClusterId, Member, NodeId};
+use torc_ring::{ClusterId, ClusterVersion, Member, NodeId};
 
+pub(crate) use self::admission::Refusal;
+pub use self::build::Build;
 pub use self::error::{Reason, TransportError};
 use self::hello::Hello;
 use self::peer::{Link, Peer, Role};
@@ -163,6 +168,8 @@ struct Inner {
     process: u64,
     started: Instant,
     endpoint: quinn::Endpoint,
+    credentials: Mutex<renewal::Credentials>,
+    conflicts: Mutex<admission::Conflicts>,
     metrics: Arc<dyn TransportMetrics>,
     inbound: Arc<dyn Inbound>,
     state: RwLock<State>,
@@ -176,6 +183,9 @@ struct Inner {
 #[derive(Default)]
 struct State {
     cluster: Option<ClusterId>,
+    version: ClusterVersion,
+    /// Nodes that a forced recovery has excluded.
+    excluded: BTreeSet<NodeId>,
     peers: HashMap<NodeId, Arc<Peer>>,
     /// Names of nodes that this one is cut off from.
     cut: BTreeSet<String>,
@@ -216,6 +226,8 @@ impl Transport {
             process: rand::random(),
             started: Instant::now(),
             endpoint,
+            credentials: Mutex::new(renewal::Credentials::new(&settings.identity)?),
+            conflicts: Mutex::default(),
             metrics,
             inbound,
             state: RwLock::default(),
@@ -399,7 +411,8 @@ impl Transport {
 }
 
 impl Inner {
-    fn hello(&self) -> Hello {
+    fn hello(&self, target: Option<NodeId>) -> Hello {
+        let target = target.and_then(|node| Some((node, self.peer(node)?.member_name()?)));
         Hello {
             wire: WIRE_VERSION,
             node: self.settings.node,
@@ -407,6 +420,10 @@ impl Inner {
             cluster: self.state.read().cluster,
             name: self.settings.identity.name().to_owned(),
             advertise: self.advertise,
+            tail: hello::Tail {
+                build: Some(Build::own()),
+                target,
+            },
         }
     }
 

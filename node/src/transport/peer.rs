@@ -53,6 +53,7 @@ pub(super) struct Link {
     pub(super) name: String,
     /// Where others reach it.
     pub(super) advertise: SocketAddr,
+    pub(super) build: super::Build,
     /// The stream of small messages.
     pub(super) out: tokio::sync::Mutex<SendStream>,
     /// When something last came, in milliseconds since the transport started.
@@ -76,6 +77,7 @@ pub(super) struct Peer {
     pub(super) chosen: watch::Sender<Option<Arc<Link>>>,
     pub(super) bulk: Arc<Semaphore>,
     pub(super) gossip: Arc<Semaphore>,
+    pub(super) refusal: Mutex<Option<super::Refusal>>,
     member: AtomicBool,
     cut: AtomicBool,
     links: Mutex<Links>,
@@ -109,6 +111,7 @@ impl Peer {
             chosen: watch::channel(None).0,
             bulk: Arc::new(Semaphore::new(BULK_STREAMS_MAX)),
             gossip: Arc::new(Semaphore::new(BULK_STREAMS_MAX)),
+            refusal: Mutex::default(),
             member: AtomicBool::new(member),
             cut: AtomicBool::new(false),
             links: Mutex::default(),
@@ -173,6 +176,7 @@ impl Peer {
             links.all.retain(|old| old.id != oldest.id);
         }
         links.all.push(link.clone());
+        *self.refusal.lock() = None;
         self.choose(own, &links);
         Ok(())
     }

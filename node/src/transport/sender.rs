@@ -260,6 +260,9 @@ async fn keep_linked(inner: Arc<Inner>, peer: Arc<Peer>) {
         match connection::dial(&inner, &addr, Some(peer.node)).await {
             Ok(_) => backoff = BACKOFF_MIN,
             Err(error) => {
+                if let Some(reason) = error.reason().filter(|reason| !reason.is_ordinary()) {
+                    peer.note_refusal(reason);
+                }
                 inner.log_failure(&peer.node.to_string(), &error);
                 grow(&mut backoff);
             }

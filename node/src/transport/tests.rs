@@ -472,13 +472,18 @@ async fn a_copied_data_directory_is_noticed() {
     assert_eq!(refusal(&copy, &a).await, Reason::OwnId);
     // It closes the connection first, and counts then.
     eventually("it is counted", || a.refused(Reason::OwnId) == 1).await;
-    // And both meet a third one: the later one wins, the earlier one is told.
+    // And both meet a third one: the earlier one keeps its place while it runs.
     a.transport.dial(&b.member.peer).await.unwrap();
     b.link(1, true).await;
+    assert_eq!(refusal(&copy, &b).await, Reason::DuplicateId);
+    a.transport.stop().await;
     copy.transport.dial(&b.member.peer).await.unwrap();
     b.link(1, false).await;
     b.link(1, true).await;
-    assert_eq!(late_refusal(&a, &b).await, Reason::DuplicateId);
+    assert_eq!(
+        late_refusal(&cluster.node(1), &b).await,
+        Reason::DuplicateId
+    );
     // A node that dials itself is told so.
     assert_eq!(refusal(&b, &b).await, Reason::SelfDial);
 }
@@ -548,6 +553,7 @@ fn greeting(id: u64) -> Hello {
         cluster: None,
         name: format!("n{id}"),
         advertise: ([127, 0, 0, 1], 1).into(),
+        tail: hello::Tail::default(),
     }
 }
 

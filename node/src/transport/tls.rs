@@ -65,11 +65,11 @@ pub(super) fn endpoint(
 
 /// The name in the certificate that the other side of `connection` has proved to own.
 pub(super) fn certified_name(connection: &quinn::Connection) -> Option<String> {
-    let chain = connection
-        .peer_identity()?
-        .downcast::<Vec<CertificateDer<'static>>>()
-        .ok()?;
-    pki::node_name(chain.first()?)
+    pki::node_name(peer_chain(connection)?.first()?)
+}
+
+pub(super) fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
+    Some(*connection.peer_identity()?.downcast().ok()?)
 }
 
 fn socket(listen: SocketAddr) -> std::io::Result<UdpSocket> {
@@ -86,7 +86,10 @@ fn socket(listen: SocketAddr) -> std::io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-fn server_config(identity: &Identity, alpn: &[u8]) -> Result<ServerConfig, TransportError> {
+pub(super) fn server_config(
+    identity: &Identity,
+    alpn: &[u8],
+) -> Result<ServerConfig, TransportError> {
     let provider = pki::provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(identity.roots()?, provider.clone())
         .build()
@@ -108,7 +111,10 @@ fn server_config(identity: &Identity, alpn: &[u8]) -> Result<ServerConfig, Trans
     Ok(config)
 }
 
-fn client_config(identity: &Identity, alpn: &[u8]) -> Result<ClientConfig, TransportError> {
+pub(super) fn client_config(
+    identity: &Identity,
+    alpn: &[u8],
+) -> Result<ClientConfig, TransportError> {
     let mut tls = rustls::ClientConfig::builder_with_provider(pki::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(identity.roots()?)

@@ -1,12 +1,13 @@
 //! The wire format: golden bytes of every kind of message, what is refused, and the laws of the codec.
 //!
 //! `golden` holds a line per message: its name and its bytes in hexadecimal. A change of a line is a
-//! change of the format and needs a new `WIRE_VERSION`; `PRINT_GOLDEN=1 cargo test -p torc-protocol --test
+//! break: append variants under a new cluster version; `PRINT_GOLDEN=1 cargo test -p torc-protocol --test
 //! wire -- --nocapture` prints what the lines would be.
 #![allow(missing_docs)]
 
 mod config;
 mod fuzz_short;
+mod released;
 mod samples;
 mod size;
 

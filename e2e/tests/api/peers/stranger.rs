@@ -215,6 +215,7 @@ impl Hello {
             rest.push(text.len() as u8);
             rest.extend(text.as_bytes());
         }
+        rest.extend(br#"{"build":{"binary":"test","oldest":1,"newest":1000}}"#);
         let mut bytes = (rest.len() as u16).to_le_bytes().to_vec();
         bytes.extend(rest);
         bytes

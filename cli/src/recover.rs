@@ -1,0 +1,80 @@
+//! `torc ring recover`.
+
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+
+use clap::Args;
+use torc_client::api::RecoveryPlan;
+
+use crate::args::{ChangeArgs, Output};
+use crate::change::{confirm, connect, follow};
+use crate::exit::Usage;
+use crate::output;
+use crate::upgrade::explain_old_node;
+
+#[derive(Debug, Args)]
+pub(crate) struct RecoverArgs {
+    /// The surviving members, by name or id, separated by commas; all must be running
+    #[arg(long, required = true, value_name = "NODE", value_delimiter = ',')]
+    keep: Vec<String>,
+    /// Accept the loss of acknowledged writes; without it, only the plan is printed
+    #[arg(long = "unsafe")]
+    accept_loss: bool,
+    #[command(flatten)]
+    how: ChangeArgs,
+}
+
+pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
+    let (admin, format) = (connect(&args.how.admin)?, args.how.admin.output);
+    let plan = admin
+        .plan_recovery(&args.keep)
+        .await
+        .map_err(explain_old_node)?;
+    match format {
+        Output::Text => output::line(text(&plan))?,
+        Output::Json => writeln!(io::stderr(), "{}", text(&plan))?,
+    }
+    if !args.accept_loss {
+        return Err(
+            Usage("nothing was changed: add --unsafe to accept this loss".to_owned()).into(),
+        );
+    }
+    confirm(
+        args.how.yes,
+        "a forced recovery cannot be undone",
+        "Force the recovery?",
+    )?;
+    let decided = admin.force_recovery(&args.keep, &plan).await?;
+    if !args.how.no_wait {
+        return follow(&admin, decided.ring_version, format).await;
+    }
+    match format {
+        Output::Text => output::line("recovery started; `torc ring follow` shows its progress")?,
+        Output::Json => output::json(&decided)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn text(plan: &RecoveryPlan) -> String {
+    let share = |count| format!("{count} of {}", plan.partitions);
+    let rows = plan.buckets.iter().map(|bucket| {
+        vec![
+            bucket.name.clone(),
+            share(bucket.partitions_lost),
+            share(bucket.partitions_at_risk),
+        ]
+    });
+    let table = output::table(&["BUCKET", "PARTITIONS LOST", "MAY ROLL BACK"], rows);
+    let upgrade = if plan.finalizes_upgrade {
+        "\nThe recovery also finalizes the pending upgrade."
+    } else {
+        ""
+    };
+    format!(
+        "Recovery from config version {} excludes {} for good.\n\n{table}\n\n\
+         Whatever only the excluded nodes stored is lost: writes, deletes, locks and token revocations may roll back.\n\
+         Keep the excluded nodes stopped: out of reach of the kept ones, they would serve as a second cluster.{upgrade}",
+        plan.config_version,
+        plan.excluded.join(", ")
+    )
+}

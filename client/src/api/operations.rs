@@ -1,0 +1,95 @@
+//! Upgrades, forced recovery and health findings.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A condition that an operator should know of.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Finding {
+    /// A stable name, such as `certificate-expired`.
+    pub kind: String,
+    /// The node that reports it.
+    pub node: String,
+    /// What is wrong and how to fix it.
+    pub message: String,
+    /// Whether it makes the cluster unhealthy; otherwise it is a notice.
+    pub unhealthy: bool,
+}
+
+impl Finding {
+    /// The kind reported by a node that runs but does not serve.
+    pub const NOT_READY: &str = "not-ready";
+}
+
+/// The state of a rolling upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UpgradeStatus {
+    /// The version that the cluster uses.
+    pub cluster_version: u32,
+    /// The newest version that any reachable member supports.
+    pub newest_version: u32,
+    /// Whether the two are equal.
+    pub finalized: bool,
+    /// The members, by name.
+    pub nodes: Vec<NodeVersion>,
+}
+
+/// A member's binary. All but the name is null while the member is unreachable.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeVersion {
+    /// The member.
+    pub name: String,
+    /// Its release and commit.
+    pub binary: Option<String>,
+    /// The oldest cluster version that it supports.
+    pub oldest_version: Option<u32>,
+    /// The newest cluster version that it supports.
+    pub newest_version: Option<u32>,
+}
+
+/// A request to plan or force a recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RecoveryRequest {
+    /// Names or ids of the surviving members.
+    pub keep: Vec<String>,
+    /// The plan's config version. Required to force the recovery.
+    pub config_version: Option<u64>,
+}
+
+/// The effect of a forced recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RecoveryPlan {
+    /// The config version that it starts from.
+    pub config_version: u64,
+    /// Names of the members that it excludes.
+    pub excluded: Vec<String>,
+    /// Whether it also finalizes a pending upgrade.
+    pub finalizes_upgrade: bool,
+    /// Partitions of each bucket.
+    pub partitions: u32,
+    /// The possible loss in each bucket.
+    pub buckets: Vec<BucketLoss>,
+}
+
+/// A bucket's possible loss in a forced recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BucketLoss {
+    /// The bucket.
+    pub name: String,
+    /// Partitions without a surviving replica.
+    pub partitions_lost: u32,
+    /// Other partitions that lose a whole write quorum, so acknowledged writes may roll back.
+    pub partitions_at_risk: u32,
+}
+
+/// A past forced recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RecoveryRecord {
+    /// The config version that it created.
+    pub config_version: u64,
+    /// Its time, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// Names of the members that it excluded.
+    pub excluded: Vec<String>,
+}

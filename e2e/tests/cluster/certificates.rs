@@ -1,0 +1,105 @@
+//! Peer certificates and CAs are renewed while nodes run, and their expiry is reported.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
+use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX};
+use torc_e2e::http::Request;
+use torc_e2e::process::torc;
+use torc_e2e::wait;
+
+fn read(pki: &Path, file: &str) -> String {
+    fs::read_to_string(pki.join(file)).expect(file)
+}
+
+fn issue(pki: &Path, name: &str) {
+    let output = torc(pki)
+        .args(["pki", "issue", name, "--pki"])
+        .arg(pki)
+        .output()
+        .expect("runs");
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// Applies `change` to the certificate files and waits until every node has reloaded them.
+fn reload(cluster: &Cluster, change: impl FnOnce()) {
+    let offsets: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
+    change();
+    for (node, offset) in cluster.nodes.iter().zip(offsets) {
+        wait::until("a reload", READY_MAX, || {
+            let log = node.log_since(offset);
+            if log.contains("reloaded peer certificates") {
+                Ok(())
+            } else {
+                Err(log)
+            }
+        });
+    }
+}
+
+#[test]
+fn the_ca_is_replaced_without_a_restart() {
+    let mut cluster = Cluster::start(2, Options::default());
+    let next = Cluster::empty(Options::default());
+    let pki = cluster.pki();
+    let new_ca = read(next.pki(), "ca.pem");
+    reload(&cluster, || {
+        fs::write(pki.join("ca.pem"), new_ca.clone() + &read(pki, "ca.pem")).unwrap()
+    });
+    fs::copy(next.pki().join("ca.key"), pki.join("ca.key")).unwrap();
+    reload(&cluster, || {
+        cluster.nodes.iter().for_each(|node| issue(pki, &node.name))
+    });
+    reload(&cluster, || fs::write(pki.join("ca.pem"), new_ca).unwrap());
+
+    // The joiner knows only the new CA. It dials the members, and they dial it back.
+    cluster.use_pki_of(&next);
+    let join = Formation::Join(vec![cluster.nodes[0].peer]);
+    cluster.add().start(&join);
+    cluster.wait_members(3);
+    cluster.nodes[0].put("/kv/default/key?w=all", "value");
+}
+
+#[test]
+fn expiring_expired_and_invalid_certificates_are_reported_until_renewed() {
+    let cluster = Cluster::start(3, Options::default());
+    let (pki, observer, node) = (cluster.pki(), &cluster.nodes[0], &cluster.nodes[1]);
+    let expire_in = |seconds| {
+        let key = |file| KeyPair::from_pem(&read(pki, file)).unwrap();
+        let ca = Issuer::from_ca_cert_pem(&read(pki, "ca.pem"), key("ca.key")).unwrap();
+        let mut params = CertificateParams::new(["peer.torc".to_owned()]).unwrap();
+        params
+            .subject_alt_names
+            .push(SanType::URI("torc://node/node-2".try_into().unwrap()));
+        params.not_after = (SystemTime::now() + Duration::from_secs(seconds)).into();
+        fs::write(
+            pki.join("node-2.pem"),
+            params.signed_by(&key("node-2.key"), &ca).unwrap().pem(),
+        )
+        .unwrap();
+    };
+    expire_in(86_400);
+    observer.wait_command(
+        "status --until healthy",
+        "Note: The peer certificate of node-2 expires",
+    );
+    fs::write(pki.join("node-2.pem"), "truncated").unwrap();
+    observer.wait_command("status", "node-2 keeps its previous peer certificates");
+    node.put("/kv/default/key?w=all", "value");
+
+    expire_in(6);
+    let status = observer.wait_command("status", "certificate of node-2 expired");
+    assert!(
+        status.starts_with("degraded") && status.contains("torc pki issue node-2"),
+        "{status}"
+    );
+    let health = node.ask(&Request::get("/health")).unwrap().json();
+    assert_eq!(health["status"], "degraded");
+    assert_eq!(health["findings"][0]["kind"], "certificate-expired");
+
+    issue(pki, "node-2");
+    observer.assert_command("status --until healthy", 0, "healthy");
+    node.wait_metric("torc_certificate_seconds_left", &[], |left| left > 1e7);
+}

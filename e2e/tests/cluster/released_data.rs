@@ -1,0 +1,132 @@
+//! Data directories written by the first release (`released/generate.sh`) open whole and can be upgraded.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::UNIX_EPOCH;
+
+use torc_e2e::cluster::{Cluster, Formation, Node, Options};
+use torc_e2e::http::Request;
+
+/// Ten minutes after the fixture was written, in seconds since 1970.
+const REOPENED_AT: i128 = 1_750_000_600;
+
+fn released_cluster() -> Cluster {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/released");
+    let config = Some("[floor]\ninterval = \"0s\"\n".to_owned());
+    let mut cluster = Cluster::empty(Options {
+        config,
+        ..Options::default()
+    });
+    let run = |command: &mut Command| {
+        assert!(
+            command
+                .current_dir(cluster.folder())
+                .status()
+                .expect("runs")
+                .success()
+        )
+    };
+    run(Command::new("tar")
+        .arg("-xzf")
+        .arg(fixture.join("format-1.tar.gz")));
+    run(Command::new("cc")
+        .args(["-shared", "-fPIC", "-o", "machine.so"])
+        .arg(fixture.join("machine.c")));
+    let shift = REOPENED_AT - i128::from(UNIX_EPOCH.elapsed().expect("after 1970").as_secs());
+    let library = cluster.folder().join("machine.so").display().to_string();
+    for host in 1..=2 {
+        let node = cluster.add();
+        // The peer addresses are those in the stored config. The HTTP addresses change.
+        node.peer = ([127, 25, 0, host], 7125).into();
+        node.options.environment = vec![
+            ("LD_PRELOAD".into(), library.clone()),
+            ("CLOCK_SHIFT".into(), shift.to_string()),
+        ];
+    }
+    cluster
+}
+
+fn assert_whole(node: &Node) {
+    let get = |path: &str| node.get(&format!("/kv/{path}?r=one"));
+    for i in 0..20 {
+        assert_eq!(
+            get(&format!("default/key-{i}")),
+            Some(format!("value-{i}").into())
+        );
+    }
+    for i in 0..3 {
+        assert_eq!(
+            get(&format!("default/hinted-{i}")),
+            Some(format!("hinted-{i}").into())
+        );
+    }
+    assert_eq!(get("sessions/key-0"), Some("session".into()));
+    assert_eq!(
+        (get("default/deleted"), get("default/expired")),
+        (None, None)
+    );
+    let tombstone = node
+        .ask_admin(&Request::get("/ring/verify?bucket=default&key=deleted"))
+        .expect("a response")
+        .json();
+    assert!(
+        tombstone["agree"] == true && tombstone["owners"][0]["version"].is_string(),
+        "{tombstone}"
+    );
+    let ask = |target: &str| node.ask(&Request::get(target)).expect("a response");
+    assert_eq!(
+        ask("/kv/default/typed").header("content-type"),
+        Some("application/json")
+    );
+    for (list, hours) in [("default?prefix=expiring", 24), ("sessions", 48)] {
+        let page = ask(&format!("/kv/{list}")).json();
+        let expiry = page["keys"][0]["expires_ms"]
+            .as_i64()
+            .unwrap_or_else(|| panic!("{page}"));
+        let written = i128::from(expiry / 1_000) - hours * 3_600;
+        assert!(
+            (REOPENED_AT - 600..REOPENED_AT).contains(&written),
+            "{page}"
+        );
+    }
+}
+
+#[test]
+fn format_1_opens_whole_and_is_raised_only_by_finalizing() {
+    let mut cluster = released_cluster();
+    let is_format_1 =
+        |node: &Node| std::fs::read(node.data.join("FORMAT")).unwrap() == b"torc data, format 1\n";
+    cluster.restart_all();
+    cluster.nodes[0].wait_metric("torc_hints_delivered_total", &[], |count| count >= 3.0);
+    cluster.nodes.iter().for_each(assert_whole);
+    cluster.nodes[0].wait_command("status", "Note: The upgrade from cluster version 1");
+    cluster.nodes[0].wait_command("status", "old addresses of node-2");
+    assert_eq!(
+        cluster.nodes[0]
+            .ask(&Request::get("/health"))
+            .unwrap()
+            .json()["status"],
+        "ok"
+    );
+
+    cluster.nodes[1].stop();
+    cluster.nodes[0].assert_command("upgrade finalize --yes", 1, "`node-2` is unreachable");
+    cluster.nodes[1].start(&Formation::Known);
+    cluster.nodes[0].assert_command("upgrade finalize", 2, "--yes");
+    assert!(cluster.nodes.iter().all(is_format_1));
+    let status = cluster.nodes[0].assert_command("upgrade finalize --yes", 0, ": finalized");
+    assert!(!cluster.nodes.iter().any(is_format_1));
+    let version = cluster.nodes[0].assert_command("--version", 0, "(");
+    assert_eq!(
+        status
+            .matches(version.trim().trim_start_matches("torc "))
+            .count(),
+        2,
+        "{status}"
+    );
+    cluster.nodes[0].wait_command("ring show", &cluster.nodes[1].http.to_string());
+
+    cluster.kill_all();
+    cluster.restart_all();
+    cluster.nodes.iter().for_each(assert_whole);
+}

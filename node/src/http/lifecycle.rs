@@ -1,0 +1,68 @@
+//! Routes of rolling upgrades and forced recovery.
+
+use hyper::body::Incoming;
+use torc_client::{Decided, api};
+
+use super::Call;
+use super::operate::{gather, no_parameters, read};
+use super::response::{Reply, json_response};
+use crate::service::{recovery, upgrade};
+
+/// Show the cluster version and each member's binary
+#[utoipa::path(get, path = "/upgrade", tag = "cluster",
+    responses((status = 200, description = "The upgrade status", body = api::UpgradeStatus)),
+)]
+pub(super) async fn upgrade_status(call: &Call<'_>) -> Reply {
+    no_parameters(call)?;
+    Ok(json_response(&upgrade::status(call.handle()).await?))
+}
+
+/// Finalize an upgrade
+///
+/// Older binaries cannot be used afterwards.
+#[utoipa::path(post, path = "/upgrade/finalize", tag = "cluster",
+    request_body(content = Object, content_type = "application/json"),
+    responses(
+        (status = 200, description = "Decided", body = Decided),
+        (status = 409, description = "A member is old or unreachable, or the ring is changing"),
+    ),
+)]
+pub(super) async fn finalize(call: &Call<'_>, body: Incoming) -> Reply {
+    no_parameters(call)?;
+    gather(call, body).await?;
+    Ok(json_response(&upgrade::finalize(call.handle()).await?))
+}
+
+/// Preview a forced recovery
+#[utoipa::path(post, path = "/ring/recover/plan", tag = "cluster",
+    request_body = api::RecoveryRequest,
+    responses(
+        (status = 200, description = "What may be lost", body = api::RecoveryPlan),
+        (status = 409, description = "The kept members are not the reachable minority"),
+    ),
+)]
+pub(super) async fn plan_recovery(call: &Call<'_>, body: Incoming) -> Reply {
+    no_parameters(call)?;
+    let request = read(call, body).await?;
+    Ok(json_response(
+        &recovery::plan(call.handle(), request).await?,
+    ))
+}
+
+/// Force a recovery without a majority
+///
+/// Excludes all other members for good. Acknowledged writes may be lost.
+#[utoipa::path(post, path = "/ring/recover", tag = "cluster",
+    request_body = api::RecoveryRequest,
+    responses(
+        (status = 200, description = "Decided", body = Decided),
+        (status = 409, description = "The kept members are not the reachable minority, or the plan is outdated"),
+    ),
+)]
+pub(super) async fn recover(call: &Call<'_>, body: Incoming) -> Reply {
+    no_parameters(call)?;
+    let request = read(call, body).await?;
+    Ok(json_response(
+        &recovery::force(call.handle(), request).await?,
+    ))
+}

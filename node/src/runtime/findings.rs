@@ -1,0 +1,132 @@
+//! Detects conditions that an operator should know of. Gossip spreads them, so that any node shows all.
+//!
+//! A message names its node and the remedy, and stays the same while the condition lasts. Kinds are listed
+//! in `status::FINDING_KINDS`.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use torc_client::api::Finding;
+use torc_ring::{ClusterVersion, Config};
+
+use super::RuntimeHandle;
+use crate::transport::{Reason, Transport};
+
+/// A node that is not ready for less than this is only starting or stopping.
+const NOT_READY_GRACE: Duration = Duration::from_secs(3);
+/// How long a refused handshake is reported.
+const CONFLICT_SHOWN: Duration = Duration::from_secs(60);
+const CERTIFICATE_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Refusals that one node reports, which bounds its gossip.
+const REFUSALS_MAX: usize = 8;
+
+struct Findings<'a> {
+    node: &'a str,
+    all: Vec<Finding>,
+}
+
+impl Findings<'_> {
+    fn push(&mut self, kind: &str, unhealthy: bool, message: String) {
+        debug_assert!(crate::status::FINDING_KINDS.contains(&kind));
+        self.all.push(Finding {
+            kind: kind.to_owned(),
+            node: self.node.to_owned(),
+            message,
+            unhealthy,
+        });
+    }
+
+    fn problem(&mut self, kind: &str, message: String) {
+        self.push(kind, true, message);
+    }
+
+    fn notice(&mut self, kind: &str, message: String) {
+        self.push(kind, false, message);
+    }
+}
+
+/// Returns this node's findings. `ready_at` is when it was last ready, or started.
+pub(super) fn local(
+    handle: &RuntimeHandle,
+    transport: &Transport,
+    config: &Config,
+    ready_at: Instant,
+) -> Vec<Finding> {
+    let (settings, state) = (handle.settings(), handle.state());
+    let node = settings.name.as_str();
+    let mut found = Findings {
+        node,
+        all: Vec::new(),
+    };
+    if let Err(reason) = handle.ready() {
+        let lasting = ready_at.elapsed() > NOT_READY_GRACE;
+        found.push(
+            Finding::NOT_READY,
+            lasting,
+            format!("{node} is not ready: {reason}."),
+        );
+        if 2 * state.alive(&config.current) <= config.current.len() && !config.is_forced() {
+            found.problem("majority-lost", format!("{node} reaches no majority: start the missing members (with --join if addresses have changed), or, if they are gone for good, run `torc ring recover --keep NODE[,NODE...] --unsafe`."));
+        }
+    }
+    if state.disk_corrupt {
+        found.problem("store-corrupt", format!("{node} has corrupt data and refuses writes: empty its data directory and start it with `--join ADDRESS --replace {node}`."));
+    }
+    if config.cluster_version < ClusterVersion::LATEST {
+        found.notice("upgrade-not-finalized", format!("The upgrade from cluster version {} to {} is not finalized: once every node runs the new binary, run `torc upgrade finalize --yes`.", config.cluster_version, ClusterVersion::LATEST));
+    }
+    let recorded = config.member(handle.node());
+    if recorded
+        .is_some_and(|m| m.peer != settings.advertise_peer || m.http != settings.advertise_http)
+    {
+        found.notice("address-not-recorded", format!("The ring still lists the old addresses of {node}: recording new ones needs a majority and a finalized upgrade (`torc upgrade status`)."));
+    }
+    certificates(&mut found, transport);
+    identities(&mut found, transport);
+    found.all
+}
+
+fn certificates(found: &mut Findings<'_>, transport: &Transport) {
+    let (node, end) = (found.node, transport.certificate_end());
+    let message = |verb| {
+        format!(
+            "The peer certificate of {node} {verb} at {}: renew it with `torc pki issue {node}`; no restart is needed.",
+            humantime::format_rfc3339_seconds(end)
+        )
+    };
+    match end.duration_since(SystemTime::now()) {
+        Err(_) => found.problem("certificate-expired", message("expired")),
+        Ok(left) if left < CERTIFICATE_NOTICE => {
+            found.notice("certificate-expiring", message("expires"))
+        }
+        Ok(_) => {}
+    }
+    if let Some(error) = transport.certificate_reload_error() {
+        found.problem("certificate-invalid", format!("{node} keeps its previous peer certificates, because the files are unusable: {error}."));
+    }
+}
+
+fn identities(found: &mut Findings<'_>, transport: &Transport) {
+    let node = found.node;
+    let is_recent = |at: Instant| at.elapsed() < CONFLICT_SHOWN;
+    let refusals = transport.refusals();
+    for refusal in refusals
+        .iter()
+        .filter(|r| is_recent(r.last))
+        .take(REFUSALS_MAX)
+    {
+        let member = &refusal.member;
+        match refusal.reason {
+            Reason::OtherCluster => found.problem("identity-conflict", format!("Another cluster answered at the address of {member}: if {member} has lost its data, empty its data directory and start it with `--join ADDRESS --replace {member}`.")),
+            Reason::Certificate => found.problem("peer-refused", format!("{node} and {member} reject each other's certificates: check ca.pem, and renew an expired one with `torc pki issue NAME`.")),
+            Reason::OtherNode | Reason::SelfDial => {}
+            reason => found.problem("peer-refused", format!("{node} cannot connect to {member}: {reason}.")),
+        }
+    }
+    let conflicts = transport.conflicts();
+    if conflicts.claimed.is_some_and(is_recent) {
+        found.problem("identity-conflict", format!("Another cluster dials {node} as its own member: stop the cluster that was created by mistake, and let its nodes join the other with --replace."));
+    }
+    if let Some((_, name)) = conflicts.duplicate.filter(|(at, _)| is_recent(*at)) {
+        found.notice("identity-conflict", format!("A second process with the identity of {name} was refused: delete the copy of its data directory."));
+    }
+}

@@ -1,0 +1,124 @@
+//! Plans and forces a recovery after the loss of a majority.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use torc_client::{Decided, api};
+use torc_protocol::cluster_admin::{
+    AdminError, AdminReply, AdminRequest, RecoveryRefusal, RecoveryRequest,
+};
+use torc_ring::recovery::Recovery;
+use torc_ring::{Config, ConfigVersion, PartitionId, Ring};
+
+use super::admin::{self, Failure, Names};
+use super::{Handle, upgrade};
+
+/// A plan waits this long for the node to notice recent failures and to catch up with the other survivors.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+async fn resolve(
+    handle: &Handle,
+    keep: &[String],
+    commit: Option<ConfigVersion>,
+) -> Result<RecoveryRequest, Failure> {
+    let config = admin::status(handle).await?.config;
+    let names = Names::new(&config, &[]);
+    let keep = keep
+        .iter()
+        .map(|name| names.find(name))
+        .collect::<Result<_, _>>()?;
+    Ok(RecoveryRequest {
+        keep,
+        supported: upgrade::supported(handle).await,
+        commit,
+    })
+}
+
+pub(crate) async fn plan(
+    handle: &Handle,
+    request: api::RecoveryRequest,
+) -> Result<api::RecoveryPlan, Failure> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    loop {
+        let request = resolve(handle, &request.keep, None).await?;
+        let members = handle.view().map_or(0, |view| view.config.current.len());
+        let majority_responds = 2 * request.supported.len() > members;
+        match admin::ask(handle, AdminRequest::Recover(request)).await {
+            Ok(AdminReply::Planned { present, joint }) => {
+                return Ok(tokio::task::spawn_blocking(move || describe(&present, &joint)).await?);
+            }
+            Ok(_) => return Err(Failure::Internal),
+            Err(Failure::Refused {
+                error: AdminError::Recovery(refusal),
+                ..
+            }) if Instant::now() < deadline
+                && !(majority_responds && refusal == RecoveryRefusal::MajorityReachable) => {}
+            Err(failure) => return Err(failure),
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+pub(crate) async fn force(
+    handle: &Handle,
+    request: api::RecoveryRequest,
+) -> Result<Decided, Failure> {
+    let Some(version) = request.config_version else {
+        return Err(Failure::Invalid(
+            "`config_version` is required: take it from POST /ring/recover/plan".to_owned(),
+        ));
+    };
+    let resolved = resolve(handle, &request.keep, Some(ConfigVersion(version))).await?;
+    let decided = admin::decide(handle, AdminRequest::Recover(resolved)).await?;
+    tracing::warn!(keep = ?request.keep, version = decided.config_version, "forced a recovery");
+    Ok(decided)
+}
+
+pub(super) fn record(recovery: &Recovery) -> api::RecoveryRecord {
+    let mut excluded: Vec<_> = recovery
+        .excluded
+        .iter()
+        .map(|(_, name)| name.clone())
+        .collect();
+    excluded.sort();
+    api::RecoveryRecord {
+        config_version: recovery.version.0,
+        at_ms: recovery.at_micros / 1_000,
+        excluded,
+    }
+}
+
+fn describe(present: &Config, forced: &Config) -> api::RecoveryPlan {
+    let ring = Ring::compute(present);
+    let buckets = present.buckets.iter().map(|bucket| {
+        let mut loss = api::BucketLoss {
+            name: bucket.name.clone(),
+            partitions_lost: 0,
+            partitions_at_risk: 0,
+        };
+        for partition in 0..ring.partitions() {
+            let owners = ring.owners(bucket.n, PartitionId(partition as u16));
+            let gone = owners
+                .iter()
+                .filter(|id| forced.abandoned.binary_search(id).is_ok())
+                .count();
+            if gone == owners.len() {
+                loss.partitions_lost += 1;
+            } else if bucket.sloppy || gone >= bucket.w.required(owners.len()) {
+                loss.partitions_at_risk += 1;
+            }
+        }
+        loss
+    });
+    let recovery = forced.extensions.recoveries.0.last();
+    api::RecoveryPlan {
+        config_version: present.version.0,
+        excluded: recovery
+            .map(|recovery| record(recovery).excluded)
+            .unwrap_or_default(),
+        finalizes_upgrade: forced.cluster_version > present.cluster_version,
+        partitions: ring.partitions(),
+        buckets: buckets.collect(),
+    }
+}

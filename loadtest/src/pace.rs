@@ -4,13 +4,16 @@
 //! kernel wakes within some ten microseconds.
 
 use std::io;
+#[cfg(target_os = "linux")]
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
+#[cfg(target_os = "linux")]
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use rand::Rng as _;
 use rand::rngs::SmallRng;
 use serde::Serialize;
+#[cfg(target_os = "linux")]
 use tokio::net::unix::pipe;
 
 use crate::drive::RATE_MAX;
@@ -103,6 +106,7 @@ impl Iterator for Schedule {
 }
 
 /// A timer of the kernel.
+#[cfg(target_os = "linux")]
 #[derive(Debug)]
 pub(crate) struct Ticker {
     timer: TimerFd,
@@ -110,6 +114,7 @@ pub(crate) struct Ticker {
     rings: pipe::Receiver,
 }
 
+#[cfg(target_os = "linux")]
 impl Ticker {
     /// Needs a running runtime.
     pub(crate) fn new() -> io::Result<Self> {
@@ -136,6 +141,26 @@ impl Ticker {
                 .rings
                 .try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }
+    }
+}
+
+/// The runtime's timer, which adds up to a millisecond to open-loop latencies.
+#[cfg(not(target_os = "linux"))]
+#[derive(Debug)]
+pub(crate) struct Ticker;
+
+#[cfg(not(target_os = "linux"))]
+#[allow(clippy::unnecessary_wraps, reason = "same interface as on Linux")]
+impl Ticker {
+    pub(crate) fn new() -> io::Result<Self> {
+        Ok(Self)
+    }
+
+    pub(crate) async fn until(&self, due: Instant) -> io::Result<()> {
+        if due > Instant::now() {
+            tokio::time::sleep_until(due.into()).await;
+        }
+        Ok(())
     }
 }
 

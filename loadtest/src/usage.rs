@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+#[cfg(target_os = "linux")]
 use nix::sys::resource::{UsageWho, getrusage};
+#[cfg(target_os = "linux")]
 use nix::sys::time::TimeValLike as _;
 
 /// Used by one or more threads.
@@ -16,6 +18,7 @@ pub struct Usage {
 
 impl Usage {
     /// Of the calling thread so far; nothing where the kernel does not tell.
+    #[cfg(target_os = "linux")]
     pub(crate) fn of_thread() -> Self {
         getrusage(UsageWho::RUSAGE_THREAD).map_or_else(
             |_| Self::default(),
@@ -30,6 +33,11 @@ impl Usage {
                 }
             },
         )
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(crate) fn of_thread() -> Self {
+        Self::default()
     }
 
     pub(crate) fn since(self, earlier: Self) -> Self {

@@ -11,12 +11,14 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use rocksdb::SliceTransform;
+#[cfg(target_os = "linux")]
 use rustix::process::setpriority_process;
 
 /// RocksDB's threads by the begin of their names, and the priority that each kind gets: those that compact
 /// have about a tenth of the weight of a thread that serves requests, those that flush a third
 /// (`sched_prio_to_weight` of Linux). Writes wait for a flush when the next write buffer is full before it
 /// is done. Source: `BGThreadWrapper` and `StartBGThreads` in threadpool_imp.cc 11.8.
+#[cfg(target_os = "linux")]
 const THREADS: [(&str, i32); 2] = [("rocksdb:low", 10), ("rocksdb:high", 5)];
 /// For how long such a thread works before it lets others go first.
 const TURN: Duration = Duration::from_micros(200);
@@ -45,6 +47,7 @@ fn take_turns() {
 }
 
 /// Lowers the priority of the calling thread if it is one of RocksDB's; answers whether it is.
+#[cfg(target_os = "linux")]
 fn step_back() -> bool {
     let name = rustix::thread::name().unwrap_or_default();
     let is_it = |(kind, _): &(&str, i32)| name.to_bytes().starts_with(kind.as_bytes());
@@ -60,7 +63,14 @@ fn step_back() -> bool {
     true
 }
 
+/// Per-thread nice values are specific to Linux.
+#[cfg(not(target_os = "linux"))]
+fn step_back() -> bool {
+    false
+}
+
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::{fs, thread};
 

@@ -10,6 +10,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+#[cfg(target_os = "linux")]
 use nix::sys::resource::{UsageWho, getrusage};
 
 /// With the disk always slow, a thread waits for it in one part of the time of so many (and one).
@@ -77,9 +78,15 @@ impl Pace {
 }
 
 /// How often this thread has waited so far.
+#[cfg(target_os = "linux")]
 pub(crate) fn waits() -> Option<i64> {
     let usage = getrusage(UsageWho::RUSAGE_THREAD).ok()?;
     Some(usage.voluntary_context_switches())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn waits() -> Option<i64> {
+    None
 }
 
 #[cfg(test)]

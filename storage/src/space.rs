@@ -145,7 +145,8 @@ impl Space {
     fn measure(&self) -> Option<u64> {
         match statvfs(&self.path) {
             // What ordinary users may use: the file system's own reserve is not ours.
-            Ok(stat) => Some(stat.blocks_available() * stat.fragment_size()),
+            #[allow(clippy::useless_conversion, reason = "32 bits on macOS")]
+            Ok(stat) => Some(u64::from(stat.blocks_available()) * stat.fragment_size()),
             Err(error) => {
                 tracing::warn!(path = %self.path.display(), %error, "free space cannot be measured");
                 None

@@ -119,8 +119,7 @@ pub(super) fn check_own(path: &Path, forbidden: u32, wanted: u32) -> Result<(), 
         source,
     };
     let meta = fs::metadata(path).map_err(failed)?;
-    // A process owns its own entry in /proc; there is no safe call for the user id in std.
-    let own = fs::metadata("/proc/self").map_or(meta.uid(), |own| own.uid());
+    let own = rustix::process::geteuid().as_raw();
     let mode = meta.mode() & 0o777;
     if mode & forbidden != 0 || meta.uid() != own {
         return Err(PkiError::Unsafe {

@@ -249,7 +249,7 @@ impl Brokers {
         ];
         match queue(WRITES, &arguments).await {
             Ok(_) => Ok(channel),
-            Err(error) if is_declared_otherwise(&error) => {
+            Err(error) if is_precondition_failure(&error) => {
                 warn!(
                     broker, %error,
                     "the queue {WRITES} was made with another queue.length, which still holds. To change it: stop \
@@ -265,8 +265,8 @@ impl Brokers {
     }
 }
 
-/// Whether a queue of that name is there, with other arguments.
-fn is_declared_otherwise(error: &lapin::Error) -> bool {
+/// Whether the broker refused a queue that exists with other arguments, or an oversized message.
+pub(super) fn is_precondition_failure(error: &lapin::Error) -> bool {
     let refusal = AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED);
     matches!(error.kind(), ErrorKind::ProtocolError(error) if *error.kind() == refusal)
 }

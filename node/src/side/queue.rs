@@ -4,10 +4,10 @@
 //! Nothing waits for a broker that is away: without a connection a write is refused at once.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lapin::options::BasicPublishOptions;
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::{BasicProperties, Channel, Confirmation};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
@@ -30,6 +30,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const PERSISTENT: u8 = 2;
 /// Bytes of messages that a broker may leave unconfirmed. They are kept in memory until it confirms them.
 const UNCONFIRMED_MAX: usize = 64 << 20;
+/// Message size that every broker is assumed to accept. With [`UNCONFIRMED_MAX`] it bounds the open channels.
+const ALWAYS_ACCEPTED: usize = 256 << 10;
 
 /// The queue as a node sees it.
 pub struct Queue {
@@ -52,6 +54,25 @@ struct Link {
     connection: Arc<Line>,
     /// For messages that are not confirmed yet.
     room: Room,
+    /// Size of the largest message that this broker is known to accept.
+    accepted_size: Arc<AtomicUsize>,
+}
+
+impl Link {
+    /// Returns the channel for a message of this size.
+    ///
+    /// A broker does not announce its `max_message_size`, and closes the channel of a message that exceeds it.
+    /// A message of untried size therefore gets its own channel, which closes when dropped.
+    async fn channel_for(&self, size: usize) -> Result<Channel, lapin::Error> {
+        if size <= self.accepted_size.load(Ordering::Relaxed) {
+            return Ok(self.channel.clone());
+        }
+        let channel = self.connection.create_channel().await?;
+        channel
+            .confirm_select(ConfirmSelectOptions::default())
+            .await?;
+        Ok(channel)
+    }
 }
 
 /// Why a message was not taken.
@@ -66,6 +87,9 @@ pub enum PublishError {
     /// It was sent and not confirmed: the broker may have it.
     #[error("the broker has not confirmed the message in time")]
     Unconfirmed,
+    /// The broker rejected the message for its size.
+    #[error("the write exceeds the broker's max_message_size")]
+    TooLarge,
 }
 
 impl std::fmt::Debug for Queue {
@@ -159,9 +183,13 @@ impl Queue {
         };
         let properties = properties.with_delivery_mode(PERSISTENT);
         let (exchange, key) = (exchange.into(), key.into());
-        let channel = link.channel.clone();
+        let size = message.len();
+        let sender = link.clone();
         // On its own, whoever waits for it: the message is in memory until the broker has it, or is given up.
         let sent = tokio::spawn(async move {
+            let channel = sender.channel_for(size).await?;
+            // A pending message must not keep an abandoned connection open.
+            drop(sender);
             let sent = channel.basic_publish(exchange, key, options, &message, properties);
             let confirmed = async { sent.await?.await }.await;
             drop(share);
@@ -171,7 +199,10 @@ impl Queue {
             return Err(PublishError::Unconfirmed);
         };
         match confirmed {
-            Ok(Confirmation::Ack(None)) => Ok(()),
+            Ok(Confirmation::Ack(None)) => {
+                link.accepted_size.fetch_max(size, Ordering::Relaxed);
+                Ok(())
+            }
             Ok(Confirmation::Ack(Some(_))) => {
                 // The queue is gone: it is declared again with the next connection.
                 self.give_up(&link, "the queue is not there");
@@ -183,6 +214,9 @@ impl Queue {
                     return Err(PublishError::Away);
                 }
                 Err(PublishError::Full)
+            }
+            Err(error) if size > ALWAYS_ACCEPTED && broker::is_precondition_failure(&error) => {
+                Err(PublishError::TooLarge)
             }
             Err(error) => {
                 self.give_up(&link, &error.to_string());
@@ -253,6 +287,7 @@ impl Queue {
                             broker: brokers.last().to_owned(),
                             connection: Arc::new(connection),
                             room: Room::new(UNCONFIRMED_MAX),
+                            accepted_size: Arc::new(AtomicUsize::new(ALWAYS_ACCEPTED)),
                         };
                         info!(broker = link.broker, "the queue is connected");
                         *self.link.write() = Some(link.clone());

@@ -287,11 +287,6 @@ impl Problem {
     }
 
     pub(in crate::http) fn queue(error: PublishError) -> Refused {
-        let (kind, outcome, seconds) = match error {
-            PublishError::Away => ("queue-away", "not-written", 2),
-            PublishError::Full => ("queue-full", "not-written", 5),
-            PublishError::Unconfirmed => ("queue-unconfirmed", "unknown", 2),
-        };
         let effect = match error {
             PublishError::Away => {
                 "nothing was written; try again, or write without Prefer: respond-async"
@@ -300,8 +295,20 @@ impl Problem {
                 "nothing was written; try again later, or write without Prefer: respond-async"
             }
             PublishError::Unconfirmed => "the outcome is unknown: the write may still take effect",
+            PublishError::TooLarge => "raise that limit, or write without Prefer: respond-async",
         };
         let detail = format!("{error}; {effect}");
+        let (kind, outcome, seconds) = match error {
+            PublishError::Away => ("queue-away", "not-written", 2),
+            PublishError::Full => ("queue-full", "not-written", 5),
+            PublishError::Unconfirmed => ("queue-unconfirmed", "unknown", 2),
+            PublishError::TooLarge => {
+                let status = StatusCode::PAYLOAD_TOO_LARGE;
+                return Self::new(status, "queue-message-size", "Too large to queue", detail)
+                    .with("outcome", "not-written")
+                    .boxed();
+            }
+        };
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             kind,

@@ -53,6 +53,10 @@ build: deps ## build the `torc` binary, optimised
 install: build ## put torc, its man pages and completions below PREFIX (~/.local)
 	@$(ENV) scripts/install.sh "$$CARGO_TARGET_DIR/release/torc" "$(PREFIX)"
 
+.PHONY: dist
+dist: $(if $(TORC_BIN),,build) ## write a tarball, a .deb and checksums to dist/ (TORC_BIN=... packages that binary)
+	@$(ENV) packaging/dist.sh "$${TORC_BIN:-$$CARGO_TARGET_DIR/release/torc}" "$${DIST_DIR:-dist}"
+
 demo: deps ## start a cluster on this machine (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
 	@$(ENV) $(RELEASE) && \
 	  exec "$$CARGO_TARGET_DIR/release/torc" demo --nodes $(NODES) $(DEMO_ARGS)

@@ -19,6 +19,7 @@ have_compiler() {
   [ "${major:-0}" -ge "$GCC_MIN" ]
 }
 have_libclang() { [ -n "${LIBCLANG_PATH:-}" ] && [ -d "$LIBCLANG_PATH" ]; }
+have_clang_headers() { ls /usr/lib/llvm-*/lib/clang/*/include/stdbool.h >/dev/null 2>&1; }
 have() { command -v "$1" >/dev/null 2>&1; }
 
 # --- Rust: comes from rustup, never from here --------------------------------------------------------
@@ -42,6 +43,8 @@ fi
 packages=""
 have_compiler || packages="$packages g++"
 have_libclang || packages="$packages libclang1"
+# env.sh points bindgen at gcc's headers. A build without it, such as `cargo install`, needs clang's own.
+have_clang_headers || ! can_install || packages="$packages clang-headers"
 have ccache || packages="$packages ccache"
 have git || packages="$packages git"
 have curl || packages="$packages curl"
@@ -55,6 +58,10 @@ libclang_package() {
     apt-cache search --names-only '^libclang1-[0-9]+$' 2>/dev/null | cut -d' ' -f1 | sort -V | tail -n 1
   fi
 }
+# The headers of the default LLVM, without the large static libraries of libclang-dev.
+clang_headers_package() {
+  apt-cache depends libclang-dev | sed -n 's/.*Depends: libclang-\([0-9]*\)-dev$/libclang-common-\1-dev/p'
+}
 install_with_apt() {
   log=$(mktemp)
   say "installing$packages"
@@ -64,6 +71,7 @@ install_with_apt() {
   case "$packages" in
     *libclang1*) packages=$(printf '%s' "$packages" | sed "s/libclang1/$(libclang_package)/") ;;
   esac
+  packages=$(printf '%s' "$packages" | sed "s/clang-headers/$(clang_headers_package)/")
   # shellcheck disable=SC2086 # the list is meant to be split
   if ! apt install -y --no-install-recommends $packages >>"$log" 2>&1; then
     tail -n 20 "$log" >&2

@@ -4,7 +4,12 @@ set -eu
 binary=$1
 prefix=$2
 share="$prefix/share"
-install -D -m 755 "$binary" "$prefix/bin/torc"
+stripped=$(mktemp)
+trap 'rm -f "$stripped"' EXIT
+# Debug information is most of the file. Function names stay, for backtraces.
+strip -S -o "$stripped" "$binary"
+mkdir -p "$prefix/bin"
+install -m 755 "$stripped" "$prefix/bin/torc"
 "$binary" man --out "$share/man/man1"
 complete() {
   mkdir -p "$share/$(dirname "$2")"

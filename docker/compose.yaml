@@ -8,8 +8,8 @@
 # Variables stand in env/PROFILE.env: docker compose --env-file env/full.env -f compose.yaml up -d
 #
 # Only published ports can be reached from outside, on 127.0.0.1 unless TORC_BIND names another address.
-# Images of others are pinned here; where no registry can be reached, docker/offline makes stand-ins of
-# Debian packages under the same tags.
+# Third-party images are pinned here. Stand-ins (docker/offline) for services with volumes have their own
+# names, selected by TORC_IMAGE_PREFIX, because their data is not compatible with the official images.
 x-common: &common
   restart: unless-stopped
   read_only: true
@@ -34,11 +34,10 @@ x-health: &health
 x-torc: &torc
   <<: *common
   image: ${TORC_IMAGE:-torc:local}
-  build: &build
-    context: ..
-    dockerfile: docker/Dockerfile
-    # `prebuilt` puts docker/build/torc into the image instead of compiling.
-    target: ${TORC_TARGET:-runtime}
+  # Only `pki` builds the image: parallel builds of one tag race to export it.
+  pull_policy: never
+  depends_on:
+    pki: {condition: service_completed_successfully}
 
 x-node: &node
   <<: *torc
@@ -46,8 +45,6 @@ x-node: &node
   entrypoint: ["/bin/sh", "/etc/torc/start.sh"]
   command: []
   labels: {torc.files: "${TORC_FILES_NODE:-}"}
-  depends_on:
-    pki: {condition: service_completed_successfully}
   stop_grace_period: 15s
   mem_limit: ${TORC_NODE_MEMORY:-1g}
   cpus: ${TORC_NODE_CPUS:-2}
@@ -116,7 +113,7 @@ x-worker: &worker
 # first is the master, or has what the first one needs, and all would wait for ever.
 x-redis: &redis
   <<: *common
-  image: redis:7.2.8
+  image: ${TORC_IMAGE_PREFIX:-}redis:7.2.12
   profiles: [full, offline]
   labels: {torc.files: "${TORC_FILES_REDIS:-}"}
   user: "999:999"
@@ -131,7 +128,7 @@ x-sentinel: &sentinel
 
 x-rabbitmq: &rabbitmq
   <<: *common
-  image: rabbitmq:3.13.7
+  image: ${TORC_IMAGE_PREFIX:-}rabbitmq:4.2.5
   profiles: [full, offline]
   labels: {torc.files: "${TORC_FILES_RABBITMQ:-}"}
   user: "999:999"
@@ -153,7 +150,13 @@ x-rabbitmq: &rabbitmq
 
 services:
   pki:
-    <<: *torc
+    <<: *common
+    image: ${TORC_IMAGE:-torc:local}
+    build:
+      context: ..
+      dockerfile: docker/Dockerfile
+      # `prebuilt` puts docker/build/torc into the image instead of compiling.
+      target: ${TORC_TARGET:-runtime}
     restart: "no"
     profiles: [core, full, offline]
     labels: {torc.files: "${TORC_FILES_NODE:-}"}
@@ -404,6 +407,9 @@ services:
       - ./rabbitmq/start.sh:/etc/torc/start.sh:ro
       - ./rabbitmq/health.sh:/etc/torc/health.sh:ro
       - rabbitmq-1-data:/var/lib/rabbitmq
+      # start.sh creates a cluster only if these are empty too.
+      - rabbitmq-2-data:/peers/rabbitmq-2:ro
+      - rabbitmq-3-data:/peers/rabbitmq-3:ro
 
   rabbitmq-2:
     <<: *rabbitmq
@@ -433,7 +439,7 @@ services:
 
   prometheus:
     <<: *common
-    image: prom/prometheus:v2.53.0
+    image: ${TORC_IMAGE_PREFIX:-}prom/prometheus:v2.53.0
     profiles: [full, offline]
     labels: {torc.files: "${TORC_FILES_PROMETHEUS:-}"}
     command:

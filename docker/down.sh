@@ -1,6 +1,7 @@
-#!/bin/bash
-# docker/down.sh [--data]: ends the platform; with --data its volumes go too.
-set -euo pipefail
+#!/bin/sh
+# docker/down.sh [--data|--side-data]: stops the platform. --data removes all volumes, --side-data only those of
+# RabbitMQ, Redis and Prometheus.
+set -eu
 cd "$(dirname "$0")"
 profile=full # has all services
 . ./lib.sh
@@ -9,17 +10,17 @@ profile=full # has all services
 # What the autoscaler has added is in no compose file. Its volumes stay: they hold keys. The autoscaler comes
 # first, because it starts what it misses.
 remove_added() {
-  local of="label=torc.project=$project" running
+  of="label=torc.project=$project"
   docker ps -q --filter "label=com.docker.compose.project=$project" --filter label=com.docker.compose.service=autoscaler |
-    xargs -r docker stop >/dev/null
+    each docker stop >/dev/null
   running=$(docker ps -q --filter "$of")
   # shellcheck disable=SC2086 # the list is meant to be split
   [ -z "$running" ] || docker stop --time 20 $running >/dev/null
-  docker ps -aq --filter "$of" | xargs -r docker rm -f >/dev/null
-  [ "${1:-}" != --data ] || docker volume ls -q --filter "$of" | xargs -r docker volume rm >/dev/null
+  docker ps -aq --filter "$of" | each docker rm -f >/dev/null
+  [ "${1:-}" != --data ] || docker volume ls -q --filter "$of" | each docker volume rm >/dev/null
 }
 down() {
-  local of="label=com.docker.compose.project=$project" network
+  of="label=com.docker.compose.project=$project"
   if ! compose down --remove-orphans "$@" >"$log" 2>&1; then
     grep -q 'has active endpoints' "$log" || { tail -n 30 "$log" >&2; fail "compose down failed"; }
   fi
@@ -29,7 +30,7 @@ down() {
     docker network rm "$network" >/dev/null 2>&1 ||
       say "kept the network $network: the engine says that something is attached to it (docker network inspect $network)"
   done
-  [ "${1:-}" != --volumes ] || docker volume ls -q --filter "$of" | xargs -r docker volume rm >/dev/null
+  [ "${1:-}" != --volumes ] || docker volume ls -q --filter "$of" | each docker volume rm >/dev/null
 }
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
@@ -37,12 +38,20 @@ case "${1:-}" in
   "")
     remove_added
     down
-    say "ended; the data stays in volumes (make down DATA=1 removes it)"
+    say "stopped; the data stays in volumes (make down DATA=1 removes it)"
     ;;
   --data)
     remove_added --data
     down --volumes
-    say "ended, and the data removed"
+    docker volume rm -f "$images_marker" >/dev/null
+    say "stopped and removed all data"
     ;;
-  *) fail "usage: docker/down.sh [--data]" ;;
+  --side-data)
+    remove_added
+    down
+    side_volumes | each docker volume rm >/dev/null
+    docker volume rm -f "$images_marker" >/dev/null
+    say "stopped and removed the data of RabbitMQ, Redis and Prometheus; the nodes' data stays"
+    ;;
+  *) fail "usage: docker/down.sh [--data|--side-data]" ;;
 esac

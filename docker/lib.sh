@@ -6,6 +6,15 @@ profile=${profile:-core}
 
 say() { printf '%s\n' "$*"; }
 fail() { printf '%s\n' "$*" >&2; exit 1; }
+# Runs a command once for each line of standard input, with the line as its last argument.
+each() { while read -r item; do "$@" "$item" </dev/null; done; }
+
+# An empty volume whose label records which kind of images wrote the side services' volumes.
+images_marker=${project}_images
+side_volumes() {
+  docker volume ls -q --filter "label=com.docker.compose.project=$project" |
+    sed -nE '/_((rabbitmq|redis|sentinel)-[0-9]+|prometheus)-data$/p'
+}
 
 command -v docker >/dev/null 2>&1 || fail "docker is not installed (https://docs.docker.com/engine/install)"
 docker info >/dev/null 2>&1 || fail "no docker engine answers; 'docker info' says why"

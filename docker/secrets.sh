@@ -1,9 +1,12 @@
-#!/bin/bash
+#!/bin/sh
 # docker/secrets.sh: makes the passwords of the side services, each once, in docker/secrets (ignored by
 # git, for this user only). Nothing has a default password. To change one: remove the file, run this again,
 # and start the services again (RabbitMQ and Grafana keep the old one in their volumes).
-set -euo pipefail
+set -eu
 cd "$(dirname "$0")"
+
+# Containers run as other users, who cannot read the files of a checkout made under umask 077.
+find grafana nginx node offline prometheus rabbitmq redis ! -perm -044 -exec chmod a+rX {} +
 
 mkdir -p secrets
 # Containers read the files under users of their own, so the folder is what keeps others out.

@@ -23,6 +23,7 @@ RELEASE=bookworm
 # Raise this when this script makes images in another way.
 RECIPE=1
 LABEL=torc.stand-in
+PREFIX=$(sed -n 's/^TORC_IMAGE_PREFIX=//p' ../env/offline.env)
 export DOCKER_BUILDKIT=0 # the older builder is in every engine, and needs no plugin
 
 say() { printf 'stand-ins: %s\n' "$*"; }
@@ -31,7 +32,8 @@ fail() { say "$*" >&2; exit 1; }
 # The tag of an image, as the files that use it name it.
 tag() {
   local found
-  found=$(sed -nE "s,^ *(image:|FROM|ARG DEBIAN_IMAGE=) *\"?(([a-z./]*/)?$1:[^ \"]+).*,\2,p" ../compose.yaml ../Dockerfile | sort -u)
+  found=$(sed -nE -e "s,[$][{]TORC_IMAGE_PREFIX:-[}],$PREFIX," \
+    -e "s,^ *(image:|FROM|ARG DEBIAN_IMAGE=) *\"?(([a-z./-]*/)?$1:[^ \"]+).*,\2,p" ../compose.yaml ../Dockerfile | sort -u)
   [ "$(printf '%s\n' "$found" | wc -l)" -eq 1 ] && [ -n "$found" ] || fail "no single tag of $1 in compose.yaml and Dockerfile: '$found'"
   printf '%s\n' "$found"
 }
@@ -150,6 +152,6 @@ case "$command" in
     build "$@"
     ;;
   remove) remove ;;
-  list) for name in $NAMES $MORE; do printf '%-28s %s\n' "$(tag "$name")" "$(state "$name")"; done ;;
+  list) for name in $NAMES $MORE; do printf '%-50s %s\n' "$(tag "$name")" "$(state "$name")"; done ;;
   *) sed -n '2,4s/^# //p' images.sh; exit 2 ;;
 esac

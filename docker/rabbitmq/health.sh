@@ -1,7 +1,8 @@
 #!/bin/bash
-# The broker takes connections, which it does only as a member of its cluster, and the runtime answers.
+# Healthy: the broker has joined its cluster (see start.sh), accepts connections, and its runtime responds.
 # (rabbitmq-diagnostics starts a whole Erlang machine for each question: too dear to ask often.)
 set -eu
+[ ! -e /var/lib/rabbitmq/.joining ]
 exec 3<>/dev/tcp/127.0.0.1/5672
 exec 3>&-
 exec 4<>/dev/tcp/127.0.0.1/15692

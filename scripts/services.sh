@@ -30,6 +30,7 @@ look() {
   need redis-cli redis-tools
   need redis-sentinel redis-sentinel redis-sentinel.service
   need rabbitmq-server rabbitmq-server "rabbitmq-server.service epmd.socket epmd.service"
+  need dpkg-shlibdeps dpkg-dev
   need etcd etcd-server etcd.service
   need nginx nginx-light nginx.service
   need prometheus prometheus prometheus.service
@@ -96,6 +97,7 @@ make_images() {
 
 # Where containers run, also today's Compose, which Debian does not package.
 ! have docker || scripts/compose.sh || true
+scripts/helm.sh || true
 look
 if [ -z "$packages" ]; then
   make_images

@@ -14,7 +14,7 @@ case $count in
 esac
 [ "$count" -ge 3 ] || { echo "with fewer than 3 nodes a key has fewer than 3 replicas" >&2; exit 2; }
 
-k() { kubectl --namespace torc "$@"; }
+k() { kubectl --namespace "${NAMESPACE:-torc}" "$@"; }
 on() { k exec torc-0 --container torc -- torc "$@"; }
 replicas() { k get statefulset torc --output jsonpath='{.spec.replicas}'; }
 has_claim() {
@@ -30,6 +30,7 @@ is_member() {
 
 # Writes a count into the manifest: never fewer than there are, or to apply it would take away nodes that have not left.
 note() {
+  [ "${NAMESPACE:-torc}" = torc ] || return 0 # the manifest describes no other namespace
   sed "s/^  replicas: .*/  replicas: $1/" "$manifest" >"$manifest.new"
   mv "$manifest.new" "$manifest"
 }
@@ -39,7 +40,7 @@ finish() {
   left=torc-$1
   has_claim "$left" || return 0
   if is_member "$left"; then
-    echo "$left was taken away without having left the ring: bring it back (kubectl --namespace torc scale statefulset torc --replicas=$(($1 + 1))), then give this command again" >&2
+    echo "$left was taken away without having left the ring: bring it back (kubectl --namespace ${NAMESPACE:-torc} scale statefulset torc --replicas=$(($1 + 1))), then give this command again" >&2
     exit 1
   fi
   k wait --for=delete "pod/$left" --timeout=2m

@@ -1,0 +1,68 @@
+# Who reaches a node. There are no tokens in this version, so this is the only guard of the data listener:
+# it needs a network plugin that enforces policies.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: torc
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    app.kubernetes.io/name: torc
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: torc
+  policyTypes: [Ingress, Egress]
+  ingress:
+    # Other nodes: QUIC.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: torc
+      ports:
+        - port: peer
+          protocol: UDP
+    # Clients: pods with the label torc-client=true, in namespaces with the same label.
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              torc-client: "true"
+          podSelector:
+            matchLabels:
+              torc-client: "true"
+      ports:
+        - port: http
+          protocol: TCP
+    # Prometheus. Whoever reaches this port also changes the ring.
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: {{ .Values.networkPolicy.prometheusNamespace | quote }}
+          podSelector:
+            matchLabels:
+              {{- toYaml .Values.networkPolicy.prometheusLabels | nindent 14 }}
+      ports:
+        - port: admin
+          protocol: TCP
+  egress:
+    - to:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: torc
+      ports:
+        - port: 7081
+          protocol: UDP
+    - to:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: kube-system
+          podSelector:
+            matchLabels:
+              k8s-app: kube-dns
+      ports:
+        - port: 53
+          protocol: UDP
+        - port: 53
+          protocol: TCP
+    {{- with .Values.networkPolicy.extraEgress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}

@@ -1,0 +1,42 @@
+# For clients: any node serves any key. Only ready ones are asked.
+apiVersion: v1
+kind: Service
+metadata:
+  name: torc
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    app.kubernetes.io/name: torc
+spec:
+  type: ClusterIP
+  selector:
+    app.kubernetes.io/name: torc
+  ports:
+    - name: http
+      port: 8081
+      targetPort: http
+      protocol: TCP
+      appProtocol: http
+---
+# For the nodes: a name for each pod, which stays with it. Also before it is ready, because a node is
+# ready only when it has found the others.
+apiVersion: v1
+kind: Service
+metadata:
+  name: torc-peers
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    app.kubernetes.io/name: torc
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: torc
+  ports:
+    - name: peer
+      port: 7081
+      targetPort: peer
+      protocol: UDP
+    - name: admin
+      port: 9081
+      targetPort: admin
+      protocol: TCP

@@ -1,0 +1,217 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: torc
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    app.kubernetes.io/name: torc
+spec:
+  # Changed by scale.sh: a node leaves the ring before its pod goes, so not by hand, and not by an autoscaler.
+  replicas: {{ include "torc.replicas" . }}
+  serviceName: torc-peers
+  # All at once: a node is ready when it sees a majority, so none would ever be after all were down.
+  podManagementPolicy: Parallel
+  # With Parallel, RollingUpdate stops a pod even while another is down. rollout.sh replaces them safely.
+  updateStrategy:
+    type: OnDelete
+    # Clears the default that the API server added to an existing set.
+    rollingUpdate: null
+  # A volume goes only when its node has left the ring; scale.sh removes it then.
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: Retain
+    whenScaled: Retain
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: torc
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: torc
+      annotations:
+        checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum | quote }}
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "9081"
+        prometheus.io/path: /metrics
+    spec:
+      serviceAccountName: torc
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      # The sleep of preStop, then at most ten seconds in which the node stops in order, twice over.
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      {{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" }}
+      {{- with get $.Values $field }}
+      {{ $field }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
+      affinity:
+        {{- with .Values.zones }}
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions:
+                  - key: topology.kubernetes.io/zone
+                    operator: In
+                    values: {{ toJson . }}
+        {{- end }}
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: torc
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: torc
+      initContainers:
+        - name: pki
+          image: {{ .Values.image | quote }}
+          command: ["/bin/sh", "/etc/torc/pki.sh"]
+          env:
+            - name: TORC_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+          resources:
+            requests: {cpu: 50m, memory: 32Mi}
+            limits: {memory: 64Mi}
+          securityContext: &confined
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: config
+              mountPath: /etc/torc
+              readOnly: true
+            - name: ca
+              mountPath: /ca
+              readOnly: true
+            - name: issue
+              mountPath: /issue
+            - name: pki
+              mountPath: /pki
+      containers:
+        - name: torc
+          image: {{ .Values.image | quote }}
+          command: ["/bin/sh", "/etc/torc/start.sh"]
+          env:
+            - name: TORC_CONFIG
+              value: /etc/torc/torc.toml
+            - name: TORC_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            # A folder below the volume: a new file system has a lost+found of its own.
+            - name: TORC_DATA
+              value: /data/torc
+            # The name stays with the pod, its address does not; a member's address is part of the ring.
+            - name: TORC_ADVERTISE_PEER
+              value: $(TORC_NAME).torc-peers.{{ include "torc.domain" . }}:7081
+            - name: TORC_ADVERTISE_HTTP
+              value: $(TORC_NAME).torc-peers.{{ include "torc.domain" . }}:8081
+            # Whom a new node asks to be taken in. Pods with these numbers are there for as long as the set is.
+            - name: SEEDS
+              value: >-
+                torc-0.torc-peers.{{ include "torc.domain" . }}:7081
+                torc-1.torc-peers.{{ include "torc.domain" . }}:7081
+                torc-2.torc-peers.{{ include "torc.domain" . }}:7081
+            - name: POD_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            # Made by bring-up.sh, once.
+            - name: BOOTSTRAP_POD
+              valueFrom:
+                configMapKeyRef:
+                  name: torc-bootstrap
+                  key: pod
+                  optional: true
+          ports:
+            - name: http
+              containerPort: 8081
+              protocol: TCP
+            - name: admin
+              containerPort: 9081
+              protocol: TCP
+            - name: peer
+              containerPort: 7081
+              protocol: UDP
+          # Opening a store after a crash reads its log: the listeners come after that.
+          startupProbe:
+            httpGet: {path: /health/live, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 3
+            failureThreshold: 120
+          # A node without a majority is alive: restarting it helps nobody.
+          livenessProbe:
+            httpGet: {path: /health/live, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /health/ready, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 3
+            failureThreshold: 2
+          lifecycle:
+            preStop:
+              # The pod is taken out of the services at the same time; until that has reached every
+              # machine, requests still come, and are served.
+              sleep:
+                seconds: 8
+          # No limit of CPU: a node that is throttled looks dead to the others. Whole machines are better still.
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          securityContext: *confined
+          volumeMounts:
+            - name: config
+              mountPath: /etc/torc
+              readOnly: true
+            - name: pki
+              mountPath: /pki
+              readOnly: true
+            - name: data
+              mountPath: /data
+      volumes:
+        - name: config
+          configMap:
+            name: torc
+        # The cluster's authority (bring-up.sh). Only the init container sees it.
+        - name: ca
+          secret:
+            secretName: torc-ca
+            items:
+              - {key: ca.pem, path: ca.pem}
+              - {key: ca.key, path: ca.key}
+        - name: issue
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+        - name: pki
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+        labels:
+          app.kubernetes.io/name: torc
+      spec:
+        # One process for a data directory, whatever happens to a machine.
+        accessModes: [ReadWriteOncePod]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.storage.size }}

@@ -1,0 +1,40 @@
+# Your build of docker/Dockerfile, pinned by tag or digest.
+image: registry.example/torc:0.1.0
+imagePullSecrets: []
+
+# Initial size. Upgrades keep the live count: change that with CLOUD/kubernetes/scale.sh.
+replicas: 3
+clusterDomain: cluster.local
+
+# Zones that the pods are spread over. Empty: all zones.
+zones: []
+nodeSelector: {}
+tolerations: []
+
+storage:
+  size: 100Gi
+  # An SSD class with volumeBindingMode: WaitForFirstConsumer. Empty: the default class.
+  className: ""
+
+# No CPU limit: a throttled node looks dead to its peers.
+resources:
+  requests: {cpu: "1", memory: 1Gi}
+  limits: {memory: 2Gi}
+
+durability: fsync
+# Appended to torc.toml; see `torc config default`.
+extraConfig: ""
+
+networkPolicy:
+  # The Prometheus pods that may reach the admin port.
+  prometheusNamespace: monitoring
+  prometheusLabels:
+    app.kubernetes.io/name: prometheus
+  # Additional rules, for example for Redis, RabbitMQ or a node-local DNS cache.
+  extraEgress: []
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}

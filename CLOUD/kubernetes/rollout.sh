@@ -1,0 +1,61 @@
+#!/bin/sh
+# Replaces outdated pods one at a time, after `kubectl apply` or `helm upgrade`. Rerun it after an interruption.
+#
+#   NAMESPACE      default torc
+#   WAIT_SECONDS   timeout of each step, default 900
+set -eu
+[ "$#" -eq 0 ] || { echo "usage: [NAMESPACE=torc] [WAIT_SECONDS=900] $0" >&2; exit 2; }
+seconds=${WAIT_SECONDS:-900}
+
+k() { kubectl --namespace "${NAMESPACE:-torc}" "$@"; }
+set_field() { k get statefulset torc --output "jsonpath={$1}"; }
+pod_field() { k get pod "$1" --ignore-not-found --output "jsonpath={$2}"; }
+readiness() { pod_field "$1" '.status.conditions[?(@.type=="Ready")].status'; }
+# A terminating pod can still be reported as ready.
+is_ready() { [ "$(readiness "$1")$(pod_field "$1" .metadata.deletionTimestamp)" = True ]; }
+is_observed() { [ "$(set_field .status.observedGeneration)" = "$generation" ]; }
+
+wait_until() { # DESCRIPTION COMMAND...
+  description=$1
+  shift
+  deadline=$(($(date +%s) + seconds))
+  until report=$("$@" 2>&1); do
+    if [ "$(date +%s)" -ge "$deadline" ]; then
+      printf 'rollout stopped: timed out waiting until %s\n%s\n' "$description" "$report" >&2
+      exit 1
+    fi
+    sleep 1
+  done
+}
+
+safe_to_stop() {
+  for other in $pods; do
+    [ "$other" != "$1" ] || continue
+    is_ready "$other" || { echo "$other is not ready"; return 1; }
+    witness=$other
+  done
+  # The only pod that is down may be replaced: this is how a bad revision is rolled back.
+  [ "$(readiness "$1")" != False ] || return 0
+  k exec "$witness" --container torc -- torc status --until healthy --timeout 5s
+}
+
+generation=$(set_field .metadata.generation)
+wait_until "the controller has seen the change" is_observed
+revision=$(set_field .status.updateRevision)
+index=$(set_field .spec.replicas)
+# Pods that are down come first, then the rest from the highest index.
+pods=
+while [ "$index" -gt 0 ]; do
+  index=$((index - 1))
+  if is_ready "torc-$index"; then pods="$pods torc-$index"; else pods="torc-$index $pods"; fi
+done
+
+for pod in $pods; do
+  current=$(pod_field "$pod" .metadata.labels.controller-revision-hash)
+  if [ -n "$current" ] && [ "$current" != "$revision" ]; then
+    wait_until "$pod is safe to stop" safe_to_stop "$pod"
+    k delete pod "$pod" --timeout="${seconds}s"
+  fi
+  wait_until "$pod is ready" is_ready "$pod"
+done
+k exec torc-0 --container torc -- torc status --until healthy --timeout "${seconds}s"

@@ -5,3 +5,5 @@ mod cloud;
 mod compose;
 mod demo;
 mod kubernetes;
+mod packaging;
+mod shell;

@@ -8,6 +8,7 @@ use std::{env, fs};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::super::shell::root;
 use super::stack::docker_folder;
 
 /// Whoever may be reached from outside.
@@ -26,21 +27,17 @@ const PUBLISHED: [(&str, &str); 3] = [
     ),
 ];
 
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-fn read(path: &Path) -> String {
+pub(super) fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 /// `compose.yaml` as it stands: variables are not filled in, fields of merged maps are.
-fn compose() -> Value {
+pub(super) fn compose() -> Value {
     let text = read(&docker_folder().join("compose.yaml"));
     serde_saphyr::from_str(&text).unwrap_or_else(|error| panic!("compose.yaml: {error}"))
 }
 
-fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+pub(super) fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 

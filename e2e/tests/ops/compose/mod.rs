@@ -2,8 +2,11 @@
 //! registry can be reached. Needs a Docker engine, and root (or sudo) to make the stand-ins the first time.
 
 mod autoscale;
+mod brokers;
 mod files;
-mod stack;
+mod launcher;
+mod limits;
+pub(crate) mod stack;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -460,6 +463,7 @@ fn the_platform_gets_healthy_survives_a_node_and_leaves_nothing() {
     the_queue_is_on_three_brokers(&stack);
     a_write_goes_through_queue_worker_and_cache(&stack);
     a_node_is_killed_and_comes_back(&stack);
+    brokers::the_first_broker_rejoins_after_losing_its_volume(&stack);
     it_comes_up_again_after_a_failover_of_redis(&stack);
     stack.down();
     assert_eq!(stack.left(), [""; 0]);

@@ -158,6 +158,7 @@ fn the_scripts_give_commands_and_flags_that_exist() {
         script("pki.sh"),
         read("bring-up.sh"),
         read("scale.sh"),
+        read("rollout.sh"),
     ];
     let mut given = BTreeSet::new();
     for (words, rest) in scripts.iter().flat_map(|script| commands(script)) {

@@ -2,7 +2,9 @@
 //! flag and setting against what there is, and the scripts with real nodes behind a stand-in of kubectl.
 
 mod agree;
+mod chart;
 mod manifests;
+mod rollout;
 mod schema;
 mod scripts;
 

@@ -244,7 +244,7 @@ case "$1 $2" in
   "patch configmap") printf none >"$FAKE/bootstrap" ;;
   "apply --filename") [ -s "$3" ] ;;
   "apply --kustomize") [ -s "$3/kustomization.yaml" ]; touch "$FAKE/applied" ;;
-  "rollout status") for node in $FAKE_NODES; do ready "$node"; done ;;
+  "wait statefulset/torc") for node in $FAKE_NODES; do ready "$node"; done ;;
   "exec torc-0") while [ "$1" != -- ]; do shift; done; shift; exec "$@" ;;
   "scale statefulset")
     [ "$4" = "--current-replicas=$(cat "$FAKE/replicas")" ]

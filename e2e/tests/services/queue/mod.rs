@@ -1,5 +1,6 @@
 //! Asynchronous writes and the change feed on real RabbitMQ brokers.
 
 mod changes;
+mod oversized;
 mod support;
 mod writes;

@@ -1,0 +1,100 @@
+//! The Helm chart, and the plain manifests that are generated from it.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::super::compose::stack::succeed;
+use super::super::shell::{fail, root, sh};
+use super::manifests::faults;
+
+/// Runs a script that also finds the Helm of `scripts/helm.sh`.
+fn with_helm(directory: &Path, script: &str) -> Command {
+    sh(
+        directory,
+        &format!(". \"$ROOT/scripts/env.sh\"; PATH=$PATH:$TORC_CACHE_DIR/helm/bin; {script}"),
+    )
+}
+
+fn has_helm() -> bool {
+    let output = with_helm(&root(), "command -v helm").output();
+    let found = output.expect("run sh").status.success();
+    if !found {
+        torc_e2e::skip("helm is not installed (scripts/helm.sh)");
+    }
+    found
+}
+
+fn template(values: &str) -> Command {
+    with_helm(
+        &root(),
+        &format!(
+            "helm template kv CLOUD/helm/torc --kube-version 1.33.0 --namespace other --set '{values}'"
+        ),
+    )
+}
+
+/// Renders the chart, validates its documents, and returns a lookup by kind.
+fn render(values: &str) -> impl Fn(&str) -> Value {
+    let text = succeed(&mut template(values));
+    assert!(!text.contains(".torc.svc"), "a fixed namespace: {text}");
+    let documents: Vec<Value> = serde_saphyr::from_multiple(&text).expect("YAML");
+    for document in &documents {
+        assert_eq!(document["metadata"]["namespace"], "other");
+        // A custom resource has no schema in the core API.
+        if document["kind"] != "ServiceMonitor" {
+            assert_eq!(faults(document), [""; 0], "{document}");
+        }
+    }
+    move |kind| {
+        documents
+            .iter()
+            .rfind(|document| document["kind"] == kind)
+            .expect(kind)
+            .clone()
+    }
+}
+
+#[test]
+fn the_plain_manifests_are_what_render_sh_generates() {
+    if has_helm() {
+        let copy = tempfile::tempdir().expect("a directory");
+        let script = r#"cp -R "$ROOT/CLOUD" .; CLOUD/kubernetes/render.sh; diff -ru "$ROOT/CLOUD/kubernetes" CLOUD/kubernetes"#;
+        assert_eq!(succeed(&mut with_helm(copy.path(), script)), "");
+    }
+}
+
+#[test]
+fn values_reach_the_manifests() {
+    if !has_helm() {
+        return;
+    }
+    let find = render(
+        "replicas=6,zones={a,b,c},storage.className=ssd,nodeSelector.pool=kv,serviceMonitor.enabled=true",
+    );
+    let set = &find("StatefulSet")["spec"];
+    assert_eq!(set["replicas"], 6);
+    assert_eq!(
+        set["volumeClaimTemplates"][0]["spec"]["storageClassName"],
+        "ssd"
+    );
+    let pod = &set["template"]["spec"];
+    assert_eq!(pod["nodeSelector"]["pool"], "kv");
+    let required =
+        &pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    assert_eq!(
+        required["nodeSelectorTerms"][0]["matchExpressions"][0]["values"],
+        json!(["a", "b", "c"])
+    );
+    let (monitor, peers) = (&find("ServiceMonitor")["spec"], find("Service"));
+    assert_eq!(
+        monitor["selector"]["matchLabels"],
+        peers["metadata"]["labels"]
+    );
+    assert_eq!(
+        monitor["endpoints"][0]["port"],
+        peers["spec"]["ports"][1]["name"]
+    );
+    assert!(fail(&mut template("replicas=2")).contains("at least 3"));
+}

@@ -1,0 +1,49 @@
+//! `rollout.sh` against a mock of kubectl.
+
+use std::fs;
+
+use super::super::shell::{sh, write_executable};
+use super::manifests::find;
+
+/// State is in files: `POD.new`, `POD.down`, `unsafe` (torc's verdict) and `broken` (new pods never get ready).
+const KUBECTL: &str = r#"#!/bin/sh
+shift 2
+case "$*" in
+  *eneration*) echo 2 ;;
+  *updateRevision*) echo new ;;
+  *spec.replicas*) echo 3 ;;
+  *revision-hash*) if [ -e "$3.new" ]; then echo new; else echo old; fi ;;
+  *Ready*) if [ -e "$3.down" ]; then echo False; else echo True; fi ;;
+  *deletionTimestamp*) ;;
+  "delete pod "*) echo "$3" >>deleted; touch "$3.new"; rm -f "$3.down"; [ ! -e broken ] || touch "$3.down" ;;
+  exec*"torc status"*) [ ! -e "$2.down" ] && [ ! -e unsafe ] ;;
+  *) exit 1 ;;
+esac
+"#;
+
+#[test]
+fn a_rollout_never_stops_a_second_pod() {
+    assert_eq!(
+        find("StatefulSet", "torc")["spec"]["updateStrategy"]["type"],
+        "OnDelete"
+    );
+    for (state, succeeds, expected) in [
+        ("", true, "torc-2 torc-1 torc-0"),
+        ("torc-2.new", true, "torc-1 torc-0"),
+        ("torc-0.down", true, "torc-0 torc-2 torc-1"),
+        ("torc-0.down torc-0.new", false, ""),
+        ("torc-0.down torc-1.down", false, ""),
+        ("unsafe", false, ""),
+        ("broken", false, "torc-2"),
+    ] {
+        let directory = tempfile::tempdir().expect("a directory");
+        write_executable(&directory.path().join("kubectl"), KUBECTL);
+        let script = format!(
+            "touch deleted {state}; PATH=$PWD:$PATH WAIT_SECONDS=0 \"$ROOT/CLOUD/kubernetes/rollout.sh\""
+        );
+        let output = sh(directory.path(), &script).output().expect("run sh");
+        assert_eq!(output.status.success(), succeeds, "{state}: {output:?}");
+        let deleted = fs::read_to_string(directory.path().join("deleted")).expect("read");
+        assert_eq!(deleted.trim().replace('\n', " "), expected, "{state}");
+    }
+}

@@ -36,7 +36,12 @@ safe_to_stop() {
   done
   # The only pod that is down may be replaced: this is how a bad revision is rolled back.
   [ "$(readiness "$1")" != False ] || return 0
-  k exec "$witness" --container torc -- torc status --until healthy --timeout 5s
+  k exec "$witness" --container torc -- torc status --until healthy --timeout 5s || return 1
+  # torc 0.1.0 lacks the flag, so an upgrade from it relies on the checks above.
+  usage=$(k exec "$witness" --container torc -- torc status --help) || return 1
+  case $usage in
+    *--safe-to-stop*) k exec "$witness" --container torc -- torc status --safe-to-stop "$1" ;;
+  esac
 }
 
 generation=$(set_field .metadata.generation)

@@ -16,6 +16,8 @@ case "$*" in
   *Ready*) if [ -e "$3.down" ]; then echo False; else echo True; fi ;;
   *deletionTimestamp*) ;;
   "delete pod "*) echo "$3" >>deleted; touch "$3.new"; rm -f "$3.down"; [ ! -e broken ] || touch "$3.down" ;;
+  exec*--help) [ -e released ] || echo --safe-to-stop ;;
+  exec*--safe-to-stop*) [ ! -e released ] && [ ! -e "$9.needed" ] ;;
   exec*"torc status"*) [ ! -e "$2.down" ] && [ ! -e unsafe ] ;;
   *) exit 1 ;;
 esac
@@ -33,6 +35,8 @@ fn a_rollout_never_stops_a_second_pod() {
         ("torc-0.down", true, "torc-0 torc-2 torc-1"),
         ("torc-0.down torc-0.new", false, ""),
         ("torc-0.down torc-1.down", false, ""),
+        ("torc-1.needed", false, "torc-2"),
+        ("released", true, "torc-2 torc-1 torc-0"),
         ("unsafe", false, ""),
         ("broken", false, "torc-2"),
     ] {

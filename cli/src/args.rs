@@ -51,7 +51,7 @@ pub(crate) enum Command {
     Delete(DeleteArgs),
     /// List keys
     Ls(ListArgs),
-    /// Do many operations, one line of JSON each, from a file or standard input
+    /// Do many operations, as JSON Lines or a JSON array, from a file or standard input
     Batch(BatchArgs),
     /// Say whether the cluster is healthy, why not, and what it would survive
     Status(StatusArgs),
@@ -72,6 +72,13 @@ pub(crate) enum Command {
     Health(HealthArgs),
     /// Store the export of another store, then compare every key
     Import(Box<crate::import::ImportArgs>),
+    /// Write a bucket as JSON Lines that `torc import` reads back
+    Export(crate::backup::ExportArgs),
+    /// Create, list, verify and prune backups
+    #[command(subcommand)]
+    Backup(Box<crate::backup::BackupCommand>),
+    /// Restore a backup into a cluster of any size
+    Restore(Box<crate::backup::RestoreArgs>),
     /// Show or check configuration files
     Config(ConfigArgs),
     /// Make a certificate authority and certificates for nodes
@@ -109,7 +116,7 @@ pub(crate) struct DataArgs {
     /// Bucket
     #[arg(long, short, value_name = "NAME", default_value = "default")]
     pub(crate) bucket: String,
-    /// Time for each request, such as 500ms or 5s [default: 2s; for import 10s]
+    /// Time for each request, such as 500ms or 5s [default: 2s; for import and export 10s]
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) deadline: Option<Duration>,
 }

@@ -42,7 +42,12 @@ impl std::error::Error for Unreachable {}
 
 /// Whether whoever reads standard output has seen enough, as `head` does.
 pub(crate) fn is_read_enough(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| {
+    // A broken connection to a node or to S3 has the same kind, but is a failure.
+    let mut local = error.chain().take_while(|cause| {
+        !cause.is::<ClientError>()
+            && !matches!(cause.downcast_ref(), Some(torc_backup::Error::Io { .. }))
+    });
+    local.any(|cause| {
         cause
             .downcast_ref::<io::Error>()
             .is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
@@ -85,6 +90,9 @@ fn text(error: &anyhow::Error) -> String {
 fn code(error: &anyhow::Error) -> u8 {
     for cause in error.chain() {
         if cause.is::<Usage>() || cause.is::<SettingsError>() {
+            return USAGE;
+        }
+        if let Some(torc_backup::Error::Usage(_)) = cause.downcast_ref() {
             return USAGE;
         }
         if cause.is::<Unreachable>() {

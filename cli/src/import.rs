@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use torc_client::{Client, ClientConfig, Routing};
-use torc_import::{Columns, Format, Import, Progress, Summary};
+use torc_import::{Checked, ColumnType, Columns, Format, Import, Options, Progress, Summary};
 
 use crate::args::{DataArgs, Output};
 use crate::exit::{REFUSED, Usage};
@@ -24,20 +24,42 @@ const DEADLINE: Duration = Duration::from_secs(10);
     write to the same keys: a record replaces what its key held."
 )]
 pub(crate) struct ImportArgs {
-    /// The export
+    /// The export: CSV, JSON or a SQL dump, optionally gzipped; - for standard input
     export: PathBuf,
-    /// Its form [default: by the end of its name: .csv, .jsonl, .ndjson, .sql]
+    /// Its format [default: detected from the content]
     #[arg(long, value_enum)]
     format: Option<Form>,
-    /// Table of a SQL dump; others are passed over
-    #[arg(long, value_name = "NAME", default_value = "kv")]
-    table: String,
+    /// Table of a SQL dump, as NAME or SCHEMA.NAME; separate several with commas [default: the only table
+    /// with the key and value columns, or else kv]
+    #[arg(long, value_name = "NAME")]
+    table: Option<String>,
     /// Column of the key
     #[arg(long, value_name = "NAME", default_value = "key")]
     key_column: String,
     /// Column of the value
     #[arg(long, value_name = "NAME", default_value = "value")]
     value_column: String,
+    /// Type of the key column in SQL or CSV [default: as the dump declares]
+    #[arg(long, value_enum, value_name = "TYPE")]
+    key_type: Option<Type>,
+    /// Type of the value column in SQL or CSV [default: as the dump declares]
+    #[arg(long, value_enum, value_name = "TYPE")]
+    value_type: Option<Type>,
+    /// Character encoding to convert from, such as windows-1252 [default: UTF-8, UTF-16, or as the dump declares]
+    #[arg(long, value_name = "NAME")]
+    encoding: Option<String>,
+    /// CSV field delimiter [default: comma, semicolon, tab or |, as in the header]
+    #[arg(long, value_name = "CHAR", value_parser = delimiter)]
+    delimiter: Option<u8>,
+    /// Remove whitespace around CSV fields
+    #[arg(long)]
+    trim: bool,
+    /// Leave out records whose value is NULL
+    #[arg(long)]
+    skip_nulls: bool,
+    /// Check the export and show what it holds; needs no cluster
+    #[arg(long, conflicts_with = "verify_only")]
+    dry_run: bool,
     /// File that says how far it is [default: the export's name and .checkpoint]
     #[arg(long, value_name = "FILE")]
     checkpoint: Option<PathBuf>,
@@ -53,9 +75,41 @@ pub(crate) struct ImportArgs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Form {
+    #[value(alias = "tsv")]
     Csv,
+    #[value(alias = "json")]
     Jsonl,
     Sql,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Type {
+    Text,
+    Bytea,
+}
+
+fn delimiter(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("expected one ASCII character other than a quote, or `tab`"),
+    }
+}
+
+fn options(args: &ImportArgs) -> Options {
+    let column_type = |kind| match kind {
+        Type::Text => ColumnType::Text,
+        Type::Bytea => ColumnType::Bytea,
+    };
+    let mut options = Options::default();
+    options.detect_format = args.format.is_none();
+    options.encoding.clone_from(&args.encoding);
+    options.delimiter = args.delimiter;
+    options.trim = args.trim;
+    options.skip_nulls = args.skip_nulls;
+    options.key_type = args.key_type.map(column_type);
+    options.value_type = args.value_type.map(column_type);
+    options
 }
 
 pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
@@ -63,18 +117,28 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         Some(Form::Csv) => Format::Csv,
         Some(Form::Jsonl) => Format::JsonLines,
         Some(Form::Sql) => Format::Sql,
-        None => by_name(&args.export)?,
+        None => by_name(&args.export).unwrap_or(Format::Csv),
     };
-    let checkpoint = args.checkpoint.unwrap_or_else(|| {
-        let mut name = args.export.clone().into_os_string();
-        name.push(".checkpoint");
-        name.into()
-    });
+    let options = options(&args);
+    let scratch;
+    let checkpoint = match args.checkpoint {
+        Some(path) => path,
+        None if args.export.is_file() && args.export != Path::new("/dev/stdin") => {
+            let mut name = args.export.clone().into_os_string();
+            name.push(".checkpoint");
+            name.into()
+        }
+        // A pipe has no name under which a later run could find its checkpoint.
+        None => {
+            scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
+            scratch.path().join("checkpoint")
+        }
+    };
     let import = Import {
         export: args.export,
         format,
         columns: Columns {
-            table: args.table,
+            table: args.table.unwrap_or_default(),
             key: args.key_column,
             value: args.value_column,
         },
@@ -83,6 +147,16 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         verify_only: args.verify_only,
         patience: PATIENCE,
     };
+    let failed = || format!("cannot import {}", import.export.display());
+    let export = Checked::new(&import, &options).with_context(failed)?;
+    output::warnings(&export.contents().warnings);
+    if args.dry_run {
+        match args.output {
+            Output::Json => output::json(export.contents())?,
+            Output::Text => output::line(preview(&export)?)?,
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
     let mut config = ClientConfig::new(args.data.node);
     config.routing = Routing::InTurn;
     config.deadline = args.data.deadline.unwrap_or(DEADLINE);
@@ -90,7 +164,7 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     config.retry_unknown = true;
     let client = Client::new(config)?;
     let mut said = output::Progress::new();
-    let summary = torc_import::run(&import, &client, &mut |step| {
+    let summary = torc_import::run_checked(&export, &client, &mut |step| {
         said.say(&match step {
             Progress::Resumed(records) => {
                 format!("{records} records were stored by an earlier run")
@@ -100,7 +174,7 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         });
     })
     .await
-    .with_context(|| format!("cannot import {}", import.export.display()))?;
+    .with_context(failed)?;
     said.finish();
     match args.output {
         Output::Json => output::json(&summary)?,
@@ -113,11 +187,44 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
+/// Describes an export and shows the start of its first records.
+fn preview(export: &Checked) -> anyhow::Result<String> {
+    let contents = export.contents();
+    let mut lines = vec![format!("format    {}", contents.format)];
+    lines.extend(
+        contents
+            .tables
+            .iter()
+            .map(|table| format!("table     {}", table.escape_debug())),
+    );
+    lines.push(format!(
+        "records   {}\nkeys      {}\nchecksum  {} (export)",
+        contents.records, contents.keys, contents.checksum_export
+    ));
+    let show = |bytes: &[u8]| {
+        let start = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]);
+        format!("{start:?}{}", if bytes.len() > 60 { "..." } else { "" })
+    };
+    let mut reader = export.reader()?;
+    for _ in 0..3 {
+        let Some(entry) = reader.next_entry()? else {
+            break;
+        };
+        lines.push(format!(
+            "sample    {} = {}",
+            show(&entry.key),
+            show(&entry.values[0].bytes)
+        ));
+    }
+    lines.push("dry run: nothing was stored".to_owned());
+    Ok(lines.join("\n"))
+}
+
 fn by_name(export: &Path) -> anyhow::Result<Format> {
     let ending = export.extension().unwrap_or_default().to_string_lossy();
     Ok(match ending.to_ascii_lowercase().as_str() {
         "csv" => Format::Csv,
-        "jsonl" | "ndjson" => Format::JsonLines,
+        "json" | "jsonl" | "ndjson" => Format::JsonLines,
         "sql" => Format::Sql,
         _ => {
             let name = export.display();

@@ -161,7 +161,7 @@ pub(crate) async fn list(args: ListArgs) -> anyhow::Result<ExitCode> {
 /// when nobody reads the answers any more.
 pub(crate) async fn batch(args: BatchArgs) -> anyhow::Result<ExitCode> {
     let client = client(&args.data)?;
-    let mut input: Box<dyn BufRead> = match &args.file {
+    let input: Box<dyn BufRead> = match &args.file {
         Some(path) if path != Path::new("-") => {
             let file = std::fs::File::open(path)
                 .with_context(|| format!("cannot open {}", path.display()))?;
@@ -169,6 +169,7 @@ pub(crate) async fn batch(args: BatchArgs) -> anyhow::Result<ExitCode> {
         }
         _ => Box::new(BufReader::new(io::stdin())),
     };
+    let mut input = as_json_lines(input).context("cannot read the operations")?;
     let (mut done, mut refused, mut unavailable) = (0, 0, 0);
     let mut is_read = true;
     loop {
@@ -201,6 +202,35 @@ pub(crate) async fn batch(args: BatchArgs) -> anyhow::Result<ExitCode> {
         return Err(Unreachable(said).into());
     }
     anyhow::bail!(said)
+}
+
+/// Converts a JSON array or indented objects to JSON Lines, in a temporary file, so that a malformed
+/// document applies nothing. Returns JSON Lines unchanged.
+fn as_json_lines(mut input: Box<dyn BufRead>) -> anyhow::Result<Box<dyn BufRead>> {
+    const BOM: &[u8] = "\u{feff}".as_bytes();
+    let mut start: Vec<u8> = Vec::new();
+    while start.trim_ascii().is_empty() {
+        start.clear();
+        if input.by_ref().take(4_096).read_until(b'\n', &mut start)? == 0 {
+            break;
+        }
+        if start.starts_with(BOM) {
+            start.drain(..BOM.len());
+        }
+    }
+    let is_document = matches!(start.trim_ascii(), [b'[', ..] | b"{");
+    let input = io::Cursor::new(start).chain(input);
+    if !is_document {
+        return Ok(Box::new(input));
+    }
+    let mut objects = torc_import::JsonObjects::new(input);
+    let mut lines = io::BufWriter::new(tempfile::tempfile()?);
+    while let Some(line) = objects.next_line().map_err(anyhow::Error::msg)? {
+        writeln!(lines, "{line}")?;
+    }
+    let mut file = lines.into_inner()?;
+    io::Seek::rewind(&mut file)?;
+    Ok(Box::new(BufReader::new(file)))
 }
 
 /// Answers whether anybody reads them.

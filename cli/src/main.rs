@@ -5,6 +5,7 @@
 
 mod args;
 mod autoscale;
+mod backup;
 mod bench;
 mod bucket;
 mod change;
@@ -73,6 +74,9 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Bucket(args) => block_on(bucket::run(args.command)),
         Command::Health(args) => block_on(health::run(args)),
         Command::Import(args) => block_on(import::run(*args)),
+        Command::Export(args) => backup::block_on(backup::export(args)),
+        Command::Backup(command) => backup::block_on(backup::run(*command)),
+        Command::Restore(args) => backup::block_on(backup::restore(*args)),
         Command::Config(args) => config::run(&args.command),
         Command::Pki(args) => pki::run(args.command),
         Command::Completions { shell } => generate::completions(shell),

@@ -33,6 +33,15 @@ pub(crate) fn json(value: &impl Serialize) -> anyhow::Result<()> {
     line(text.context("cannot write JSON")?)
 }
 
+/// Writes warnings to standard error, a line each.
+pub(crate) fn warnings(warnings: &[String]) {
+    for warning in warnings {
+        let warning = warning.replace(char::is_control, " ");
+        // A closed standard error is no reason to stop.
+        let _ = writeln!(io::stderr(), "torc: warning: {warning}");
+    }
+}
+
 /// A table without borders, which can be cut by columns too.
 pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();

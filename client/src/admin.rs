@@ -208,6 +208,45 @@ impl Admin {
         answer.json("a bucket")
     }
 
+    /// Returns all buckets with every setting, including those that this version does not know.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn buckets_json(
+        &self,
+    ) -> Result<Vec<serde_json::Map<String, serde_json::Value>>, Error> {
+        #[derive(serde::Deserialize)]
+        struct Untyped {
+            buckets: Vec<serde_json::Map<String, serde_json::Value>>,
+        }
+        let answer = self.get("/buckets".to_owned()).await?;
+        Ok(answer.json::<Untyped>("the buckets")?.buckets)
+    }
+
+    /// Creates or changes a bucket, with settings as [`Admin::buckets_json`] returns them.
+    ///
+    /// # Errors
+    /// Like [`Admin::commit`].
+    pub async fn put_bucket_json(
+        &self,
+        name: &str,
+        settings: &serde_json::Value,
+    ) -> Result<BucketView, Error> {
+        let body = settings.to_string().into_bytes();
+        self.send(Method::PUT, bucket(name), body)
+            .await?
+            .json("a bucket")
+    }
+
+    /// Reports that a backup of these buckets has completed, for the node's metric.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn record_backup(&self, buckets: Vec<String>) -> Result<(), Error> {
+        let body = serde_json::json!(crate::api::BackupReport { buckets });
+        self.post("/backup", &body).await.map(drop)
+    }
+
     /// Deletes a bucket with all of its keys.
     ///
     /// # Errors

@@ -117,6 +117,14 @@ impl Client {
         bucket: &str,
         lines: &[String],
     ) -> Result<Vec<BatchReply>, Error> {
+        self.send_batch(bucket, lines).await
+    }
+
+    pub(crate) async fn send_batch<T: serde::de::DeserializeOwned>(
+        &self,
+        bucket: &str,
+        lines: &[String],
+    ) -> Result<Vec<T>, Error> {
         if lines.len() > BATCH_OPERATIONS_MAX {
             return Err(Error::BatchTooLong {
                 given: lines.len(),
@@ -142,7 +150,7 @@ impl Client {
             node: answer.node.clone(),
             what: "a line of JSON for each operation",
         };
-        let replies: Result<Vec<BatchReply>, _> = answer
+        let replies: Result<Vec<T>, _> = answer
             .body
             .split(|&byte| byte == b'\n')
             .filter(|line| !line.is_empty())

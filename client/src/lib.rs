@@ -26,6 +26,7 @@
 mod admin;
 pub mod api;
 mod batch;
+pub mod bulk;
 mod call;
 mod change;
 mod client;

@@ -16,7 +16,8 @@ pub struct Checkpoint {
     pub bytes: u64,
     /// Bucket that is written to.
     pub bucket: String,
-    /// How the export is read, in words: format, table, columns.
+    /// How the export is read, in words: format, table, columns; then the identity of the
+    /// cluster and the bucket.
     pub reading: String,
     /// Records that are stored, from the beginning of the export.
     pub stored: u64,

@@ -1,23 +1,32 @@
 //! Brings the export of another store into a cluster.
 //!
 //! Three forms of export are read ([`Format`]), a record at a time, so that a file may be larger than
-//! memory. Records are written in batches; after each, a checkpoint says how many are stored, and a run that
+//! memory. The whole export is checked first ([`Checked`]).
+//! Records are then written in batches; after each, a checkpoint says how many are stored, and a run that
 //! was interrupted goes on there. At the end every key is read back: the numbers of keys and a checksum over
 //! keys and values must be equal on both sides.
 //!
 //! A record is stored without regard to what the key held before, and one whose fate is unknown is stored
 //! again. So import before clients write to the same keys.
 
+mod check;
 mod checkpoint;
+mod delimited;
+mod input;
+mod json;
 mod read;
 mod run;
 #[cfg(test)]
 mod samples;
 mod sql;
+mod store;
 
+pub use check::{Checked, Contents};
 pub use checkpoint::Checkpoint;
-pub use read::{Columns, Format, Reader, Record};
-pub use run::{Import, Progress, Store, Summary, run};
+pub use json::JsonObjects;
+pub use read::{ColumnType, Columns, Format, Options, Reader, Record};
+pub use run::{Import, Progress, Summary, run, run_checked};
+pub use store::Store;
 
 use std::io;
 use std::path::PathBuf;
@@ -36,9 +45,9 @@ pub enum Error {
         source: io::Error,
     },
     /// The export is malformed.
-    #[error("record {record} of the export: {reason}")]
+    #[error("{}{reason}", location(*record))]
     Malformed {
-        /// Which record, from 1.
+        /// Which record, from 1; 0 for the export as a whole.
         record: u64,
         /// What is wrong with it.
         reason: String,
@@ -74,4 +83,11 @@ pub enum Error {
         #[source]
         source: Option<Box<torc_client::Error>>,
     },
+}
+
+fn location(record: u64) -> String {
+    match record {
+        0 => String::new(),
+        _ => format!("record {record} of the export: "),
+    }
 }

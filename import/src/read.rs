@@ -1,16 +1,19 @@
 //! An export as a sequence of records.
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::fmt;
-use std::io::{self, BufRead, Read};
+use std::io::{BufRead, Read};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use serde_json::value::RawValue;
+use torc_client::bulk::Entry;
 
-use super::Error;
-use super::sql::Statements;
+use crate::Error;
+use crate::delimited::Rows;
+use crate::json::{self, JsonObjects};
+use crate::sql::{Statements, TableName};
 
+/// Maximum number of fields in a record.
+pub(crate) const COLUMNS_MAX: usize = 16_384;
+const WARNINGS_MAX: usize = 20;
 /// Longest line or value that is read: the greatest value that a node can be set to, in base64, and more.
 pub(crate) const PIECE_BYTES_MAX: usize = 96 << 20;
 
@@ -28,7 +31,7 @@ pub struct Record {
 pub enum Format {
     /// A head line with names of columns, then a line for each record (RFC 4180).
     Csv,
-    /// A JSON object a line; `"encoding":"base64"` says that key and value are.
+    /// JSON objects, one a line or in an array; `"encoding":"base64"` says that key and value are.
     JsonLines,
     /// A dump with `INSERT INTO … VALUES` (`pg_dump --inserts`, `cockroach dump`), or `COPY … FROM stdin`.
     Sql,
@@ -47,7 +50,7 @@ impl fmt::Display for Format {
 /// Where key and value stand in a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Columns {
-    /// Table of a SQL dump; others in it are passed over.
+    /// Table of a SQL dump; others are ignored. An import detects it if this is empty.
     pub table: String,
     /// Column of the key.
     pub key: String,
@@ -55,23 +58,81 @@ pub struct Columns {
     pub value: String,
 }
 
+/// How the text of a SQL or CSV column encodes its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ColumnType {
+    /// The text is the value.
+    Text,
+    /// PostgreSQL's `bytea`, in hex or escape format.
+    Bytea,
+}
+
+/// Further choices of how to read an export.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// Detect the format from the content, and use the given format only if that fails.
+    pub detect_format: bool,
+    /// Character encoding, such as `windows-1252`. Overrides what a SQL dump declares.
+    pub encoding: Option<String>,
+    /// CSV field delimiter; detected from the header by default.
+    pub delimiter: Option<u8>,
+    /// Remove whitespace around CSV fields.
+    pub trim: bool,
+    /// Skip records whose value is NULL, which are errors by default.
+    pub skip_nulls: bool,
+    /// Type of the key column; by default as a dump declares it.
+    pub key_type: Option<ColumnType>,
+    /// Type of the value column; by default as a dump declares it.
+    pub value_type: Option<ColumnType>,
+}
+
+/// The options, and what an earlier pass over the export found.
+#[derive(Clone, Default)]
+pub(crate) struct Dialect {
+    pub(crate) options: Options,
+    /// Whether the input has been converted to UTF-8.
+    pub(crate) is_decoded: bool,
+    /// Tables to read; without them, `Columns::table` is matched while reading.
+    pub(crate) tables: Option<BTreeSet<TableName>>,
+}
+
+/// A bounded list of distinct warnings.
+#[derive(Default)]
+pub(crate) struct Warnings(pub(crate) Vec<String>);
+
+impl Warnings {
+    pub(crate) fn add(&mut self, warning: impl AsRef<str>) {
+        let warning = warning.as_ref();
+        if self.0.len() < WARNINGS_MAX && !self.0.iter().any(|known| known == warning) {
+            self.0.push(warning.to_owned());
+        }
+    }
+
+    /// Warns if a field that should be text is not UTF-8.
+    pub(crate) fn check_utf8(&mut self, text: &[u8]) {
+        if std::str::from_utf8(text).is_err() {
+            self.add("some text is not UTF-8 and is imported byte for byte; to convert it, name its encoding, as in --encoding windows-1252");
+        }
+    }
+}
+
 /// Records of an export, one after the other.
 pub struct Reader<R> {
     source: Source<R>,
+    options: Options,
     read: u64,
+    pub(crate) nulls: u64,
+    pub(crate) warnings: Warnings,
 }
 
 enum Source<R> {
-    Csv {
-        records: csv::Reader<Bounded<R>>,
-        key: usize,
-        value: usize,
-    },
-    JsonLines {
-        input: R,
+    Csv(Box<Rows<R>>),
+    Json {
+        objects: JsonObjects<R>,
         columns: Columns,
     },
-    Sql(Statements<R>),
+    Sql(Box<Statements<R>>),
 }
 
 impl<R: BufRead> Reader<R> {
@@ -80,108 +141,96 @@ impl<R: BufRead> Reader<R> {
     /// # Errors
     /// When its head lacks a column.
     pub fn new(input: R, format: Format, columns: &Columns) -> Result<Self, Error> {
-        let source = match format {
-            Format::Csv => {
-                let mut records = csv::ReaderBuilder::new().from_reader(Bounded::new(input));
-                let head = records
-                    .byte_headers()
-                    .map_err(|error| malformed(0, &error))?
-                    .clone();
-                let at = |name: &str| {
-                    head.iter()
-                        .position(|column| column == name.as_bytes())
-                        .ok_or_else(|| {
-                            malformed(0, &format!("the head line has no column `{name}`"))
-                        })
-                };
-                Source::Csv {
-                    key: at(&columns.key)?,
-                    value: at(&columns.value)?,
-                    records,
-                }
-            }
-            Format::JsonLines => Source::JsonLines {
-                input,
-                columns: columns.clone(),
-            },
-            Format::Sql => Source::Sql(Statements::new(input, columns.clone())),
-        };
-        Ok(Self { source, read: 0 })
+        Self::with_dialect(input, format, columns, &Dialect::default())
     }
 
-    /// The next record; `None` at the end.
+    pub(crate) fn with_dialect(
+        input: R,
+        format: Format,
+        columns: &Columns,
+        dialect: &Dialect,
+    ) -> Result<Self, Error> {
+        let mut warnings = Warnings::default();
+        let options = dialect.options.clone();
+        let source = match format {
+            Format::Csv => {
+                let rows = Rows::new(input, columns, options.delimiter, &mut warnings);
+                Source::Csv(Box::new(rows.map_err(|reason| malformed(0, &reason))?))
+            }
+            Format::JsonLines => Source::Json {
+                objects: JsonObjects::new(input),
+                columns: columns.clone(),
+            },
+            Format::Sql => Source::Sql(Box::new(Statements::new(
+                input,
+                columns.clone(),
+                dialect.clone(),
+            ))),
+        };
+        Ok(Self {
+            source,
+            options,
+            read: 0,
+            nulls: 0,
+            warnings,
+        })
+    }
+
+    /// The next record, without its content type and expiry; `None` at the end.
+    ///
+    /// # Errors
+    /// When the export is malformed or cannot be read, or the record has siblings.
+    pub fn next_record(&mut self) -> Result<Option<Record>, Error> {
+        match self.next_entry()? {
+            Some(entry) if entry.has_siblings() => {
+                Err(malformed(self.read, &"the key has siblings"))
+            }
+            entry => Ok(entry.map(|mut entry| Record {
+                key: entry.key.into(),
+                value: entry.values.remove(0).bytes.into(),
+            })),
+        }
+    }
+
+    /// Returns the next record with its metadata and at least one value, or `None` at the end.
     ///
     /// # Errors
     /// When the export is malformed or cannot be read.
-    pub fn next_record(&mut self) -> Result<Option<Record>, Error> {
+    pub fn next_entry(&mut self) -> Result<Option<Entry>, Error> {
         let number = self.read + 1;
-        let found = match &mut self.source {
-            Source::Csv {
-                records,
-                key,
-                value,
-            } => from_csv(records, (*key, *value)),
-            Source::JsonLines { input, columns } => from_json(input, columns),
-            Source::Sql(statements) => statements.next_record(),
-        };
-        let found = found.map_err(|reason| malformed(number, &reason))?;
-        if let Some(record) = &found {
-            if record.key.is_empty() {
+        while let Some(entry) = self.parse().map_err(|reason| malformed(number, &reason))? {
+            if entry.key.is_empty() {
                 return Err(malformed(number, &"the key is empty"));
             }
-            self.read = number;
+            if !entry.values.is_empty() {
+                self.read = number;
+                return Ok(Some(entry));
+            }
+            if !self.options.skip_nulls {
+                return Err(malformed(
+                    number,
+                    &"the value is NULL; --skip-nulls leaves such records out",
+                ));
+            }
+            self.nulls += 1;
         }
-        Ok(found)
+        Ok(None)
+    }
+
+    fn parse(&mut self) -> Result<Option<Entry>, String> {
+        let warnings = &mut self.warnings;
+        match &mut self.source {
+            Source::Csv(rows) => rows.next_entry(&self.options, warnings),
+            Source::Json { objects, columns } => json::next_entry(objects, columns, warnings),
+            Source::Sql(statements) => statements.next_entry(warnings),
+        }
     }
 }
 
-fn malformed(record: u64, reason: &impl ToString) -> Error {
+/// Returns the error for a record, or for the export as a whole if `record` is 0.
+pub(crate) fn malformed(record: u64, reason: &impl ToString) -> Error {
     let reason = reason.to_string();
     Error::Malformed { record, reason }
-}
-
-/// An input of which only so much may be read for one record: behind a quote that is never closed the whole
-/// export would be one.
-struct Bounded<R> {
-    input: R,
-    left: usize,
-}
-
-impl<R> Bounded<R> {
-    fn new(input: R) -> Self {
-        let left = PIECE_BYTES_MAX;
-        Self { input, left }
-    }
-}
-
-impl<R: Read> Read for Bounded<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.left == 0 {
-            let limit = format!("a record is longer than {PIECE_BYTES_MAX} bytes");
-            return Err(io::Error::other(limit));
-        }
-        let room = buffer.len().min(self.left);
-        let read = self.input.read(&mut buffer[..room])?;
-        self.left -= read;
-        Ok(read)
-    }
-}
-
-fn from_csv<R: BufRead>(
-    records: &mut csv::Reader<Bounded<R>>,
-    (key, value): (usize, usize),
-) -> Result<Option<Record>, String> {
-    records.get_mut().left = PIECE_BYTES_MAX;
-    let mut row = csv::ByteRecord::new();
-    match records.read_byte_record(&mut row) {
-        Ok(false) => Ok(None),
-        // The reader has checked that every row has as many fields as the head.
-        Ok(true) => Ok(Some(Record {
-            key: row.get(key).unwrap_or_default().to_vec(),
-            value: row.get(value).unwrap_or_default().to_vec(),
-        })),
-        Err(error) => Err(error.to_string()),
-    }
 }
 
 /// One line without its end; `None` at the end of the input.
@@ -201,46 +250,9 @@ pub(crate) fn line(input: &mut impl BufRead) -> Result<Option<Vec<u8>>, String> 
     Ok(Some(line))
 }
 
-fn from_json(input: &mut impl BufRead, columns: &Columns) -> Result<Option<Record>, String> {
-    let text = loop {
-        match line(input)? {
-            None => return Ok(None),
-            Some(text) if text.trim_ascii().is_empty() => {}
-            Some(text) => break text,
-        }
-    };
-    // Read as numbers, long ones would lose digits, and different keys become one.
-    let fields: HashMap<String, &RawValue> =
-        serde_json::from_slice(&text).map_err(|error| error.to_string())?;
-    let is_base64 = fields
-        .get("encoding")
-        .is_some_and(|field| string(field).is_ok_and(|encoding| encoding == "base64"));
-    let bytes = |name: &str| match fields.get(name) {
-        Some(field) if field.get().starts_with('"') => {
-            let text = string(field).map_err(|error| format!("`{name}`: {error}"))?;
-            if !is_base64 {
-                return Ok(text.into_bytes());
-            }
-            STANDARD
-                .decode(text)
-                .map_err(|error| format!("`{name}` is no base64: {error}"))
-        }
-        Some(field) if field.get() != "null" => Ok(field.get().as_bytes().to_vec()),
-        _ => Err(format!("no `{name}`")),
-    };
-    Ok(Some(Record {
-        key: bytes(&columns.key)?,
-        value: bytes(&columns.value)?,
-    }))
-}
-
-fn string(field: &RawValue) -> Result<String, serde_json::Error> {
-    serde_json::from_str(field.get())
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::BufReader;
+    use std::io::{self, BufReader};
 
     use super::*;
     use crate::samples::{columns, pairs};

@@ -1,29 +1,28 @@
 //! The import itself: store, remember, read back.
 
-use std::collections::HashMap;
-use std::fs::File;
-use std::future::Future;
-use std::io::BufReader;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use torc_client::{BATCH_OPERATIONS_MAX, BatchOp, BatchReply, Client};
+use torc_client::BATCH_OPERATIONS_MAX;
+use torc_client::bulk::{Entry, EntryValue, Expiry};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
-use crate::checkpoint::file;
-use crate::{Checkpoint, Columns, Error, Format, Reader, Record};
+use crate::read::malformed;
+use crate::store::Target;
+use crate::{Checked, Checkpoint, Columns, Error, Format, Options, Store};
 
 /// Bytes of keys and values after which a batch is sent, though it could hold more records.
 const BATCH_BYTES: usize = 2 << 20;
-/// Pauses between tries of a batch that the cluster does not take.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Size above which a record may exceed the limit that the nodes are configured with.
+const LARGE_RECORD_BYTES: usize = 16 << 10;
+/// Precedes the identity of the cluster and bucket in [`Checkpoint::reading`].
+const TARGET: &str = " target=";
 
 /// What is to be imported.
 #[derive(Clone, Debug)]
 pub struct Import {
-    /// The export.
+    /// The export; `-` is standard input.
     pub export: PathBuf,
     /// How it is written.
     pub format: Format,
@@ -37,26 +36,6 @@ pub struct Import {
     pub verify_only: bool,
     /// How long one batch is tried while the cluster is away or has no quorum.
     pub patience: Duration,
-}
-
-/// Where records go. Implemented by [`Client`].
-pub trait Store {
-    /// Does all of the operations; answers in their order.
-    fn batch(
-        &self,
-        bucket: &str,
-        operations: &[BatchOp],
-    ) -> impl Future<Output = Result<Vec<BatchReply>, torc_client::Error>> + Send;
-}
-
-impl Store for Client {
-    async fn batch(
-        &self,
-        bucket: &str,
-        operations: &[BatchOp],
-    ) -> Result<Vec<BatchReply>, torc_client::Error> {
-        Self::batch(self, bucket, operations).await
-    }
 }
 
 /// How far it is.
@@ -77,7 +56,7 @@ pub struct Summary {
     pub records: u64,
     /// Different keys among them; of several records of a key the last one counts.
     pub keys: u64,
-    /// Keys that the cluster holds with the value of the export.
+    /// Keys that the cluster holds with the value of the export, or that have expired as it says.
     pub equal: u64,
     /// Keys that it does not hold.
     pub missing: u64,
@@ -99,10 +78,7 @@ impl Summary {
     }
 }
 
-/// Checksum of the value of each key, by checksum of the key: 32 bytes a key and the map's own room.
-type Values = HashMap<u128, u64>;
-
-/// Stores the records that are not stored yet, then reads every key back.
+/// Checks the export, stores the records that are not stored yet, then reads every key back.
 ///
 /// # Errors
 /// When export or checkpoint cannot be read or do not fit each other, when the cluster refuses a record, or
@@ -112,153 +88,203 @@ pub async fn run(
     store: &impl Store,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Summary, Error> {
-    let mut summary = Summary::default();
-    let values = copy(import, store, progress, &mut summary).await?;
-    verify(import, store, progress, (values, &mut summary)).await?;
-    Ok(summary)
+    run_checked(&Checked::new(import, &Options::default())?, store, progress).await
 }
 
-fn open(import: &Import) -> Result<Reader<BufReader<File>>, Error> {
-    let export =
-        File::open(&import.export).map_err(|source| file("open", &import.export, source))?;
-    Reader::new(
-        BufReader::with_capacity(256 << 10, export),
-        import.format,
-        &import.columns,
-    )
-}
-
-fn fresh_checkpoint(import: &Import) -> Result<Checkpoint, Error> {
-    let metadata = std::fs::metadata(&import.export);
-    let bytes = metadata
-        .map_err(|source| file("open", &import.export, source))?
-        .len();
-    let Columns { table, key, value } = &import.columns;
-    Ok(Checkpoint {
-        bytes,
-        bucket: import.bucket.clone(),
-        reading: format!("{} table={table} key={key} value={value}", import.format),
-        stored: 0,
-        checksum: text(0),
-    })
-}
-
-async fn copy(
-    import: &Import,
+/// Like [`run()`], for an export that has been checked.
+///
+/// # Errors
+/// Like [`run()`].
+pub async fn run_checked(
+    export: &Checked,
     store: &impl Store,
     progress: &mut dyn FnMut(Progress),
-    summary: &mut Summary,
-) -> Result<Values, Error> {
-    let mut reader = open(import)?;
-    let mut now = fresh_checkpoint(import)?;
-    let before = match Checkpoint::load(&import.checkpoint)? {
-        Some(found) if !import.verify_only => {
-            found.check(&now, &import.checkpoint)?;
-            progress(Progress::Resumed(found.stored));
-            Some(found)
-        }
-        _ => None,
+) -> Result<Summary, Error> {
+    let started = SystemTime::now();
+    let target = Target::connect(store, &export.import, &export.largest.key).await?;
+    if let Some(record) = export
+        .first_with_siblings
+        .filter(|_| !target.keeps_siblings)
+    {
+        return Err(malformed(
+            record,
+            &"the key has siblings; import into a bucket with --conflict siblings",
+        ));
+    }
+    if let Some(record) = export
+        .first_with_metadata
+        .filter(|_| store.client().is_none())
+    {
+        return Err(malformed(
+            record,
+            &"this store cannot keep a content type or an expiry",
+        ));
+    }
+    let mut stored_earlier = u64::MAX;
+    if !export.import.verify_only {
+        stored_earlier = copy(export, &target, progress).await?;
+    }
+    // A TTL counts from the write. Records of an earlier run were written after the export was.
+    let written_after = |record: u64| match record {
+        _ if record > stored_earlier => started,
+        _ => export.modified,
     };
-    let stored_before = before.as_ref().map_or(0, |before| before.stored);
-    let mut values = Values::new();
-    let mut checksum = 0;
-    let mut batch: Vec<BatchOp> = Vec::new();
-    let mut bytes = 0;
-    loop {
-        let record = reader.next_record()?;
-        let is_end = record.is_none();
-        if let Some(record) = record {
-            summary.records += 1;
-            checksum = rolled(checksum, &record);
-            values.insert(xxh3_128(&record.key), digest(&record.value));
-            if summary.records > stored_before && !import.verify_only {
-                bytes += record.key.len() + record.value.len();
-                batch.push(BatchOp::Put {
-                    key: record.key.into(),
-                    value: record.value.into(),
-                });
-            } else if summary.records == stored_before
-                && before
-                    .as_ref()
-                    .is_some_and(|b| b.checksum != text(checksum))
-            {
-                return Err(Error::OtherImport {
-                    path: import.checkpoint.clone(),
-                    reason: "the export's records that are stored have changed".to_owned(),
-                });
-            }
-        }
-        let is_full = batch.len() == BATCH_OPERATIONS_MAX || bytes >= BATCH_BYTES;
-        if !batch.is_empty() && (is_full || is_end) {
-            let first = summary.records - batch.len() as u64 + 1;
-            done(store, import, &batch, first).await?;
-            (now.stored, now.checksum) = (summary.records, text(checksum));
-            now.save(&import.checkpoint)?;
-            progress(Progress::Stored(summary.records));
-            batch.clear();
-            bytes = 0;
-        }
-        if is_end {
-            summary.keys = values.len() as u64;
-            return Ok(values);
-        }
+    verify(export, &target, written_after, progress).await
+}
+
+/// Returns the checkpoint to continue from: the saved one, or a new one.
+fn load_checkpoint(export: &Checked, target: &str) -> Result<Checkpoint, Error> {
+    let import = &export.import;
+    let fresh = Checkpoint {
+        bytes: export.size,
+        bucket: import.bucket.clone(),
+        reading: format!("{}{TARGET}{target}", export.reading()),
+        stored: 0,
+        checksum: text(0),
+    };
+    // Progress in another cluster or bucket, as in a rehearsal, says nothing about this one.
+    let applies = |saved: &Checkpoint| {
+        saved.stored > 0 && saved.reading.ends_with(&format!("{TARGET}{target}"))
+    };
+    match Checkpoint::load(&import.checkpoint)?.filter(applies) {
+        Some(saved) => saved.check(&fresh, &import.checkpoint).map(|()| saved),
+        // Saving now reports an unwritable directory before anything is stored.
+        None => fresh.save(&import.checkpoint).map(|()| fresh),
     }
 }
 
-async fn verify(
-    import: &Import,
-    store: &impl Store,
+/// Stores the records after the checkpoint. Returns the number of those before it.
+async fn copy(
+    export: &Checked,
+    target: &Target<'_, impl Store>,
     progress: &mut dyn FnMut(Progress),
-    (mut values, summary): (Values, &mut Summary),
-) -> Result<(), Error> {
-    let mut reader = open(import)?;
-    let mut sums = (0_u64, 0_u64);
-    let mut asked: Vec<(Bytes, u128, u64)> = Vec::new();
-    let (mut bytes, mut number) = (0, 0);
-    loop {
-        let record = reader.next_record()?;
-        let is_end = record.is_none();
-        if let Some(record) = record {
-            number += 1;
-            let hash = xxh3_128(&record.key);
-            // Each key is asked for once, wherever it stands first.
-            if let Some(expected) = values.remove(&hash) {
-                bytes += record.key.len() + record.value.len();
-                asked.push((record.key.into(), hash, expected));
-            }
+) -> Result<u64, Error> {
+    let path = &export.import.checkpoint;
+    let mut checkpoint = load_checkpoint(export, &target.identity)?;
+    let stored_earlier = checkpoint.stored;
+    let mut reader = export.reader()?;
+    let mut checksum = 0;
+    for _ in 0..stored_earlier {
+        let Some(entry) = reader.next_entry()? else {
+            break;
+        };
+        checksum = rolled(checksum, &entry);
+    }
+    if checkpoint.checksum != text(checksum) {
+        return Err(Error::OtherImport {
+            path: path.clone(),
+            reason: "the export's records that are stored have changed".to_owned(),
+        });
+    }
+    if stored_earlier > 0 {
+        progress(Progress::Resumed(stored_earlier));
+    } else if export.largest.size() > LARGE_RECORD_BYTES {
+        // Only the nodes know their limit. If they refuse this record, nothing has been stored.
+        let mut written = target.write(std::slice::from_ref(&export.largest), 1).await;
+        if let Err(Error::Refused { record, .. }) = &mut written {
+            *record = export.largest_record;
         }
-        let is_full = asked.len() == BATCH_OPERATIONS_MAX || bytes >= BATCH_BYTES;
-        if !asked.is_empty() && (is_full || is_end) {
-            let gets = asked
-                .iter()
-                .map(|(key, ..)| BatchOp::Get { key: key.clone() });
-            let gets: Vec<BatchOp> = gets.collect();
-            let replies = done(store, import, &gets, number).await?;
-            for ((key, hash, expected), reply) in asked.drain(..).zip(replies) {
-                sums.0 = sums.0.wrapping_add(pair(hash, expected));
-                let found = reply.value().filter(|_| reply.status == 200);
-                let Some(found) = found.map(|value| digest(&value)) else {
-                    summary.missing += 1;
-                    example(summary, &key);
-                    continue;
-                };
-                sums.1 = sums.1.wrapping_add(pair(hash, found));
-                if found == expected {
-                    summary.equal += 1;
-                } else {
-                    summary.different += 1;
-                    example(summary, &key);
+        written?;
+    }
+    loop {
+        let batch = next_batch(|| reader.next_entry())?;
+        if batch.is_empty() {
+            return Ok(stored_earlier);
+        }
+        target.write(&batch, checkpoint.stored + 1).await?;
+        checksum = batch.iter().fold(checksum, rolled);
+        checkpoint.stored += batch.len() as u64;
+        checkpoint.checksum = text(checksum);
+        checkpoint.save(path)?;
+        progress(Progress::Stored(checkpoint.stored));
+    }
+}
+
+fn next_batch(mut next: impl FnMut() -> Result<Option<Entry>, Error>) -> Result<Vec<Entry>, Error> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while batch.len() < BATCH_OPERATIONS_MAX
+        && bytes < BATCH_BYTES
+        && let Some(entry) = next()?
+    {
+        bytes += entry.size();
+        batch.push(entry);
+    }
+    Ok(batch)
+}
+
+async fn verify(
+    export: &Checked,
+    target: &Target<'_, impl Store>,
+    written_after: impl Fn(u64) -> SystemTime,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<Summary, Error> {
+    let mut summary = Summary {
+        records: export.contents().records,
+        keys: export.contents().keys,
+        ..Summary::default()
+    };
+    let mut reader = export.reader()?;
+    let (mut export_sum, mut cluster_sum, mut number) = (0_u64, 0_u64, 0);
+    loop {
+        let batch = next_batch(|| {
+            while let Some(entry) = reader.next_entry()? {
+                number += 1;
+                if export.last_record(&entry.key) == number {
+                    return Ok(Some(entry));
                 }
             }
-            bytes = 0;
-            let read = summary.equal + summary.missing + summary.different;
-            progress(Progress::Verified(read, summary.keys));
+            Ok(None)
+        })?;
+        if batch.is_empty() {
+            break;
         }
-        if is_end {
-            summary.checksum_export = text(sums.0);
-            summary.checksum_cluster = text(sums.1);
-            return Ok(());
+        let keys: Vec<Bytes> = batch.iter().map(|entry| entry.key.clone()).collect();
+        for (mut expected, found) in batch.into_iter().zip(target.read(&keys, number).await?) {
+            let written = written_after(export.last_record(&expected.key));
+            let is_found =
+                |value: &EntryValue| found.values.iter().any(|other| satisfies(other, value));
+            expected
+                .values
+                .retain(|value| is_found(value) || !may_have_expired(value.expiry, written));
+            export_sum = export_sum.wrapping_add(checksum(&expected));
+            cluster_sum = cluster_sum.wrapping_add(checksum(&found));
+            if expected.values.len() == found.values.len() && expected.values.iter().all(is_found) {
+                summary.equal += 1;
+                continue;
+            }
+            if found.values.is_empty() {
+                summary.missing += 1;
+            } else {
+                summary.different += 1;
+            }
+            example(&mut summary, &expected.key);
         }
+        let read = summary.equal + summary.missing + summary.different;
+        progress(Progress::Verified(read, summary.keys));
+    }
+    summary.checksum_export = text(export_sum);
+    summary.checksum_cluster = text(cluster_sum);
+    Ok(summary)
+}
+
+/// Whether a stored value has the bytes, and whatever metadata the export gives.
+fn satisfies(found: &EntryValue, expected: &EntryValue) -> bool {
+    found.bytes == expected.bytes
+        && (expected.content_type.is_empty() || found.content_type == expected.content_type)
+        && match expected.expiry {
+            Expiry::BucketDefault => true,
+            Expiry::After(_) => found.expiry != Expiry::Never,
+            exact => found.expiry == exact,
+        }
+}
+
+pub(crate) fn may_have_expired(expiry: Expiry, written_after: SystemTime) -> bool {
+    let has_passed =
+        |start: SystemTime, time: Duration| start.elapsed().is_ok_and(|elapsed| elapsed >= time);
+    match expiry {
+        Expiry::At(at) => has_passed(UNIX_EPOCH, Duration::from_millis(at)),
+        Expiry::After(ttl) => has_passed(written_after, ttl),
+        Expiry::BucketDefault | Expiry::Never => false,
     }
 }
 
@@ -270,73 +296,14 @@ fn example(summary: &mut Summary, key: &[u8]) {
     }
 }
 
-/// Of several operations on a key only the last: a batch is done in any order, and parts of it again.
-fn last_of_each_key(operations: &[BatchOp]) -> Vec<usize> {
-    let key = |at: usize| match &operations[at] {
-        BatchOp::Put { key, .. } | BatchOp::Get { key } | BatchOp::Delete { key } => key,
-    };
-    let all = 0..operations.len();
-    let last: HashMap<&Bytes, usize> = all.clone().map(|at| (key(at), at)).collect();
-    all.filter(|at| last[key(*at)] == *at).collect()
-}
-
-/// Has a batch done, those operations again that the cluster could not do at the moment. `first` is the
-/// number of the first record, for messages.
-async fn done(
-    store: &impl Store,
-    import: &Import,
-    operations: &[BatchOp],
-    first: u64,
-) -> Result<Vec<BatchReply>, Error> {
-    let mut replies: Vec<Option<BatchReply>> = vec![None; operations.len()];
-    let mut open = last_of_each_key(operations);
-    let mut pause = PAUSE_MIN;
-    let mut last = None;
-    let began = Instant::now();
-    loop {
-        let again: Vec<BatchOp> = open.iter().map(|&at| operations[at].clone()).collect();
-        match store.batch(&import.bucket, &again).await {
-            Err(error) if error.is_clusters_fault() => last = Some(error),
-            Err(source) => {
-                return Err(Error::Unavailable {
-                    record: first,
-                    stored: first - 1,
-                    source: Some(Box::new(source)),
-                });
-            }
-            Ok(answers) => {
-                for (&at, reply) in open.iter().zip(answers) {
-                    match reply.status {
-                        200..=299 | 404 => replies[at] = Some(reply),
-                        // Shed, or no quorum: for now.
-                        429 | 503 => {}
-                        status => {
-                            let problem = reply.more.get("error");
-                            let detail = problem.and_then(|problem| problem["detail"].as_str());
-                            return Err(Error::Refused {
-                                record: first + at as u64,
-                                status,
-                                detail: detail.unwrap_or("no reason given").to_owned(),
-                            });
-                        }
-                    }
-                }
-            }
-        }
-        open.retain(|&at| replies[at].is_none());
-        if open.is_empty() {
-            return Ok(replies.into_iter().flatten().collect());
-        }
-        if began.elapsed() >= import.patience {
-            return Err(Error::Unavailable {
-                record: first,
-                stored: first - 1,
-                source: last.map(Box::new),
-            });
-        }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
-    }
+/// Returns the checksum of a key and its values, whatever their order.
+pub(crate) fn checksum(entry: &Entry) -> u64 {
+    let key = xxh3_128(&entry.key);
+    let pairs = entry
+        .values
+        .iter()
+        .map(|value| pair(key, digest(&value.bytes)));
+    pairs.fold(0, u64::wrapping_add)
 }
 
 fn digest(bytes: &[u8]) -> u64 {
@@ -352,10 +319,14 @@ fn pair(key: u128, value: u64) -> u64 {
 }
 
 /// Over all records so far, in their order.
-fn rolled(before: u64, record: &Record) -> u64 {
-    xxh3_64_with_seed(&record.value, xxh3_64_with_seed(&record.key, before))
+fn rolled(before: u64, entry: &Entry) -> u64 {
+    let key = xxh3_64_with_seed(&entry.key, before);
+    entry
+        .values
+        .iter()
+        .fold(key, |seed, value| xxh3_64_with_seed(&value.bytes, seed))
 }
 
-fn text(checksum: u64) -> String {
+pub(crate) fn text(checksum: u64) -> String {
     format!("{checksum:016x}")
 }

@@ -1,328 +1,449 @@
 //! SQL dumps: rows of one table, from `INSERT` and `COPY` statements.
 //!
-//! No SQL is run or understood beyond these. The scanner knows strings (`'…'` with `''`, `E'…'` with
+//! No SQL is run; table definitions and `SET` statements say how to read the rows.
+//! The scanner knows strings (`'…'` with `''`, `E'…'` with
 //! backslashes, `$tag$…$tag$`), bytes (`'\x…'`, `X'…'`, `b'…'`), quoted names, comments and parentheses; what
 //! it does not know in a row of the table that is wanted is an error, never a guess.
 //! Source: PostgreSQL 16 documentation, sections 4.1 and COPY; CockroachDB 20.2 for how its dumps quote: text
 //! as `'…'` or, with anything but printable ASCII in it, as `e'…'`; bytes as `'\x…'` or, in older ones, `b'…'`.
 
+mod catalog;
 mod scan;
+mod value;
 
+use std::collections::BTreeSet;
 use std::io::BufRead;
 
-use super::read::{Columns, Record, line};
+use torc_client::bulk::Entry;
+
+pub(crate) use self::catalog::TableName;
+use self::catalog::{Catalog, Column, consume, list, position};
+use self::scan::{Scanner, Token};
+pub(crate) use self::value::bytea;
+use self::value::{Cell, Charset, uncopy};
+use crate::read::{COLUMNS_MAX, ColumnType, Columns, Dialect, PIECE_BYTES_MAX, Warnings};
 
 pub(crate) struct Statements<R> {
-    input: R,
+    scanner: Scanner<R>,
+    catalog: Catalog,
     columns: Columns,
+    dialect: Dialect,
     state: State,
+    in_transaction: bool,
+    has_rows: bool,
 }
 
+#[derive(Clone, Copy)]
 enum State {
     Between,
-    /// In the rows of an `INSERT`: where key and value stand.
-    Values(usize, usize),
+    /// In the rows of an `INSERT`.
+    Values(Layout),
     /// In the lines of a `COPY`.
-    Copy(usize, usize),
+    Copy(Layout),
 }
 
-/// A value of a row.
-enum Cell {
-    Null,
-    Bytes(Vec<u8>),
-    /// More than a plain value; an error only where it is the key's or the value's.
-    Other,
+/// Positions and types of the key and the value in a row.
+#[derive(Clone, Copy)]
+struct Layout {
+    columns: usize,
+    key: usize,
+    key_type: Option<ColumnType>,
+    value: usize,
+    value_type: Option<ColumnType>,
+}
+
+/// Reads a whole dump and returns the tables to import.
+pub(crate) fn select_tables(
+    input: impl BufRead,
+    columns: &Columns,
+    dialect: &Dialect,
+    warnings: &mut Warnings,
+) -> Result<BTreeSet<TableName>, String> {
+    let nothing = Dialect {
+        tables: Some(BTreeSet::new()),
+        ..dialect.clone()
+    };
+    let mut statements = Statements::new(input, columns.clone(), nothing);
+    while statements.statement(warnings)? {}
+    statements.catalog.select(columns, warnings)
 }
 
 impl<R: BufRead> Statements<R> {
-    pub(crate) fn new(input: R, columns: Columns) -> Self {
+    pub(crate) fn new(input: R, columns: Columns, dialect: Dialect) -> Self {
         Self {
-            input,
+            scanner: Scanner::new(input),
+            catalog: Catalog::default(),
             columns,
+            dialect,
             state: State::Between,
+            in_transaction: false,
+            has_rows: false,
         }
     }
 
-    pub(crate) fn next_record(&mut self) -> Result<Option<Record>, String> {
+    /// Returns the next row; it has no value if the column is NULL.
+    pub(crate) fn next_entry(&mut self, warnings: &mut Warnings) -> Result<Option<Entry>, String> {
         loop {
             match self.state {
                 State::Between => {
-                    if !self.statement()? {
+                    if !self.statement(warnings)? {
                         return Ok(None);
                     }
                 }
-                State::Copy(key, value) => match line(&mut self.input)? {
-                    None => return Err("the dump ends within COPY".to_owned()),
-                    Some(end) if end == b"\\." => self.state = State::Between,
+                State::Copy(layout) => match self.copy_line()? {
+                    None => self.state = State::Between,
                     Some(text) => {
-                        let cells: Vec<Cell> = text.split(|&b| b == b'\t').map(uncopy).collect();
-                        return record(&cells, key, value).map(Some);
+                        let text = self.scanner.charset.decode(text)?;
+                        let cells = text.split(|&byte| byte == b'\t').take(layout.columns + 1);
+                        let cells: Vec<Cell> = cells.map(uncopy).collect();
+                        drop(text);
+                        return layout.entry(&cells, warnings).map(Some);
                     }
                 },
-                State::Values(key, value) => {
+                State::Values(layout) => {
                     let cells = self.row()?;
-                    match self.after_space()? {
-                        Some(b',') => {}
-                        Some(b';') => self.state = State::Between,
-                        // ON CONFLICT and the like: nothing that would change a row.
-                        Some(_) => {
+                    match self.token("INSERT")? {
+                        Token::Symbol(b',') => {}
+                        Token::Symbol(b';') => self.state = State::Between,
+                        token if token.is_any(&["on", "returning"]) => {
                             self.skip_statement()?;
                             self.state = State::Between;
                         }
-                        None => return Err("the dump ends within INSERT".to_owned()),
+                        _ => return Err("expected `,` or `;` after a row of INSERT".to_owned()),
                     }
-                    return record(&cells, key, value).map(Some);
+                    return layout.entry(&cells, warnings).map(Some);
                 }
             }
         }
     }
 
-    /// Reads up to the rows of the next statement that has any for us; false at the end of the dump.
-    fn statement(&mut self) -> Result<bool, String> {
-        let Some(first) = self.after_space()? else {
-            return Ok(false);
+    fn token(&mut self, within: &str) -> Result<Token, String> {
+        self.scanner.token()?.ok_or_else(|| truncated(within))
+    }
+
+    fn copy_line(&mut self) -> Result<Option<Vec<u8>>, String> {
+        let line = self.scanner.line()?.ok_or_else(|| truncated("COPY"))?;
+        Ok((line != b"\\.").then_some(line))
+    }
+
+    fn skip_statement(&mut self) -> Result<(), String> {
+        while self.token("a statement")? != Token::Symbol(b';') {}
+        Ok(())
+    }
+
+    /// Reads one statement, or up to its rows if they are wanted. Returns false at the end.
+    fn statement(&mut self, warnings: &mut Warnings) -> Result<bool, String> {
+        let first = match self.scanner.token()? {
+            None if self.scanner.open_dumps > 0 => {
+                return Err(
+                    "the dump is truncated: pg_dump's closing `dump complete` comment is missing"
+                        .to_owned(),
+                );
+            }
+            None if self.in_transaction => return Err(truncated("a transaction")),
+            None => return Ok(false),
+            Some(Token::Symbol(b';')) => return Ok(true),
+            Some(Token::Symbol(b'\\')) => return self.psql_command().map(|()| true),
+            Some(first) => first,
         };
-        let word = self.word_from(first)?.to_ascii_uppercase();
-        let what = match word.as_str() {
-            "INSERT" | "UPSERT" => {
-                self.expect("INTO")?;
-                true
+        let tokens = self.statement_head(first)?;
+        let rest = &mut &tokens[1..];
+        match tokens[0].name().unwrap_or_default().as_str() {
+            "insert" | "upsert" | "replace" => self.insert(rest)?,
+            "copy" => self.copy(rest)?,
+            "set" => self.set(rest)?,
+            "use" => self.catalog.database = rest.first().and_then(Token::name).unwrap_or_default(),
+            "begin" | "start" => self.in_transaction = true,
+            "commit" | "end" => self.in_transaction = false,
+            "update" | "delete" | "truncate" | "merge" | "with" if self.has_rows => {
+                warnings
+                    .add("statements that modify rows, such as UPDATE and DELETE, are not applied");
             }
-            "COPY" => false,
-            "" => {
-                match first {
-                    b';' => {}
-                    // A command of psql's (`\connect`, `\restrict`) is a line.
-                    b'\\' => drop(line(&mut self.input)?),
-                    _ => {
-                        self.element_from(first)?;
-                        self.skip_statement()?;
-                    }
-                }
-                return Ok(true);
-            }
-            _ => {
-                self.skip_statement()?;
-                return Ok(true);
-            }
-        };
-        let table = self.name()?;
-        if !table.eq_ignore_ascii_case(&self.columns.table) {
-            let is_copy = !what;
-            self.skip_statement()?;
-            if is_copy {
-                self.skip_copy()?;
-            }
-            return Ok(true);
-        }
-        let (key, value) = self.columns_of(&table)?;
-        if what {
-            self.expect("VALUES")?;
-            self.state = State::Values(key, value);
-        } else {
-            self.skip_statement()?;
-            line(&mut self.input)?;
-            self.state = State::Copy(key, value);
+            _ => self.catalog.declare(&tokens)?,
         }
         Ok(true)
     }
 
-    /// The rest of the line of a COPY that nobody wants, and its lines.
-    fn skip_copy(&mut self) -> Result<(), String> {
-        while let Some(text) = line(&mut self.input)? {
-            if text == b"\\." {
-                break;
+    /// Reads the tokens before the `;`; of an `INSERT`, up to and including `VALUES`.
+    fn statement_head(&mut self, first: Token) -> Result<Vec<Token>, String> {
+        let is_insert = first.is_any(&["insert", "upsert", "replace"]);
+        let may_nest = first.is_any(&["create", "with", "prepare", "explain"]);
+        let mut tokens = vec![first];
+        let (mut depth, mut blocks, mut size) = (0, 0, 0);
+        loop {
+            let token = match self.scanner.token()? {
+                Some(Token::Symbol(b';')) if depth <= 0 && blocks == 0 => return Ok(tokens),
+                Some(token) => token,
+                None if tokens[0].is_any(&["commit", "end"]) => return Ok(tokens),
+                None => return Err(truncated("a statement")),
+            };
+            let previous = &tokens[tokens.len() - 1];
+            let starts_rows = previous.is("insert") && token.is("into")
+                || previous.is("from") && token.is("stdin");
+            if starts_rows && !is_insert && !may_nest && !tokens[0].is("copy") {
+                let start = tokens[0].name().unwrap_or_default();
+                return Err(format!(
+                    "a `;` is missing before INSERT or COPY, after `{start:.60}`"
+                ));
             }
+            // The body of a function may hold statements.
+            let opens_body = previous.is("begin")
+                && token.is_any(&["atomic", "insert", "update", "delete", "select"]);
+            if opens_body || blocks > 0 && token.is("case") {
+                blocks += 1;
+            } else if blocks > 0 && token.is("end") {
+                blocks -= 1;
+            }
+            depth += token.nesting();
+            size += token.size();
+            if size > PIECE_BYTES_MAX {
+                return Err(format!(
+                    "a statement is longer than {PIECE_BYTES_MAX} bytes"
+                ));
+            }
+            let is_last = is_insert && depth == 0 && token.is("values");
+            tokens.push(token);
+            if is_last {
+                return Ok(tokens);
+            }
+        }
+    }
+
+    fn psql_command(&mut self) -> Result<(), String> {
+        let line = self.scanner.line()?.unwrap_or_default();
+        if let Some(("connect" | "c", target)) = String::from_utf8_lossy(&line).split_once(' ') {
+            let name = target
+                .split_once("dbname=")
+                .map_or(target, |(_, name)| name);
+            name.trim_matches([' ', '"', '\''])
+                .clone_into(&mut self.catalog.database);
+            self.catalog.schema = None;
         }
         Ok(())
     }
 
-    fn columns_of(&mut self, table: &str) -> Result<(usize, usize), String> {
-        if self.after_space()? != Some(b'(') {
+    fn set(&mut self, tokens: &[Token]) -> Result<(), String> {
+        let words = tokens
+            .iter()
+            .filter(|token| !token.is_any(&["session", "local", "to"]));
+        let mut words = words.filter_map(Token::name);
+        let (Some(setting), Some(value)) = (words.next(), words.next()) else {
+            return Ok(());
+        };
+        match setting.as_str() {
+            "client_encoding" | "names" if !self.dialect.is_decoded => {
+                self.scanner.charset = Charset::from_name(&value)?;
+            }
+            "standard_conforming_strings" => self.scanner.backslash_escapes = value == "off",
+            "search_path" => self.catalog.schema = Some(value).filter(|name| !name.is_empty()),
+            "database" => self.catalog.database = value,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, tokens: &[Token]) -> Result<(), String> {
+        let has_values = tokens.last().is_some_and(|last| last.is("values"));
+        let into = tokens
+            .iter()
+            .position(|token| token.is("into"))
+            .ok_or("INSERT lacks INTO")?;
+        match self.target(&mut &tokens[into + 1..])? {
+            Some(layout) if has_values => self.state = State::Values(layout),
+            Some(_) => return Err("only INSERT with VALUES is supported".to_owned()),
+            None if has_values => self.skip_statement()?,
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn copy(&mut self, rest: &mut &[Token]) -> Result<(), String> {
+        let layout = self.target(rest)?;
+        let is_inline = consume(rest, &["from", "stdin"]);
+        match layout {
+            Some(layout) if is_inline && rest.is_empty() => {
+                self.scanner.line()?;
+                self.state = State::Copy(layout);
+            }
+            Some(_) => {
+                return Err(
+                    "only COPY FROM stdin without options (text format, not CSV) is supported"
+                        .to_owned(),
+                );
+            }
+            None => while is_inline && self.copy_line()?.is_some() {},
+        }
+        Ok(())
+    }
+
+    /// Consumes a table name and its column list. Returns the layout of the rows if they are wanted.
+    fn target(&mut self, rest: &mut &[Token]) -> Result<Option<Layout>, String> {
+        let name = self
+            .catalog
+            .name(rest)
+            .ok_or("INSERT or COPY lacks a table name")?;
+        let declared = &mut self.catalog.table(&name)?.columns;
+        let listed = list(rest)
+            .into_iter()
+            .filter_map(|item| item.first()?.name());
+        let mut columns: Vec<Column> = listed
+            .take(COLUMNS_MAX)
+            .map(|name| Column {
+                kind: position(declared, &name).and_then(|at| declared[at].kind),
+                name,
+            })
+            .collect();
+        if declared.is_empty() {
+            declared.clone_from(&columns);
+        } else if columns.is_empty() && declared[0].kind.is_some() {
+            columns.clone_from(declared);
+        }
+        let is_wanted = match &self.dialect.tables {
+            Some(tables) => tables.contains(&name),
+            None => self.catalog.belongs_to(&name, &self.columns.table)?,
+        };
+        if !is_wanted {
+            return Ok(None);
+        }
+        if columns.is_empty() {
             return Err(format!(
-                "`{table}` is dumped without the names of its columns (pg_dump: --column-inserts)"
+                "`{name}` is dumped without the names of its columns; dump it with its schema or with --column-inserts"
             ));
         }
-        let mut names = Vec::new();
-        loop {
-            names.push(self.name()?);
-            match self.after_space()? {
-                Some(b',') => {}
-                Some(b')') => break,
-                _ => return Err(format!("malformed list of columns of `{table}`")),
-            }
-        }
-        let at = |wanted: &str| {
-            let found = names
-                .iter()
-                .position(|name| name.eq_ignore_ascii_case(wanted));
-            found.ok_or_else(|| format!("`{table}` has no column `{wanted}`"))
+        let find = |column: &str| {
+            position(&columns, column).ok_or_else(|| format!("`{name}` has no column `{column}`"))
         };
-        Ok((at(&self.columns.key)?, at(&self.columns.value)?))
+        let (key, value) = (find(&self.columns.key)?, find(&self.columns.value)?);
+        self.has_rows = true;
+        Ok(Some(Layout {
+            columns: columns.len(),
+            key,
+            key_type: self.dialect.options.key_type.or(columns[key].kind),
+            value,
+            value_type: self.dialect.options.value_type.or(columns[value].kind),
+        }))
     }
 
     fn row(&mut self) -> Result<Vec<Cell>, String> {
-        if self.after_space()? != Some(b'(') {
+        if self.token("INSERT")? != Token::Symbol(b'(') {
             return Err("a row of INSERT does not begin with `(`".to_owned());
         }
-        let mut cells = Vec::new();
-        loop {
-            cells.push(self.cell()?);
-            match self.after_space()? {
-                Some(b',') => {}
-                Some(b')') => return Ok(cells),
-                _ => return Err("a row holds more than plain values".to_owned()),
+        let (mut cells, mut tokens) = (Vec::new(), Vec::new());
+        let (mut depth, mut size) = (0, 0);
+        while depth >= 0 {
+            let token = self.token("a row")?;
+            depth += token.nesting();
+            size += token.size();
+            if size > PIECE_BYTES_MAX {
+                return Err(format!("a row is longer than {PIECE_BYTES_MAX} bytes"));
+            }
+            if depth < 0 || depth == 0 && token == Token::Symbol(b',') {
+                cells.push(self.cell(std::mem::take(&mut tokens))?);
+            } else {
+                tokens.push(token);
             }
         }
+        Ok(cells)
     }
 
-    fn cell(&mut self) -> Result<Cell, String> {
-        let first = self.after_space()?.ok_or("the dump ends within a row")?;
-        let cell = match first {
-            b'\'' => Cell::Bytes(unhex(self.quoted(false)?)),
-            b'e' | b'E' if self.peek()? == Some(b'\'') => {
-                self.take()?;
-                // `e'\\x41'` is text with a backslash: bytes are written without the `e`.
-                Cell::Bytes(self.quoted(true)?)
-            }
-            b'x' | b'X' if self.peek()? == Some(b'\'') => {
-                self.take()?;
-                let digits = self.quoted(false)?;
-                Cell::Bytes(hex(&digits).ok_or("X'…' holds more than hexadecimal digits")?)
-            }
-            b'b' | b'B' if self.peek()? == Some(b'\'') => {
-                self.take()?;
-                Cell::Bytes(self.quoted(true)?)
-            }
-            _ => {
-                let word = self.word_from(first)?;
-                match (word.to_ascii_uppercase().as_str(), self.peek()?) {
-                    ("", _) => return Err(format!("a row holds `{}`", char::from(first))),
-                    ("NULL", _) => Cell::Null,
-                    ("ARRAY", Some(b'[')) => {
-                        self.skip_array()?;
-                        Cell::Other
-                    }
-                    _ => Cell::Bytes(word.into_bytes()),
-                }
-            }
+    /// Interprets a literal with an optional `::type` or `:::type`.
+    fn cell(&self, tokens: Vec<Token>) -> Result<Cell, String> {
+        let is_operand = |token: &Token| match token {
+            Token::Symbol(byte) => !b":.,()[]".contains(byte),
+            Token::Word(word) => word.starts_with(['+', '-']),
+            other => !matches!(other, Token::QuotedName(_)),
         };
-        self.cast()?;
-        Ok(cell)
-    }
-
-    /// `[…]`, of which nothing was read.
-    fn skip_array(&mut self) -> Result<(), String> {
-        let mut depth = 0_u32;
-        loop {
-            match self.element()?.ok_or("the dump ends within an array")? {
-                b'[' => depth += 1,
-                b']' if depth == 1 => return Ok(()),
-                b']' => depth -= 1,
-                _ => {}
+        let cast = match &tokens[..] {
+            [_] => None,
+            [_, Token::Symbol(b':'), rest @ ..] if !rest.iter().any(is_operand) => {
+                let name = rest.rsplit(|token| *token == Token::Symbol(b':')).next();
+                name.map(|name| self.catalog.column_type(name))
             }
-        }
-    }
-
-    /// `::TYPE` and `:::TYPE` change nothing about the bytes.
-    fn cast(&mut self) -> Result<(), String> {
-        while self.peek()? == Some(b':') {
-            self.take()?;
-            if self.peek()?.is_some_and(|byte| byte != b':') {
-                let first = self.take()?.unwrap_or_default();
-                self.word_from(first)?;
-                // `STRING[]`, `DECIMAL(10,2)`.
-                while let Some(b'[' | b'(') = self.peek()? {
-                    while !matches!(self.take()?, None | Some(b']' | b')')) {}
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-fn record(cells: &[Cell], key: usize, value: usize) -> Result<Record, String> {
-    let cell = |at: usize, what: &str| match cells.get(at) {
-        None => Err(format!(
-            "a row has {} values, fewer than its columns",
-            cells.len()
-        )),
-        Some(Cell::Null) => Err(format!("the {what} is NULL")),
-        Some(Cell::Other) => Err(format!("the {what} is no plain value")),
-        Some(Cell::Bytes(bytes)) => Ok(bytes.clone()),
-    };
-    Ok(Record {
-        key: cell(key, "key")?,
-        value: cell(value, "value")?,
-    })
-}
-
-/// `\x…` is how bytes are written; everything else is text.
-fn unhex(text: Vec<u8>) -> Vec<u8> {
-    let bytes = text.strip_prefix(b"\\x").and_then(hex);
-    bytes.unwrap_or(text)
-}
-
-fn hex(digits: &[u8]) -> Option<Vec<u8>> {
-    let digit = |b: u8| char::from(b).to_digit(16).map(|d| d as u8);
-    if !digits.len().is_multiple_of(2) {
-        return None;
-    }
-    let pairs = digits.chunks_exact(2);
-    pairs
-        .map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?))
-        .collect()
-}
-
-/// A cell of COPY's text format.
-fn uncopy(cell: &[u8]) -> Cell {
-    if cell == b"\\N" {
-        return Cell::Null;
-    }
-    let mut text = Vec::with_capacity(cell.len());
-    let mut rest = cell;
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
-        if byte != b'\\' {
-            text.push(byte);
-            continue;
-        }
-        let Some((&escaped, after)) = rest.split_first() else {
-            text.push(b'\\');
-            break;
+            _ => return Ok(Cell::Expression),
         };
-        rest = after;
-        text.push(match escaped {
-            b'n' => b'\n',
-            b't' => b'\t',
-            b'r' => b'\r',
-            b'b' => 8,
-            b'f' => 12,
-            b'v' => 11,
-            b'x' => {
-                let (code, len) = leading(rest, 16, 2);
-                rest = &rest[len..];
-                if len == 0 { b'x' } else { code }
+        Ok(match (tokens.into_iter().next(), cast) {
+            (Some(Token::Text(text)), None) => Cell::Text(text),
+            (Some(Token::Escaped(text)), None) => Cell::Escaped(text),
+            (Some(Token::Text(text) | Token::Escaped(text)), Some(ColumnType::Bytea)) => {
+                Cell::Bytes(bytea(&text)?)
             }
-            b'0'..=b'7' => {
-                let digits = &cell[cell.len() - rest.len() - 1..];
-                let (code, len) = leading(digits, 8, 3);
-                rest = &digits[len..];
-                code
+            (Some(Token::Text(bytes) | Token::Escaped(bytes) | Token::Bytes(bytes)), _) => {
+                Cell::Bytes(bytes)
             }
-            other => other,
-        });
+            (Some(Token::Word(word)), _) => match word.to_ascii_lowercase().as_str() {
+                "null" => Cell::Null,
+                lower if matches!(lower, "true" | "false") || lower.parse::<f64>().is_ok() => {
+                    Cell::Bytes(word.into_bytes())
+                }
+                _ => Cell::Expression,
+            },
+            _ => Cell::Expression,
+        })
     }
-    Cell::Bytes(unhex(text))
 }
 
-/// The byte that these digits begin with, and how many digits it has; what does not fit is cut off, as
-/// PostgreSQL does.
-fn leading(digits: &[u8], radix: u32, len: usize) -> (u8, usize) {
-    let of = |byte: &u8| char::from(*byte).to_digit(radix);
-    let found: Vec<u32> = digits.iter().take(len).map_while(of).collect();
-    let code = found.iter().fold(0, |code, digit| code * radix + digit);
-    (code as u8, found.len())
+fn truncated(within: &str) -> String {
+    format!("the dump ends within {within}: it is truncated")
+}
+
+impl Layout {
+    fn entry(&self, cells: &[Cell], warnings: &mut Warnings) -> Result<Entry, String> {
+        if cells.len() < self.columns {
+            return Err(format!(
+                "a row has {} values, fewer than its columns",
+                cells.len()
+            ));
+        }
+        if cells.len() > self.columns {
+            return Err(format!(
+                "a row has more values than its {} columns",
+                self.columns
+            ));
+        }
+        let key =
+            decode(&cells[self.key], self.key_type, "key", warnings)?.ok_or("the key is NULL")?;
+        Ok(
+            match decode(&cells[self.value], self.value_type, "value", warnings)? {
+                Some(value) => Entry::new(key, value),
+                None => Entry {
+                    key: key.into(),
+                    ..Entry::default()
+                },
+            },
+        )
+    }
+}
+
+fn decode(
+    cell: &Cell,
+    kind: Option<ColumnType>,
+    what: &str,
+    warnings: &mut Warnings,
+) -> Result<Option<Vec<u8>>, String> {
+    if let Cell::Text(text) | Cell::Escaped(text) = cell {
+        warnings.check_utf8(text);
+    }
+    Ok(Some(match (cell, kind) {
+        (Cell::Null, _) => return Ok(None),
+        (Cell::Expression, _) => {
+            return Err(format!(
+                "the {what} is no plain value, and import cannot evaluate more than plain values"
+            ));
+        }
+        (Cell::Text(text) | Cell::Escaped(text), Some(ColumnType::Bytea)) => bytea(text)?,
+        (Cell::Text(text), None) if text.contains(&b'\\') => {
+            let decoded = bytea(text).ok();
+            if decoded.is_some() {
+                warnings.add(format!(
+                    "the dump does not declare the type of the {what}: \\x and hex digits are read as bytea, all else as text; see --{what}-type"
+                ));
+            }
+            decoded
+                .filter(|_| text.starts_with(b"\\x"))
+                .unwrap_or_else(|| text.clone())
+        }
+        (Cell::Text(bytes) | Cell::Escaped(bytes) | Cell::Bytes(bytes), _) => bytes.clone(),
+    }))
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@ mod aside {
             include_bytes!("../../fuzz/seeds/import_file/pg.sql").to_vec(),
             include_bytes!("../../fuzz/seeds/import_file/rows.csv").to_vec(),
             include_bytes!("../../fuzz/seeds/import_file/lines.jsonl").to_vec(),
+            include_bytes!("../../fuzz/seeds/import_file/arrays.json").to_vec(),
+            include_bytes!("../../fuzz/seeds/import_file/partitions.sql").to_vec(),
         ];
         edits::feed(&seeds, targets::import_file);
     }

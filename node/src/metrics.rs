@@ -5,6 +5,7 @@
 //! then, by [`Scrape`]. The core counts nothing itself: it returns events, and [`Metrics::on_event`]
 //! counts them. There is never a label per key.
 
+mod backups;
 mod process;
 mod scrape;
 mod series;

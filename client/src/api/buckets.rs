@@ -24,6 +24,13 @@ pub struct Bucket {
     pub settings: BucketView,
 }
 
+/// A completed backup.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BackupReport {
+    /// The buckets that it holds.
+    pub buckets: Vec<String>,
+}
+
 /// All buckets.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Buckets {

@@ -179,6 +179,17 @@ groups:
           summary: "RocksDB holds back writes on {{ $labels.instance }}"
           description: "Flushes or compaction do not keep up with what is written: the disk is too slow for the load."
 
+      - alert: TorcBackupOld
+        # Only the node that a backup reported to knows of it, and that node may be down.
+        expr: >-
+          time() - (max by (job, bucket) (max_over_time(torc_backup_last_success_timestamp_seconds[7d])) > 0) > 26 * 3600
+          and on (job, bucket) torc_backup_last_success_timestamp_seconds
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the last backup of bucket {{ $labels.bucket }} is {{ $value | humanizeDuration }} old"
+          description: "Check the log of the job that runs `torc backup create`."
+
       - alert: TorcSlow
         expr: job_op:torc_coordinator_seconds:p99_rate5m > 0.5
         for: 10m

@@ -333,6 +333,22 @@ tests:
             exp_annotations:
               summary: "one put in a hundred takes 792ms or longer"
               description: "Dashboard Latency shows whether the disk, the network or the node itself is slow."
+  - name: a backup is overdue
+    interval: 5m
+    input_series:
+      - {series: 'torc_backup_last_success_timestamp_seconds{job="torc", instance="node-1:9081", bucket="carts"}', values: '3600+0x20'}
+      - {series: 'torc_backup_last_success_timestamp_seconds{job="torc", instance="node-2:9081", bucket="carts"}', values: '0+0x340'}
+      - {series: 'torc_backup_last_success_timestamp_seconds{job="torc", instance="node-2:9081", bucket="never"}', values: '0+0x340'}
+      - {series: 'torc_backup_last_success_timestamp_seconds{job="torc", instance="node-2:9081", bucket="deleted"}', values: '3600+0x20'}
+    alert_rule_test:
+      - {eval_time: 26h, alertname: TorcBackupOld, exp_alerts: []}
+      - eval_time: 28h
+        alertname: TorcBackupOld
+        exp_alerts:
+          - exp_labels: {job: torc, bucket: carts, severity: ticket}
+            exp_annotations:
+              summary: "the last backup of bucket carts is 1d 3h 0m 0s old"
+              description: "Check the log of the job that runs `torc backup create`."
   - name: requests are refused early
     interval: 15s
     input_series:

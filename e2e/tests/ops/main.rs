@@ -3,6 +3,7 @@
 mod bench;
 mod cloud;
 mod compose;
+mod data;
 mod demo;
 mod kubernetes;
 mod packaging;

@@ -1,20 +1,138 @@
 //! Words, names, strings and what lies between them: the characters of a dump.
 
-use std::collections::VecDeque;
 use std::io::BufRead;
 
-use super::super::read::{PIECE_BYTES_MAX, line};
-use super::Statements;
+use super::value::{Charset, hex};
+use crate::read::{PIECE_BYTES_MAX, line};
 
 /// Longest name or tag that is read.
 const NAME_BYTES_MAX: usize = 1_000;
 
-impl<R: BufRead> Statements<R> {
+const UNCLOSED_STRING: &str =
+    "the dump ends within a string: it is truncated, or a quote is not closed";
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Token {
+    /// A keyword, an unquoted name or a number.
+    Word(String),
+    QuotedName(String),
+    Text(Vec<u8>),
+    /// An `E'...'` string.
+    Escaped(Vec<u8>),
+    /// An `X'...'` or `b'...'` string.
+    Bytes(Vec<u8>),
+    Symbol(u8),
+}
+
+impl Token {
+    pub(super) fn is(&self, keyword: &str) -> bool {
+        matches!(self, Self::Word(word) if word.eq_ignore_ascii_case(keyword))
+    }
+
+    pub(super) fn is_any(&self, keywords: &[&str]) -> bool {
+        keywords.iter().any(|keyword| self.is(keyword))
+    }
+
+    /// Returns the name that this token stands for; unquoted names fold to lower case.
+    pub(super) fn name(&self) -> Option<String> {
+        match self {
+            Self::Word(word) => Some(word.to_ascii_lowercase()),
+            Self::QuotedName(name) => Some(name.clone()),
+            Self::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
+            _ => None,
+        }
+    }
+
+    /// Returns how this token changes the depth of brackets.
+    pub(super) fn nesting(&self) -> i64 {
+        match self {
+            Self::Symbol(b'(' | b'[') => 1,
+            Self::Symbol(b')' | b']') => -1,
+            _ => 0,
+        }
+    }
+
+    /// Returns the memory that it uses, in bytes.
+    pub(super) fn size(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Word(text) | Self::QuotedName(text) => text.len(),
+                Self::Text(bytes) | Self::Escaped(bytes) | Self::Bytes(bytes) => bytes.len(),
+                Self::Symbol(_) => 0,
+            }
+    }
+}
+
+pub(super) struct Scanner<R> {
+    input: R,
+    pub(super) charset: Charset,
+    /// Whether `standard_conforming_strings` is off.
+    pub(super) backslash_escapes: bool,
+    /// Dumps whose opening comment has been read, but not their closing comment.
+    pub(super) open_dumps: u64,
+}
+
+impl<R: BufRead> Scanner<R> {
+    pub(super) fn new(input: R) -> Self {
+        Self {
+            input,
+            charset: Charset::Raw,
+            backslash_escapes: false,
+            open_dumps: 0,
+        }
+    }
+
+    /// Returns the next token, or `None` at the end.
+    pub(super) fn token(&mut self) -> Result<Option<Token>, String> {
+        let Some(first) = self.after_space()? else {
+            return Ok(None);
+        };
+        let charset = self.charset;
+        Ok(Some(match (first.to_ascii_lowercase(), self.peek()?) {
+            (b'\'', _) => Token::Text(charset.decode(self.quoted(self.backslash_escapes)?)?),
+            (prefix @ (b'e' | b'b' | b'x'), Some(b'\'')) => {
+                self.take()?;
+                let text = self.quoted(prefix != b'x')?;
+                match prefix {
+                    b'e' => Token::Escaped(charset.decode(text)?),
+                    b'b' => Token::Bytes(text),
+                    _ => {
+                        Token::Bytes(hex(&text).ok_or("X'...' holds more than hexadecimal digits")?)
+                    }
+                }
+            }
+            (b'"', _) => {
+                let name = self.quoted_name()?;
+                Token::QuotedName(self.decode_name(name)?)
+            }
+            (b'`', _) => {
+                return Err(
+                    "MySQL dumps are not supported; export the table as CSV or JSON".to_owned(),
+                );
+            }
+            (b'$', _) => self.dollar_quoted()?,
+            (b'.', next) if !next.is_some_and(|byte| byte.is_ascii_digit()) => Token::Symbol(first),
+            _ => match self.word_from(first)? {
+                word if word.is_empty() => Token::Symbol(first),
+                word => Token::Word(word),
+            },
+        }))
+    }
+
+    /// Returns the rest of the line, undecoded.
+    pub(super) fn line(&mut self) -> Result<Option<Vec<u8>>, String> {
+        line(&mut self.input)
+    }
+
+    fn decode_name(&self, name: Vec<u8>) -> Result<String, String> {
+        Ok(String::from_utf8_lossy(&self.charset.decode(name)?).into_owned())
+    }
+
     /// A string up to its closing quote; its opening one was read.
-    pub(super) fn quoted(&mut self, escapes: bool) -> Result<Vec<u8>, String> {
+    fn quoted(&mut self, escapes: bool) -> Result<Vec<u8>, String> {
         let mut text = Vec::new();
         loop {
-            match self.take()?.ok_or("the dump ends within a string")? {
+            match self.take()?.ok_or(UNCLOSED_STRING)? {
                 b'\'' if self.peek()? == Some(b'\'') => {
                     self.take()?;
                     text.push(b'\'');
@@ -22,6 +140,13 @@ impl<R: BufRead> Statements<R> {
                 b'\'' => return Ok(text),
                 b'\\' if escapes => {
                     let escaped = self.escape()?;
+                    // The string is decoded afterwards, which would garble a Unicode escape. In
+                    // Shift JIS and Big5 a backslash may also be the second byte of a character.
+                    let splits_character = matches!(self.charset, Charset::Other(encoding) if !encoding.is_single_byte())
+                        && text.last().is_some_and(|byte: &u8| !byte.is_ascii());
+                    if splits_character || escaped.len() > 1 && self.charset != Charset::Raw {
+                        return Err("an escape is ambiguous in the dump's encoding; name it with --encoding".to_owned());
+                    }
                     text.extend(escaped);
                 }
                 byte => text.push(byte),
@@ -32,8 +157,8 @@ impl<R: BufRead> Statements<R> {
         }
     }
 
-    pub(super) fn escape(&mut self) -> Result<Vec<u8>, String> {
-        let byte = self.take()?.ok_or("the dump ends within a string")?;
+    fn escape(&mut self) -> Result<Vec<u8>, String> {
+        let byte = self.take()?.ok_or(UNCLOSED_STRING)?;
         Ok(match byte {
             b'n' => vec![b'\n'],
             b't' => vec![b'\t'],
@@ -58,7 +183,7 @@ impl<R: BufRead> Statements<R> {
     }
 
     /// `\uXXXX` or `\UXXXXXXXX`, of which the letter was read; two halves of a pair make one character.
-    pub(super) fn unicode(&mut self, len: usize) -> Result<Vec<u8>, String> {
+    fn unicode(&mut self, len: usize) -> Result<Vec<u8>, String> {
         let mut code = self.code_point(len)?;
         if (0xD800..0xDC00).contains(&code) {
             if self.take()? != Some(b'\\') || self.take()? != Some(b'u') {
@@ -74,7 +199,7 @@ impl<R: BufRead> Statements<R> {
         Ok(character.to_string().into_bytes())
     }
 
-    pub(super) fn code_point(&mut self, len: usize) -> Result<u32, String> {
+    fn code_point(&mut self, len: usize) -> Result<u32, String> {
         let mut code = 0;
         for _ in 0..len {
             let digit = self.take()?.and_then(|b| char::from(b).to_digit(16));
@@ -84,12 +209,7 @@ impl<R: BufRead> Statements<R> {
     }
 
     /// A number of at most `len` digits, the first of which may have been read; `None` without any.
-    pub(super) fn digits(
-        &mut self,
-        first: Option<u8>,
-        radix: u32,
-        len: usize,
-    ) -> Result<Option<u32>, String> {
+    fn digits(&mut self, first: Option<u8>, radix: u32, len: usize) -> Result<Option<u32>, String> {
         let digit = |byte: u8| char::from(byte).to_digit(radix);
         let mut number = first.and_then(digit);
         let mut read = usize::from(number.is_some());
@@ -103,27 +223,14 @@ impl<R: BufRead> Statements<R> {
         Ok(number)
     }
 
-    /// A name, of which only the last part counts: `public.kv`, `"kv"`.
-    pub(super) fn name(&mut self) -> Result<String, String> {
-        loop {
-            let first = self.after_space()?.ok_or("the dump ends within a name")?;
-            let part = if first == b'"' {
-                String::from_utf8_lossy(&self.quoted_name()?).into_owned()
-            } else {
-                self.word_from(first)?
-            };
-            if self.peek()? != Some(b'.') {
-                return Ok(part);
-            }
-            self.take()?;
-        }
-    }
-
     /// A name up to its closing quote; its opening one was read.
-    pub(super) fn quoted_name(&mut self) -> Result<Vec<u8>, String> {
+    fn quoted_name(&mut self) -> Result<Vec<u8>, String> {
         let mut name = Vec::new();
         loop {
-            match self.take()?.ok_or("the dump ends within a name")? {
+            match self
+                .take()?
+                .ok_or("the dump ends within a name: it is truncated")?
+            {
                 b'"' if self.peek()? == Some(b'"') => {
                     self.take()?;
                     name.push(b'"');
@@ -137,29 +244,18 @@ impl<R: BufRead> Statements<R> {
         }
     }
 
-    pub(super) fn expect(&mut self, word: &str) -> Result<(), String> {
-        let first = self
-            .after_space()?
-            .ok_or("the dump ends within a statement")?;
-        let found = self.word_from(first)?;
-        if found.eq_ignore_ascii_case(word) {
-            Ok(())
-        } else {
-            Err(format!("`{found}` where {word} was expected"))
-        }
-    }
-
     /// A word that begins with this byte; empty when it is none.
-    pub(super) fn word_from(&mut self, first: u8) -> Result<String, String> {
+    fn word_from(&mut self, first: u8) -> Result<String, String> {
         let part = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b >= 128;
         let mut word = Vec::new();
         if part(first) || matches!(first, b'.' | b'-' | b'+') {
             word.push(first);
-            let number = !first.is_ascii_alphabetic() && first < 128;
+            let number = !first.is_ascii_alphabetic() && first != b'_' && first < 128;
             while let Some(next) = self.peek()? {
                 let after_exponent = matches!(word.last(), Some(b'e' | b'E'));
                 // A dot belongs to a number, and parts names; a sign is its exponent's.
                 let belongs = part(next)
+                    || next == b'$'
                     || number && next == b'.'
                     || number && after_exponent && matches!(next, b'-' | b'+');
                 if !belongs {
@@ -172,74 +268,65 @@ impl<R: BufRead> Statements<R> {
                 self.take()?;
             }
         }
-        Ok(String::from_utf8_lossy(&word).into_owned())
+        self.decode_name(word)
     }
 
-    pub(super) fn skip_statement(&mut self) -> Result<(), String> {
-        // An element that is a semicolon is one outside of everything that is quoted.
-        while self.element()?.is_some_and(|byte| byte != b';') {}
-        Ok(())
-    }
-
-    /// Passes over a word, a string, a quoted name or one other byte, and answers what it began with; `None`
-    /// at the end of the dump.
-    pub(super) fn element(&mut self) -> Result<Option<u8>, String> {
-        let first = self.after_space()?;
-        if let Some(first) = first {
-            self.element_from(first)?;
-        }
-        Ok(first)
-    }
-
-    pub(super) fn element_from(&mut self, first: u8) -> Result<(), String> {
-        match first {
-            b'\'' => drop(self.quoted(false)?),
-            b'"' => drop(self.quoted_name()?),
-            b'e' | b'E' | b'b' | b'B' if self.peek()? == Some(b'\'') => {
-                self.take()?;
-                self.quoted(true)?;
-            }
-            b'$' => self.skip_dollars()?,
-            _ => drop(self.word_from(first)?),
-        }
-        Ok(())
-    }
-
-    /// `$tag$…$tag$`, of which the first `$` was read; or that alone, as in `$1`.
-    pub(super) fn skip_dollars(&mut self) -> Result<(), String> {
+    /// Reads `$tag$...$tag$` after its first `$`, or a parameter such as `$1`.
+    fn dollar_quoted(&mut self) -> Result<Token, String> {
         let mut tag = vec![b'$'];
         while let Some(byte) = self.peek()? {
             let belongs = byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 128;
             if !belongs && byte != b'$' || tag.len() > NAME_BYTES_MAX {
-                return Ok(());
+                return Ok(Token::Symbol(b'$'));
             }
             tag.extend(self.take()?);
             if byte == b'$' {
                 break;
             }
         }
-        let mut last = VecDeque::with_capacity(tag.len());
-        while !last.iter().eq(tag.iter()) {
-            if last.len() == tag.len() {
-                last.pop_front();
+        let mut text = Vec::new();
+        while !text.ends_with(&tag) {
+            text.push(
+                self.take()?
+                    .ok_or("the dump ends within $$: it is truncated")?,
+            );
+            if text.len() > PIECE_BYTES_MAX {
+                return Err(format!("a string is longer than {PIECE_BYTES_MAX} bytes"));
             }
-            let byte = self.take()?.ok_or("the dump ends within $$")?;
-            last.push_back(byte);
+        }
+        text.truncate(text.len() - tag.len());
+        Ok(Token::Text(self.charset.decode(text)?))
+    }
+
+    /// Tracks the comments with which `pg_dump` and `pg_dumpall` start and end their output.
+    fn comment(&mut self) -> Result<(), String> {
+        match self.line()?.unwrap_or_default().trim_ascii_end() {
+            b"- PostgreSQL database dump" | b"- PostgreSQL database cluster dump" => {
+                self.open_dumps += 1
+            }
+            b"- PostgreSQL database dump complete"
+            | b"- PostgreSQL database cluster dump complete" => {
+                self.open_dumps = self.open_dumps.saturating_sub(1);
+            }
+            _ => {}
         }
         Ok(())
     }
 
     /// The next byte that is neither space nor in a comment.
-    pub(super) fn after_space(&mut self) -> Result<Option<u8>, String> {
+    fn after_space(&mut self) -> Result<Option<u8>, String> {
         loop {
             match self.take()? {
                 Some(byte) if byte.is_ascii_whitespace() => {}
                 Some(b'-') if self.peek()? == Some(b'-') => {
-                    line(&mut self.input)?;
+                    self.comment()?;
                 }
                 Some(b'/') if self.peek()? == Some(b'*') => {
                     self.take()?;
-                    while !(self.take()?.ok_or("the dump ends within a comment")? == b'*'
+                    while !(self
+                        .take()?
+                        .ok_or("the dump ends within a comment: it is truncated")?
+                        == b'*'
                         && self.peek()? == Some(b'/'))
                     {}
                     self.take()?;
@@ -249,12 +336,12 @@ impl<R: BufRead> Statements<R> {
         }
     }
 
-    pub(super) fn peek(&mut self) -> Result<Option<u8>, String> {
+    fn peek(&mut self) -> Result<Option<u8>, String> {
         let filled = self.input.fill_buf().map_err(|error| error.to_string())?;
         Ok(filled.first().copied())
     }
 
-    pub(super) fn take(&mut self) -> Result<Option<u8>, String> {
+    fn take(&mut self) -> Result<Option<u8>, String> {
         let byte = self.peek()?;
         if byte.is_some() {
             self.input.consume(1);

@@ -2,13 +2,13 @@
 
 use proptest::prelude::*;
 
-use super::Statements;
 use crate::samples::{columns, pairs};
+use crate::{Format, Reader};
 
 fn all(text: &str) -> Result<Vec<(String, String)>, String> {
-    let mut statements = Statements::new(text.as_bytes(), columns());
+    let mut reader = Reader::new(text.as_bytes(), Format::Sql, &columns()).expect("a reader");
     let mut found = Vec::new();
-    while let Some(record) = statements.next_record()? {
+    while let Some(record) = reader.next_record().map_err(|error| error.to_string())? {
         found.push(record.texts());
     }
     Ok(found)

@@ -28,6 +28,8 @@ const SHOWN_MAX: usize = 80;
 /// Variables that begin with `TORC_` and are no settings of a node: the command line's and the build's own.
 const FOREIGN_VARIABLES: &[&str] = &[
     "TORC_ADMIN_URL",
+    "TORC_BACKUP_IDENTITY",
+    "TORC_BACKUP_RECIPIENT",
     "TORC_BIN",
     "TORC_CACHE_DIR",
     "TORC_CONFIG",

@@ -206,7 +206,7 @@ pub(super) fn bucket_name(call: &Call<'_>) -> Result<String, Refused> {
 }
 
 /// The view, for resources that take no parameters and answer JSON.
-fn plain(call: &Call<'_>) -> Result<std::sync::Arc<View>, Refused> {
+pub(super) fn plain(call: &Call<'_>) -> Result<std::sync::Arc<View>, Refused> {
     no_parameters(call)?;
     json_is_accepted(call)?;
     call.view()

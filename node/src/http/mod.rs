@@ -8,6 +8,7 @@
 //! Not here: TLS, tokens.
 
 mod admin;
+mod backup;
 mod batch;
 mod body;
 mod compat;

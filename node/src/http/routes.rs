@@ -10,7 +10,7 @@ use super::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Writ
 use super::route::Subject::{Handler, Key, Prefix};
 use super::route::{IntoReply, Route, routes};
 use super::{
-    admin, batch, compat, console, health, keys, lifecycle, list, operate, storage, writes,
+    admin, backup, batch, compat, console, health, keys, lifecycle, list, operate, storage, writes,
 };
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
@@ -39,6 +39,7 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Administer => admin::verify(call).await;
         Admin, Monitor => admin::agreement(call);
         Admin, Administer => admin::repair(call);
+        Admin, Administer => backup::report(call, body).await;
         Admin, Monitor => storage::usage(call).await;
         Admin, Monitor => storage::compaction(call);
         Admin, Administer => storage::compact(call);

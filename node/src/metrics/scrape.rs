@@ -32,6 +32,7 @@ pub struct Scrape {
     pub(crate) state: State,
     pub(crate) agreement: Agreement,
     pub(crate) floors: FloorStatus,
+    pub(crate) backups: BTreeMap<u32, u64>,
     pub(crate) ready: bool,
     pub(crate) node: NodeId,
     /// Measured round trip of each peer that is connected.
@@ -563,6 +564,7 @@ impl Collector for Scrape {
         self.hints(&mut out)?;
         self.agreement(&mut out)?;
         self.floors(&mut out)?;
+        self.backups(&mut out)?;
         self.membership(&mut out)?;
         self.store(&mut out)?;
         self.side(&mut out)?;

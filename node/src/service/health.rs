@@ -123,6 +123,7 @@ impl Scrape {
             state: handle.state(),
             agreement: handle.agreement(),
             floors: handle.floors(),
+            backups: handle.backups().snapshot(),
             ready: handle.ready().is_ok(),
             node: handle.node(),
             rtt: peers

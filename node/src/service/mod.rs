@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub mod config_update;
+mod backups;
 mod health;
 pub(crate) mod keys;
 pub(crate) mod plans;
@@ -16,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
 use torc_ring::NodeId;
 
+use self::backups::BackupTimes;
 use self::plans::Plans;
 use crate::config::Settings;
 use crate::metrics::Metrics;
@@ -28,6 +30,7 @@ pub struct Handle(Arc<Services>);
 
 #[derive(Debug)]
 struct Services {
+    backups: BackupTimes,
     runtime: RuntimeHandle,
     side: OnceLock<Side>,
     plans: Plans,
@@ -43,6 +46,7 @@ impl Handle {
         shards: Vec<mpsc::Sender<Submission>>,
     ) -> Self {
         Self(Arc::new(Services {
+            backups: BackupTimes::load(&settings.data),
             runtime: RuntimeHandle::new(settings, metrics, node, shards),
             side: OnceLock::new(),
             plans: Plans::default(),
@@ -53,6 +57,10 @@ impl Handle {
     #[must_use]
     pub fn runtime(&self) -> RuntimeHandle {
         self.0.runtime.clone()
+    }
+
+    pub(crate) fn backups(&self) -> &BackupTimes {
+        &self.0.backups
     }
 
     /// Hands in the side services; only the first call counts, and none before it finds any.

@@ -1,5 +1,7 @@
 //! Imports into a store that fails at chosen moments.
 
+mod formats;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Mutex;

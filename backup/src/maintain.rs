@@ -1,0 +1,240 @@
+//! Listing, verifying and pruning backups. None of it needs a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroUsize;
+
+use serde::Serialize;
+
+use crate::manifest::{Manifest, Segment, origin};
+use crate::pace::now_ms;
+use crate::repository::State;
+use crate::{Error, Identities, Progress, Repository, Summary};
+
+/// Time without progress after which `prune` gives up an interrupted backup.
+const ABANDONED_AFTER_MS: u64 = 24 * 3_600 * 1_000;
+
+/// The backups in a destination.
+#[derive(Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Report {
+    /// Complete backups in which no damage was found, oldest first.
+    pub backups: Vec<Summary>,
+    /// Ids of backups that are running or were interrupted.
+    pub incomplete: Vec<String>,
+    /// For each damaged backup, what is wrong with which files.
+    pub damaged: BTreeMap<String, Vec<String>>,
+}
+
+/// What [`prune`] removed.
+#[derive(Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Pruned {
+    /// Ids of the removed backups.
+    pub removed: Vec<String>,
+    /// Ids of the retained backups.
+    pub kept: Vec<String>,
+    /// Size of the removed segments.
+    pub freed_bytes: u64,
+}
+
+impl Report {
+    async fn load(&mut self, repository: &Repository, id: &str) -> Result<Option<Manifest>, Error> {
+        match repository.load(State::Complete, id).await {
+            Err(error @ Error::Damaged { .. }) => {
+                self.damaged.insert(id.to_owned(), vec![error.to_string()]);
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
+    }
+}
+
+/// Lists backups from their manifests.
+///
+/// # Errors
+/// When the destination cannot be read.
+pub async fn list(repository: &Repository) -> Result<Report, Error> {
+    let listing = repository.list().await?;
+    let mut report = Report {
+        incomplete: listing.partial,
+        ..Report::default()
+    };
+    report
+        .incomplete
+        .retain(|id| !listing.complete.contains(id));
+    for id in &listing.complete {
+        let manifest = report.load(repository, id).await?;
+        report
+            .backups
+            .extend(manifest.as_ref().map(Manifest::summary));
+    }
+    Ok(report)
+}
+
+/// Reads every file of one backup, or of all. Encrypted files are only checksummed, unless
+/// `identities` has a key.
+///
+/// # Errors
+/// When the destination cannot be read or holds no backup. Damage is part of the report.
+pub async fn verify(
+    repository: &Repository,
+    backup: Option<&str>,
+    identities: &Identities,
+    progress: &mut dyn FnMut(Progress<'_>),
+) -> Result<Report, Error> {
+    let listing = repository.list().await?;
+    let mut report = Report::default();
+    let mut ids = &listing.complete[..];
+    if let Some(wanted) = backup {
+        ids = std::slice::from_ref(listing.find(wanted)?);
+    } else if let Err(error) = listing.check_newest_manifest() {
+        report.damaged.insert(
+            listing.newest_id().unwrap_or_default().to_owned(),
+            vec![error.to_string()],
+        );
+    } else if ids.is_empty() {
+        return Err(repository.no_backups());
+    }
+    let mut verifier = Verifier::new(repository, identities);
+    for id in ids {
+        let Some(manifest) = report.load(repository, id).await? else {
+            continue;
+        };
+        let problems = verifier.check(&manifest, progress).await?;
+        if problems.is_empty() {
+            report.backups.push(manifest.summary());
+        } else {
+            report.damaged.insert(id.clone(), problems);
+        }
+    }
+    Ok(report)
+}
+
+/// Reads each segment once, however many backups share it.
+pub(crate) struct Verifier<'a> {
+    repository: &'a Repository,
+    identities: &'a Identities,
+    problems: BTreeMap<String, Vec<String>>,
+}
+
+impl<'a> Verifier<'a> {
+    pub(crate) fn new(repository: &'a Repository, identities: &'a Identities) -> Self {
+        Self {
+            repository,
+            identities,
+            problems: BTreeMap::new(),
+        }
+    }
+
+    /// Returns a message for each damaged file of a backup.
+    pub(crate) async fn check(
+        &mut self,
+        manifest: &Manifest,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<Vec<String>, Error> {
+        let step = format!("verifying {}", manifest.id);
+        let total = manifest.summary().keys.max(1);
+        let (mut keys, mut found) = (0, Vec::new());
+        for segment in manifest.segments() {
+            let path = &segment.data.path;
+            if !self.problems.contains_key(path) {
+                let problems = self.check_segment(segment).await?;
+                self.problems.insert(path.clone(), problems);
+            }
+            found.extend_from_slice(&self.problems[path]);
+            keys += segment.keys;
+            progress(Progress {
+                step: &step,
+                keys,
+                fraction: Some(keys as f64 / total as f64),
+            });
+        }
+        Ok(found)
+    }
+
+    async fn check_segment(&self, segment: &Segment) -> Result<Vec<String>, Error> {
+        let (data, index) = tokio::join!(
+            self.repository.read(&segment.data),
+            self.repository.read(&segment.index)
+        );
+        let data_error = match data {
+            Ok(data) if self.identities.can_open(segment) => {
+                self.identities.open(segment, data).err()
+            }
+            other => other.err(),
+        };
+        let errors = data_error.into_iter().chain(index.err());
+        errors
+            .map(|error| match error {
+                Error::Damaged { .. } => Ok(error.to_string()),
+                other => Err(other),
+            })
+            .collect()
+    }
+}
+
+/// Keeps the newest `keep` backups of each selection of buckets, and every file that they or a
+/// running backup need. Removes the rest, manifests first, so it can be interrupted at any point.
+///
+/// # Errors
+/// When a manifest is unreadable or a retained backup lacks a file; nothing is removed then.
+pub async fn prune(repository: &Repository, keep: NonZeroUsize) -> Result<Pruned, Error> {
+    let listing = repository.list().await?;
+    listing.check_newest_manifest()?;
+    let mut needed = BTreeSet::new();
+    let (mut running, mut abandoned) = (Vec::new(), Vec::new());
+    for id in &listing.partial {
+        let manifest = repository.load(State::Partial, id).await?;
+        if listing.complete.contains(id)
+            || now_ms().saturating_sub(manifest.written_ms) > ABANDONED_AFTER_MS
+        {
+            abandoned.push(id);
+        } else {
+            running.push(id.as_str());
+            needed.extend(
+                manifest
+                    .segments()
+                    .flat_map(Segment::files)
+                    .map(|file| file.path.clone()),
+            );
+        }
+    }
+    let mut pruned = Pruned::default();
+    let mut counts: BTreeMap<Vec<String>, usize> = BTreeMap::new();
+    for id in listing.complete.iter().rev() {
+        let manifest = repository.load(State::Complete, id).await?;
+        let count = counts.entry(manifest.selection.clone()).or_default();
+        *count += 1;
+        if *count > keep.get() {
+            pruned.removed.insert(0, id.clone());
+            continue;
+        }
+        for file in manifest.segments().flat_map(Segment::files) {
+            listing.check(file)?;
+            needed.insert(file.path.clone());
+        }
+        pruned.kept.insert(0, id.clone());
+    }
+    for id in &pruned.removed {
+        repository.delete(&State::Complete.path(id)).await?;
+    }
+    let origins: BTreeSet<&str> = listing
+        .files
+        .keys()
+        .map(|path| origin(path))
+        .filter(|id| !running.contains(id))
+        .collect();
+    for id in &origins {
+        repository.remove_temporary_files(id);
+    }
+    for (path, bytes) in &listing.files {
+        if origins.contains(origin(path)) && !needed.contains(path) {
+            repository.delete(path).await?;
+            pruned.freed_bytes += bytes;
+        }
+    }
+    for id in abandoned {
+        repository.delete(&State::Partial.path(id)).await?;
+    }
+    Ok(pruned)
+}

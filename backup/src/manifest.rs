@@ -1,0 +1,244 @@
+//! The manifest: what one backup consists of.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::Error;
+use crate::records::RECORDS_MAX;
+use crate::settings::Settings;
+
+const FORMAT: u32 = 1;
+/// Maximum size of a segment's records: a full segment, plus the largest record that a node holds.
+pub(crate) const RAW_BYTES_MAX: u64 = 96 << 20;
+
+#[derive(Serialize, Deserialize)]
+struct Envelope<'a> {
+    format: u32,
+    blake3: String,
+    #[serde(borrow)]
+    backup: &'a RawValue,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) id: String,
+    pub(crate) cluster: String,
+    pub(crate) started_ms: u64,
+    /// When the manifest was written.
+    pub(crate) written_ms: u64,
+    /// Whether it reuses nothing of a completed backup.
+    pub(crate) full: bool,
+    /// The buckets that were asked for; empty for all.
+    pub(crate) selection: Vec<String>,
+    pub(crate) recipients: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+    pub(crate) buckets: Vec<Bucket>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Bucket {
+    pub(crate) name: String,
+    pub(crate) id: u32,
+    pub(crate) settings: Settings,
+    pub(crate) highest_revision: u64,
+    pub(crate) segments: Vec<Segment>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Segment {
+    pub(crate) data: File,
+    pub(crate) index: File,
+    pub(crate) encrypted: bool,
+    pub(crate) raw_bytes: u64,
+    /// Records in the files.
+    pub(crate) records: u64,
+    /// Records that belong to this backup. The keys of the others were changed or deleted.
+    pub(crate) keys: u64,
+    /// Which ones, unless all: a bitmap, in zstd and base64.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) included: Option<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct File {
+    pub(crate) path: String,
+    pub(crate) bytes: u64,
+    pub(crate) blake3: String,
+}
+
+/// One bit for each record of a segment, least significant first.
+pub(crate) struct Bitmap(Vec<u8>);
+
+impl Bitmap {
+    pub(crate) fn new(records: u64) -> Self {
+        Self(vec![0; records.div_ceil(8) as usize])
+    }
+
+    pub(crate) fn set(&mut self, ordinal: usize) {
+        self.0[ordinal / 8] |= 1 << (ordinal % 8);
+    }
+
+    pub(crate) fn get(&self, ordinal: usize) -> bool {
+        self.0[ordinal / 8] & (1 << (ordinal % 8)) != 0
+    }
+}
+
+impl Segment {
+    /// Returns the id of the backup that wrote it.
+    pub(crate) fn origin(&self) -> &str {
+        origin(&self.data.path)
+    }
+
+    pub(crate) fn files(&self) -> [&File; 2] {
+        [&self.data, &self.index]
+    }
+
+    /// Returns the included records, or `None` if the bitmap is malformed.
+    pub(crate) fn included(&self) -> Option<Bitmap> {
+        let len = self.records.div_ceil(8) as usize;
+        let bits = match &self.included {
+            None => vec![0xff; len],
+            Some(text) => zstd::bulk::decompress(&STANDARD.decode(text).ok()?, len).ok()?,
+        };
+        (bits.len() == len).then_some(Bitmap(bits))
+    }
+
+    pub(crate) fn include(&mut self, bitmap: &Bitmap) -> Result<(), Error> {
+        self.keys = bitmap
+            .0
+            .iter()
+            .map(|byte| u64::from(byte.count_ones()))
+            .sum();
+        self.included = None;
+        if self.keys < self.records {
+            let bits = zstd::bulk::compress(&bitmap.0, 0)
+                .map_err(|error| Error::io("compress a bitmap", error))?;
+            self.included = Some(STANDARD.encode(bits));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the backup id in the path of a segment file.
+pub(crate) fn origin(path: &str) -> &str {
+    path.split('/').nth(1).unwrap_or_default()
+}
+
+impl Bucket {
+    pub(crate) fn keys(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.keys).sum()
+    }
+}
+
+/// Describes a backup.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Summary {
+    /// Its id, which starts with its sequence number.
+    pub id: String,
+    /// When it started, in RFC 3339.
+    pub started: String,
+    /// Whether it shares files with an earlier backup.
+    pub incremental: bool,
+    /// Whether its keys and values are encrypted.
+    pub encrypted: bool,
+    /// Number of keys in each bucket.
+    pub buckets: BTreeMap<String, u64>,
+    /// Number of keys.
+    pub keys: u64,
+    /// Size of all the segments that it needs.
+    pub bytes: u64,
+    /// Keys that it wrote itself.
+    pub new_keys: u64,
+    /// Size of the segments that it wrote itself.
+    pub new_bytes: u64,
+    /// Problems that did not stop it.
+    pub warnings: Vec<String>,
+}
+
+impl Manifest {
+    pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
+        self.buckets.iter().flat_map(|bucket| &bucket.segments)
+    }
+
+    pub(crate) fn summary(&self) -> Summary {
+        let own = || {
+            self.segments()
+                .filter(|segment| segment.origin() == self.id)
+        };
+        let size = |segment: &Segment| segment.data.bytes + segment.index.bytes;
+        Summary {
+            id: self.id.clone(),
+            started: rfc3339(self.started_ms),
+            incremental: !self.full,
+            encrypted: !self.recipients.is_empty(),
+            buckets: self
+                .buckets
+                .iter()
+                .map(|bucket| (bucket.name.clone(), bucket.keys()))
+                .collect(),
+            keys: self.buckets.iter().map(Bucket::keys).sum(),
+            bytes: self.segments().map(size).sum(),
+            new_keys: own().map(|segment| segment.keys).sum(),
+            new_bytes: own().map(size).sum(),
+            warnings: self.warnings.clone(),
+        }
+    }
+
+    pub(crate) fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        let backup = serde_json::value::to_raw_value(self)?;
+        serde_json::to_vec(&Envelope {
+            format: FORMAT,
+            blake3: checksum(backup.get().as_bytes()),
+            backup: &backup,
+        })
+    }
+
+    /// Parses and validates a manifest. The error completes a sentence that starts with the file's name.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let corrupt = |error| format!("is corrupt: {error}");
+        let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(corrupt)?;
+        if envelope.format != FORMAT {
+            return Err(format!(
+                "has backup format {}, but this torc reads format {FORMAT}; use a newer torc",
+                envelope.format
+            ));
+        }
+        if envelope.blake3 != checksum(envelope.backup.get().as_bytes()) {
+            return Err(CHECKSUM_MISMATCH.to_owned());
+        }
+        let manifest: Self = serde_json::from_str(envelope.backup.get()).map_err(corrupt)?;
+        let is_oversized = |segment: &Segment| {
+            segment.raw_bytes > RAW_BYTES_MAX
+                || segment.records > RECORDS_MAX as u64
+                || segment.keys > segment.records
+                || segment
+                    .files()
+                    .iter()
+                    .any(|file| file.bytes > RAW_BYTES_MAX + (1 << 20))
+        };
+        if manifest.segments().any(is_oversized) {
+            return Err("describes a segment that exceeds the limits of the format".to_owned());
+        }
+        Ok(manifest)
+    }
+}
+
+pub(crate) const CHECKSUM_MISMATCH: &str = "is corrupt: its checksum does not match";
+
+pub(crate) fn checksum(bytes: &[u8]) -> String {
+    blake3::hash(bytes).to_hex().to_string()
+}
+
+pub(crate) fn rfc3339(unix_ms: u64) -> String {
+    const END_OF_9999_MS: u64 = 253_402_300_799_000;
+    humantime::format_rfc3339_seconds(
+        UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999_MS)),
+    )
+    .to_string()
+}

@@ -1,0 +1,379 @@
+//! The destination of backups: a directory or a prefix in an S3 bucket.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _};
+
+use crate::Error;
+use crate::manifest::{CHECKSUM_MISMATCH, File, Manifest, checksum, origin, rfc3339};
+
+const MANIFEST_BYTES_MAX: u64 = 1 << 30;
+
+/// A place that holds backups. Cheap to clone.
+#[derive(Clone)]
+pub struct Repository {
+    store: Arc<dyn ObjectStore>,
+    pub(crate) name: String,
+    directory: Option<PathBuf>,
+}
+
+/// Whether a manifest belongs to a finished backup, or to one that is running or was interrupted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum State {
+    Partial,
+    Complete,
+}
+
+impl State {
+    fn directory(self) -> &'static str {
+        match self {
+            Self::Partial => "partial",
+            Self::Complete => "manifests",
+        }
+    }
+
+    pub(crate) fn path(self, id: &str) -> String {
+        format!("{}/{id}.json", self.directory())
+    }
+}
+
+/// The files of a repository. Files that torc did not name are left out.
+pub(crate) struct Listing {
+    /// Size of each segment file.
+    pub(crate) files: BTreeMap<String, u64>,
+    /// Backup ids, oldest first.
+    pub(crate) partial: Vec<String>,
+    pub(crate) complete: Vec<String>,
+}
+
+impl Repository {
+    /// Opens a directory or `s3://bucket/prefix`. S3 is configured by `AWS_*` environment variables.
+    ///
+    /// # Errors
+    /// When the directory does not exist, or the S3 settings are incomplete.
+    pub fn open(destination: &str) -> Result<Self, Error> {
+        let failed = |error: std::io::Error| Error::io(format!("open {destination}"), error);
+        let directory = directory(destination)?;
+        let store: Arc<dyn ObjectStore> = if let Some(directory) = &directory {
+            std::fs::read_dir(directory).map_err(failed)?;
+            let store = LocalFileSystem::new_with_prefix(directory)
+                .map_err(|error| failed(error.into()))?;
+            Arc::new(store.with_fsync(true).with_automatic_cleanup(true))
+        } else {
+            let location = destination.trim_start_matches("s3://");
+            let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+            let prefix = Path::parse(prefix).ok().filter(|_| !bucket.is_empty());
+            let prefix = prefix.ok_or_else(|| invalid_destination(destination))?;
+            // Fails only if a provider is installed already.
+            let _ = rustls::crypto::ring::default_provider().install_default();
+            let builder = configure_s3(AmazonS3Builder::from_env())?.with_bucket_name(bucket);
+            Arc::new(PrefixStore::new(
+                builder.build().map_err(|error| failed(error.into()))?,
+                prefix,
+            ))
+        };
+        Ok(Self {
+            store,
+            name: destination.to_owned(),
+            directory,
+        })
+    }
+
+    /// Like [`Repository::open`], but creates a missing directory, readable only by its owner.
+    ///
+    /// # Errors
+    /// When it cannot be created or opened.
+    pub fn create(destination: &str) -> Result<Self, Error> {
+        if let Some(directory) = directory(destination)? {
+            let created = std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(directory);
+            created.map_err(|error| Error::io(format!("create {destination}"), error))?;
+        }
+        Self::open(destination)
+    }
+
+    /// Lists in the reverse of the order in which a backup publishes, so that every segment seen
+    /// has its partial or complete manifest seen too.
+    pub(crate) async fn list(&self) -> Result<Listing, Error> {
+        let mut files = self.sizes("data").await?;
+        files.retain(|path, _| sequence(origin(path)).is_some());
+        let partial = self.ids(State::Partial).await?;
+        let complete = self.ids(State::Complete).await?;
+        Ok(Listing {
+            files,
+            partial,
+            complete,
+        })
+    }
+
+    async fn sizes(&self, directory: &str) -> Result<BTreeMap<String, u64>, Error> {
+        let listed = self
+            .store
+            .list(Some(&directory.into()))
+            .map_ok(|file| (file.location.to_string(), file.size));
+        listed
+            .try_collect()
+            .await
+            .map_err(|error| self.error("list", directory, error))
+    }
+
+    async fn ids(&self, state: State) -> Result<Vec<String>, Error> {
+        let files = self.sizes(state.directory()).await?;
+        let ids = files
+            .keys()
+            .filter_map(|path| origin(path).strip_suffix(".json"));
+        Ok(ids
+            .filter(|id| sequence(id).is_some())
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// Writes a file atomically and durably.
+    pub(crate) async fn write(&self, path: String, content: Vec<u8>) -> Result<File, Error> {
+        let file = File {
+            bytes: content.len() as u64,
+            blake3: checksum(&content),
+            path,
+        };
+        match self
+            .store
+            .put(&file.path.as_str().into(), content.into())
+            .await
+        {
+            Ok(_) => Ok(file),
+            Err(error) => Err(self.error("write", &file.path, error)),
+        }
+    }
+
+    /// Reads a file and verifies its checksum.
+    pub(crate) async fn read(&self, file: &File) -> Result<Bytes, Error> {
+        let content = self.get(&file.path, file.bytes).await?;
+        if checksum(&content) != file.blake3 {
+            return Err(Error::damaged(&file.path, CHECKSUM_MISMATCH));
+        }
+        Ok(content)
+    }
+
+    async fn get(&self, path: &str, bytes_max: u64) -> Result<Bytes, Error> {
+        match self.store.get(&path.into()).await {
+            Ok(found) if found.meta.size > bytes_max => Err(Error::damaged(
+                path,
+                format!("is corrupt: it is longer than {bytes_max} bytes"),
+            )),
+            Ok(found) => found
+                .bytes()
+                .await
+                .map_err(|error| self.error("read", path, error)),
+            Err(object_store::Error::NotFound { .. }) => Err(Error::damaged(path, "is missing")),
+            Err(error) => Err(self.error("read", path, error)),
+        }
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), Error> {
+        match self.store.delete(&path.into()).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.error("delete", path, error)),
+        }
+    }
+
+    /// Removes the temporary files of a killed backup from a directory; `object_store` hides them.
+    pub(crate) fn remove_temporary_files(&self, id: &str) {
+        let directory = self
+            .directory
+            .as_ref()
+            .map(|root| root.join("data").join(id));
+        for file in directory
+            .iter()
+            .flat_map(std::fs::read_dir)
+            .flatten()
+            .flatten()
+        {
+            if file.file_name().to_string_lossy().contains('#') {
+                // A leftover only wastes space, and the next prune tries again.
+                let _ = std::fs::remove_file(file.path());
+            }
+        }
+    }
+
+    pub(crate) async fn load(&self, state: State, id: &str) -> Result<Manifest, Error> {
+        let path = state.path(id);
+        let content = self.get(&path, MANIFEST_BYTES_MAX).await?;
+        Manifest::decode(&content).map_err(|reason| Error::damaged(&path, reason))
+    }
+
+    pub(crate) async fn save(&self, state: State, manifest: &Manifest) -> Result<(), Error> {
+        let content = manifest
+            .encode()
+            .map_err(|error| Error::io("encode the manifest", error))?;
+        self.write(state.path(&manifest.id), content)
+            .await
+            .map(drop)
+    }
+
+    pub(crate) fn no_backups(&self) -> Error {
+        Error::Refused(format!(
+            "{} holds no complete backup: it has no manifest",
+            self.name
+        ))
+    }
+
+    fn error(&self, action: &str, path: &str, error: object_store::Error) -> Error {
+        Error::io(format!("{action} {path} in {}", self.name), error)
+    }
+}
+
+impl Listing {
+    pub(crate) fn newest_id(&self) -> Option<&str> {
+        let manifests = self
+            .partial
+            .iter()
+            .chain(&self.complete)
+            .map(String::as_str);
+        manifests
+            .chain(self.files.keys().map(|path| origin(path)))
+            .max()
+    }
+
+    /// Returns an id that sorts after all others, whatever the clock says. The random part keeps
+    /// concurrent backups apart.
+    pub(crate) fn next_id(&self, now_ms: u64) -> String {
+        let number = self.newest_id().and_then(sequence).unwrap_or(0) + 1;
+        let time = rfc3339(now_ms).replace(['-', ':'], "");
+        format!("{number:08}-{time}-{:06x}", rand::random::<u32>() >> 8)
+    }
+
+    /// Finds a complete backup by its id or sequence number.
+    pub(crate) fn find(&self, wanted: &str) -> Result<&String, Error> {
+        let found = self
+            .complete
+            .iter()
+            .rfind(|id| *id == wanted || sequence(id) == wanted.parse().ok());
+        found.ok_or_else(|| {
+            Error::Refused(format!(
+                "there is no backup `{wanted}`; see `torc backup list`"
+            ))
+        })
+    }
+
+    /// Fails if the newest segments have no manifest, so that an older backup does not pass for the newest.
+    pub(crate) fn check_newest_manifest(&self) -> Result<(), Error> {
+        match self.newest_id() {
+            Some(id)
+                if !self
+                    .partial
+                    .iter()
+                    .chain(&self.complete)
+                    .any(|known| known == id) =>
+            {
+                Err(Error::damaged(&State::Complete.path(id), "is missing"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the file is there with the right size.
+    pub(crate) fn check(&self, file: &File) -> Result<(), Error> {
+        match self.files.get(&file.path) {
+            Some(&bytes) if bytes == file.bytes => Ok(()),
+            Some(_) => Err(Error::damaged(&file.path, "is corrupt: its size is wrong")),
+            None => Err(Error::damaged(&file.path, "is missing")),
+        }
+    }
+}
+
+/// Returns the sequence number of a backup id, or `None` for any other name.
+fn sequence(id: &str) -> Option<u64> {
+    let has_shape = id.split('-').map(str::len).eq([8, 16, 6]) && id.contains("Z-");
+    id.get(..8).filter(|_| has_shape)?.parse().ok()
+}
+
+/// Returns the directory that a destination names, or `None` for S3.
+fn directory(destination: &str) -> Result<Option<PathBuf>, Error> {
+    match destination.split_once("://") {
+        Some(("s3", _)) => Ok(None),
+        Some(("file", path)) => Ok(Some(path.into())),
+        None if !destination.is_empty() && !destination.starts_with("s3:") => {
+            Ok(Some(destination.into()))
+        }
+        _ => Err(invalid_destination(destination)),
+    }
+}
+
+fn invalid_destination(destination: &str) -> Error {
+    Error::Usage(format!(
+        "`{destination}` is neither a directory nor s3://BUCKET/PREFIX"
+    ))
+}
+
+/// Requires a named source of credentials. Without one, `object_store` would query the instance
+/// metadata service, and a forgotten variable would end in an obscure timeout.
+fn configure_s3(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder, Error> {
+    let sources: [&[S3Key]; 5] = [
+        &[S3Key::AccessKeyId, S3Key::SecretAccessKey],
+        &[S3Key::WebIdentityTokenFile, S3Key::RoleArn],
+        &[S3Key::ContainerCredentialsRelativeUri],
+        &[
+            S3Key::ContainerCredentialsFullUri,
+            S3Key::ContainerAuthorizationTokenFile,
+        ],
+        &[S3Key::MetadataEndpoint],
+    ];
+    if !sources.iter().any(|keys| {
+        keys.iter()
+            .all(|key| builder.get_config_value(key).is_some())
+    }) {
+        return Err(Error::Usage(
+            "no S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_METADATA_ENDPOINT to use an instance role".to_owned(),
+        ));
+    }
+    let endpoint = builder
+        .get_config_value(&S3Key::S3Endpoint)
+        .or_else(|| builder.get_config_value(&S3Key::Endpoint));
+    match endpoint {
+        Some(url) if url.starts_with("http://") => builder = builder.with_allow_http(true),
+        Some(url) if !url.starts_with("https://") => {
+            return Err(Error::Usage(format!(
+                "the S3 endpoint `{url}` must start with https:// or http://"
+            )));
+        }
+        _ => {}
+    }
+    // The default of 30 s is too short for a segment on a slow link.
+    if std::env::var_os("AWS_TIMEOUT").is_none() {
+        builder = builder.with_config(S3Key::Client(ClientConfigKey::Timeout), "5m");
+    }
+    Ok(builder)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn s3_settings_need_complete_credentials() {
+        let builder = AmazonS3Builder::new().with_access_key_id("id");
+        assert!(matches!(
+            configure_s3(builder.clone()),
+            Err(Error::Usage(_))
+        ));
+        assert!(configure_s3(builder.with_secret_access_key("secret")).is_ok());
+    }
+
+    #[test]
+    fn a_mistyped_url_is_not_taken_for_a_directory() {
+        for destination in ["", "s3:/bucket", "gs://bucket"] {
+            assert!(directory(destination).is_err(), "{destination}");
+        }
+    }
+}

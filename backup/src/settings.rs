@@ -1,0 +1,60 @@
+//! The settings of a bucket, as `GET /buckets` shows them.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use torc_client::{Admin, Quorum};
+use torc_ring::{BucketId, Token};
+
+use crate::Error;
+
+/// Untyped, so that a backup carries settings that this crate does not know.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Settings(pub(crate) Map<String, Value>);
+
+impl Settings {
+    pub(crate) async fn of_all_buckets(admin: &Admin) -> Result<Vec<Self>, Error> {
+        Ok(admin.buckets_json().await?.into_iter().map(Self).collect())
+    }
+
+    pub(crate) fn text(&self, name: &str) -> &str {
+        self.0.get(name).and_then(Value::as_str).unwrap_or_default()
+    }
+
+    pub(crate) fn number(&self, name: &str) -> u64 {
+        self.0.get(name).and_then(Value::as_u64).unwrap_or(0)
+    }
+
+    /// Whether a setting is present and neither `null` nor `false`.
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        !matches!(
+            self.0.get(name),
+            None | Some(Value::Null | Value::Bool(false))
+        )
+    }
+
+    /// Returns the number of replicas that `r` or `w` stands for.
+    pub(crate) fn replicas(&self, name: &str) -> usize {
+        self.text(name)
+            .parse()
+            .unwrap_or(Quorum::Quorum)
+            .required(self.number("n") as usize)
+    }
+
+    pub(crate) fn majority(&self) -> usize {
+        Quorum::Quorum.required(self.number("n") as usize)
+    }
+
+    /// Returns the smallest read quorum that overlaps both a majority and the bucket's `w`.
+    pub(crate) fn overlapping_read(&self) -> Quorum {
+        match self.number("n") as usize + 1 - self.replicas("w") {
+            replicas if replicas > self.majority() => Quorum::Count(replicas as u8),
+            _ => Quorum::Quorum,
+        }
+    }
+
+    /// Returns the function by which the bucket's keys are ordered.
+    pub(crate) fn tokens(&self, seed: u64) -> impl Fn(&[u8]) -> u64 + use<> {
+        let id = BucketId(self.number("id") as u32);
+        move |key| Token::of(seed, id, key).0
+    }
+}

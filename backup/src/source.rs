@@ -1,0 +1,180 @@
+//! Reads a bucket: lists its keys and fetches their values, with retries.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, stream};
+use torc_client::bulk::{Fetched, PageRequest};
+use torc_client::{Cause, Client, Error as ClientError, Page, Quorum};
+
+use crate::Error;
+use crate::pace::{Backoff, Pacer, Task, concurrency, key_error};
+
+const PAGE_KEYS: usize = 10_000;
+/// Failures of one request after which a read of more than a majority settles for a majority.
+const FAILURES_BEFORE_FALLBACK: u32 = 4;
+
+/// A listed key.
+pub(crate) struct Listed {
+    pub(crate) key: Bytes,
+    pub(crate) etag: String,
+    size: u64,
+}
+
+pub(crate) struct Source {
+    pub(crate) client: Client,
+    pub(crate) bucket: String,
+    /// The prefix, the order and the read quorum.
+    pub(crate) request: PageRequest,
+    /// Whether the listed ETag identifies the state that a quorum read returns.
+    pub(crate) is_lww: bool,
+    /// Whether a majority is acceptable when `request.r` cannot be reached.
+    pub(crate) may_fall_back: bool,
+    pub(crate) fell_back: AtomicBool,
+}
+
+/// The pages of a listing. The next page is requested while the caller works on the current one.
+pub(crate) struct Pages {
+    source: Arc<Source>,
+    next: Option<Task<Result<Page, Error>>>,
+}
+
+impl Pages {
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<Listed>>, Error> {
+        let Some(task) = self.next.take() else {
+            return Ok(None);
+        };
+        let page = task.await?;
+        self.next = page
+            .cursor
+            .map(|cursor| Task::spawn(Arc::clone(&self.source).list(Some(cursor))));
+        let keys = page.keys.into_iter().map(|listed| {
+            let key = listed
+                .key()
+                .bytes()
+                .ok_or_else(|| Error::Refused("a listed key is not valid base64".to_owned()))?;
+            Ok(Listed {
+                key,
+                etag: listed.etag,
+                size: listed.size,
+            })
+        });
+        keys.collect::<Result<_, _>>().map(Some)
+    }
+}
+
+impl Source {
+    pub(crate) fn new(client: &Client, bucket: &str, conflict: &str) -> Self {
+        let mut request = PageRequest::default();
+        request.limit = Some(PAGE_KEYS);
+        Self {
+            client: client.clone(),
+            bucket: bucket.to_owned(),
+            request,
+            is_lww: conflict == "lww",
+            may_fall_back: false,
+            fell_back: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn pages(self: &Arc<Self>) -> Pages {
+        Pages {
+            source: Arc::clone(self),
+            next: Some(Task::spawn(Arc::clone(self).list(None))),
+        }
+    }
+
+    /// Fetches keys in concurrent batches and yields them in order, without those deleted meanwhile.
+    pub(crate) fn values<'a>(
+        self: &'a Arc<Self>,
+        keys: Vec<Listed>,
+        pacer: &'a mut Pacer,
+    ) -> impl Stream<Item = Result<Vec<Fetched>, Error>> + Unpin + 'a {
+        let batches = pacer.batches(keys, |listed| listed.size + listed.key.len() as u64);
+        let in_flight = concurrency(&batches);
+        let tasks = stream::iter(batches).map(move |batch| {
+            Task::after(
+                pacer.delay(batch.bytes, Instant::now()),
+                Arc::clone(self).fetch(batch.items),
+            )
+        });
+        tasks.buffered(in_flight)
+    }
+
+    fn quorum(&self, backoff: &Backoff) -> Option<Quorum> {
+        if self.may_fall_back && backoff.failures >= FAILURES_BEFORE_FALLBACK {
+            self.fell_back.store(true, Ordering::Relaxed);
+        }
+        if self.fell_back.load(Ordering::Relaxed) {
+            Some(Quorum::Quorum)
+        } else {
+            self.request.r
+        }
+    }
+
+    async fn list(self: Arc<Self>, cursor: Option<String>) -> Result<Page, Error> {
+        let mut request = self.request.clone();
+        request.cursor = cursor;
+        let mut backoff = Backoff::new();
+        loop {
+            request.r = self.quorum(&backoff);
+            match self.client.list_page(&self.bucket, &request).await {
+                Ok(page) => return Ok(page),
+                Err(error) => backoff.retry(error).await?,
+            }
+        }
+    }
+
+    async fn fetch(self: Arc<Self>, listed: Vec<Listed>) -> Result<Vec<Fetched>, Error> {
+        let mut fetched: Vec<Option<Fetched>> = vec![None; listed.len()];
+        let mut backoff = Backoff::new();
+        let mut limit = listed.len();
+        // The listing has established each key's ETag at quorum, so one replica that has it is enough.
+        let mut from_one_replica = self.is_lww;
+        loop {
+            let pending: Vec<usize> = (0..listed.len())
+                .filter(|&at| fetched[at].is_none())
+                .take(limit)
+                .collect();
+            if pending.is_empty() {
+                return Ok(fetched
+                    .into_iter()
+                    .flatten()
+                    .filter(|read| !read.entry.values.is_empty())
+                    .collect());
+            }
+            let keys: Vec<Bytes> = pending.iter().map(|&at| listed[at].key.clone()).collect();
+            let r = if from_one_replica {
+                Some(Quorum::One)
+            } else {
+                self.quorum(&backoff)
+            };
+            let mut failure = None;
+            match self.client.read_entries(&self.bucket, &keys, r).await {
+                Ok(replies) => {
+                    for (at, reply) in pending.into_iter().zip(replies) {
+                        match reply {
+                            Ok(read) if from_one_replica && read.etag != listed[at].etag => {}
+                            Ok(read) => fetched[at] = Some(read),
+                            Err(problem) => failure = Some(key_error(&listed[at].key, problem)),
+                        }
+                    }
+                }
+                // Values have grown since they were listed.
+                Err(ClientError::Unknown {
+                    cause: Cause::TooLarge { .. },
+                    ..
+                }) if keys.len() > 1 => {
+                    limit = keys.len().div_ceil(8);
+                }
+                Err(error) => failure = Some(error),
+            }
+            from_one_replica = false;
+            if let Some(error) = failure {
+                backoff.retry(error).await?;
+            }
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The format, incremental reuse and pruning, without a cluster.
+
+#[allow(unreachable_pub)]
+#[path = "../../fuzz/src/edits.rs"]
+mod edits;
+#[allow(unreachable_pub)]
+#[path = "../../fuzz/src/backup.rs"]
+mod fuzz;
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use tempfile::TempDir;
+use torc_client::bulk::{Entry, Expiry, Fetched};
+
+use crate::base::{Base, fingerprint};
+use crate::manifest::{Bucket, Manifest, Segment};
+use crate::pace::now_ms;
+use crate::repository::State;
+use crate::writer::SegmentWriter;
+use crate::{Identities, Recipients, Repository, prune, records};
+
+const RECORD: &[u8] = include_bytes!("../../fuzz/seeds/backup_records/siblings");
+
+/// Version of each one-byte key.
+type Model = BTreeMap<u8, u8>;
+
+fn repository() -> (TempDir, Repository) {
+    let directory = TempDir::new().unwrap();
+    let repository = Repository::open(directory.path().to_str().unwrap()).unwrap();
+    (directory, repository)
+}
+
+/// Backs a model up in small pages and segments. Neighbouring keys share a token.
+async fn back_up(repository: &Repository, model: &Model, previous: &[Segment]) -> Manifest {
+    let id = repository.list().await.unwrap().next_id(0);
+    let mut base = Base::new(previous);
+    let mut writer = SegmentWriter::new(repository, &Recipients::default(), &id, 1);
+    let print = |&key: &u8| fingerprint(u64::from(key / 2) << 56, &[key], &model[&key].to_string());
+    for page in model.keys().copied().collect::<Vec<_>>().chunks(61) {
+        let mut page = page.to_vec();
+        base.remove_stored(repository, &mut page, print)
+            .await
+            .unwrap();
+        for key in page {
+            let mut read = Fetched::default();
+            read.entry = Entry::new(vec![key], vec![model[&key]]);
+            writer.push(&read, print(&key)).await.unwrap();
+        }
+        writer.flush(0).await.unwrap();
+    }
+    let mut segments = base.into_segments().unwrap();
+    segments.extend(writer.take_uploaded().await.unwrap());
+    let buckets = vec![Bucket {
+        segments,
+        ..Bucket::default()
+    }];
+    Manifest {
+        id,
+        buckets,
+        ..Manifest::default()
+    }
+}
+
+async fn contents(repository: &Repository, manifest: &Manifest) -> Model {
+    let mut model = Model::new();
+    for segment in manifest.segments() {
+        let data = repository.read(&segment.data).await.unwrap();
+        for entry in Identities::default().open(segment, data).unwrap() {
+            assert_eq!(model.insert(entry.key[0], entry.values[0].bytes[0]), None);
+        }
+    }
+    model
+}
+
+#[tokio::test]
+async fn a_long_pruned_series_holds_each_state_exactly_and_stays_small() {
+    let (_directory, repository) = repository();
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut model: Model = (0..=255).map(|key| (key, 0)).collect();
+    let (mut previous, mut written) = (Vec::new(), 0);
+    for round in 1..=30 {
+        for _ in 0..6 {
+            model.insert(rng.random(), round);
+            model.remove(&rng.random());
+        }
+        let manifest = back_up(&repository, &model, &previous).await;
+        repository.save(State::Complete, &manifest).await.unwrap();
+        prune(&repository, NonZeroUsize::MIN).await.unwrap();
+        let manifest = repository
+            .load(State::Complete, &manifest.id)
+            .await
+            .unwrap();
+        assert_eq!(
+            contents(&repository, &manifest).await,
+            model,
+            "round {round}"
+        );
+        written += manifest.summary().new_keys;
+        previous = manifest.segments().cloned().collect();
+        assert_eq!(
+            repository.list().await.unwrap().files.len(),
+            2 * previous.len()
+        );
+    }
+    assert!(written < 1_000, "{written} records for 436 versions");
+}
+
+#[tokio::test]
+async fn prune_spares_a_running_backup_and_removes_an_abandoned_one() {
+    let (_directory, repository) = repository();
+    let mut running = back_up(&repository, &Model::from([(1, 1)]), &[]).await;
+    // Its segment is uploaded, but not in its manifest yet.
+    running.buckets.clear();
+    for (written_ms, files) in [(now_ms(), 2), (0, 0)] {
+        running.written_ms = written_ms;
+        repository.save(State::Partial, &running).await.unwrap();
+        prune(&repository, NonZeroUsize::MIN).await.unwrap();
+        assert_eq!(repository.list().await.unwrap().files.len(), files);
+    }
+}
+
+#[tokio::test]
+async fn a_manifest_with_any_flipped_bit_or_an_oversized_segment_is_refused() {
+    let (_directory, repository) = repository();
+    let mut manifest = back_up(&repository, &Model::from([(1, 1)]), &[]).await;
+    let intact = manifest.encode().unwrap();
+    assert!(Manifest::decode(&intact).is_ok());
+    for bit in 0..intact.len() * 8 {
+        let mut flipped = intact.clone();
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        assert!(Manifest::decode(&flipped).is_err(), "bit {bit}");
+    }
+    manifest.buckets[0].segments[0].raw_bytes = 1 << 40;
+    assert!(Manifest::decode(&manifest.encode().unwrap()).is_err());
+}
+
+#[test]
+fn a_record_of_format_1_keeps_decoding() {
+    let (entry, revision) = records::decode(&mut Bytes::from_static(RECORD)).unwrap();
+    assert_eq!(
+        (&entry.key[..], revision, entry.has_tombstone),
+        (&b"cart"[..], 7, true)
+    );
+    let values: Vec<_> = entry
+        .values
+        .iter()
+        .map(|value| (&value.bytes[..], &value.content_type[..], value.expiry))
+        .collect();
+    assert_eq!(
+        values,
+        [
+            (&b"tea"[..], "text/plain", Expiry::At(9)),
+            (&b""[..], "", Expiry::Never)
+        ]
+    );
+}
+
+mod aside {
+    #[test]
+    fn any_bytes_are_records_or_refused() {
+        super::edits::feed(&[super::RECORD.to_vec()], super::fuzz::backup_records);
+    }
+}

@@ -1,0 +1,397 @@
+//! Bulk reads and writes of keys with all their metadata, for backup, restore, import and export.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::json;
+use torc_ring::Quorum;
+
+use crate::batch::BATCH_OPERATIONS_MAX;
+use crate::call::Repeat;
+use crate::client::{Client, found};
+use crate::error::Error;
+use crate::list::Page;
+use crate::options::millis;
+use crate::problem::Problem;
+use crate::text::{Text, encode};
+use crate::transport::Call;
+
+/// Request size above which lines go into another batch. Nodes accept at least 16 MiB.
+const REQUEST_BYTES: usize = 4 << 20;
+
+/// The state of a key, independent of the cluster that stores it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Entry {
+    /// The key.
+    pub key: Bytes,
+    /// One value, several concurrent values in a `siblings` bucket, or none if the key is absent.
+    pub values: Vec<EntryValue>,
+    /// Whether a concurrent delete is among the siblings.
+    pub has_tombstone: bool,
+}
+
+/// A value with its metadata.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EntryValue {
+    /// The value.
+    pub bytes: Bytes,
+    /// The content type; empty for none.
+    pub content_type: String,
+    /// When the value expires. Reads return [`Expiry::Never`] or [`Expiry::At`].
+    pub expiry: Expiry,
+}
+
+/// When a value expires.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Expiry {
+    /// After the bucket's TTL, if it has one.
+    #[default]
+    BucketDefault,
+    /// Never, whatever the bucket's TTL.
+    Never,
+    /// At this time, in milliseconds since 1970.
+    At(u64),
+    /// This long after the write.
+    After(Duration),
+}
+
+/// An entry as read from a cluster.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Fetched {
+    /// The state of the key.
+    pub entry: Entry,
+    /// Its entity tag without quotes; empty if the key is absent.
+    pub etag: String,
+    /// Its revision, in a `linearizable` bucket.
+    pub revision: Option<u64>,
+    /// Its causal context, in a `siblings` bucket.
+    pub context: Option<String>,
+}
+
+/// Identifies a bucket beyond its name, which can be reused.
+#[derive(Clone, Debug, Deserialize)]
+#[non_exhaustive]
+pub struct BucketIdentity {
+    /// The id of its cluster.
+    #[serde(default)]
+    pub cluster: String,
+    /// Its name.
+    pub name: String,
+    /// Its id within the cluster.
+    pub id: u32,
+    /// Its conflict mode.
+    pub conflict: String,
+}
+
+/// A request for a page of keys.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PageRequest {
+    /// Only keys with this prefix.
+    pub prefix: String,
+    /// The cursor of the previous page.
+    pub cursor: Option<String>,
+    /// Maximum number of keys, up to 10,000.
+    pub limit: Option<usize>,
+    /// Replicas to read; the bucket's default otherwise.
+    pub r: Option<Quorum>,
+    /// Ask for token order even if the bucket sorts its keys.
+    pub token_order: bool,
+}
+
+impl Entry {
+    /// Creates an entry of one value without metadata.
+    pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        let value = EntryValue {
+            bytes: value.into(),
+            ..EntryValue::default()
+        };
+        Self {
+            key: key.into(),
+            values: vec![value],
+            has_tombstone: false,
+        }
+    }
+
+    /// Returns the bytes of the key and all values.
+    pub fn size(&self) -> usize {
+        let values = self.values.iter().map(|value| value.bytes.len());
+        self.key.len() + values.sum::<usize>()
+    }
+
+    /// Whether only a `siblings` bucket can hold this entry.
+    pub fn has_siblings(&self) -> bool {
+        self.values.len() > 1 || self.has_tombstone
+    }
+
+    /// Returns one batch line for each sibling. The first replaces what `context` covers; the others
+    /// carry no context and so become its siblings.
+    fn write_lines(&self, mut context: Option<&str>, w: &str) -> Vec<String> {
+        let key = Text::base64(&self.key).text;
+        let mut line = |op: &str, options: &str, value: &str| {
+            let context = context.take().map(|text| member("context", text));
+            let context = context.unwrap_or_default();
+            format!(
+                r#"{{"op":"{op}","encoding":"base64","key":"{key}"{w}{context}{options}{value}}}"#
+            )
+        };
+        let mut lines = Vec::with_capacity(self.values.len());
+        if self.has_tombstone || self.values.is_empty() {
+            lines.push(line("delete", "", ""));
+        }
+        for value in &self.values {
+            let mut options = match value.expiry {
+                Expiry::BucketDefault => String::new(),
+                Expiry::Never => member("expires_ms", 0),
+                Expiry::At(at) => member("expires_ms", at.max(1)),
+                Expiry::After(ttl) => member("ttl", millis(ttl)),
+            };
+            if !value.content_type.is_empty() {
+                options.push_str(&member("content_type", &value.content_type));
+            }
+            // Base64 needs no JSON escaping.
+            let value = format!(r#","value":"{}""#, Text::base64(&value.bytes).text);
+            lines.push(line("put", &options, &value));
+        }
+        lines
+    }
+}
+
+fn member(name: &str, value: impl serde::Serialize) -> String {
+    format!(r#","{name}":{}"#, json!(value))
+}
+
+/// A line of a batch response, or one sibling in it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Line {
+    status: u16,
+    value: Option<String>,
+    encoding: Option<String>,
+    content_type: Option<String>,
+    expires_ms: Option<u64>,
+    etag: String,
+    revision: Option<u64>,
+    context: Option<String>,
+    siblings: Vec<Line>,
+    deleted: bool,
+    error: Option<Box<Problem>>,
+}
+
+impl Line {
+    fn into_problem(self) -> Box<Problem> {
+        let mut problem = self.error.unwrap_or_default();
+        problem.status = self.status;
+        problem
+    }
+
+    fn take_value(&mut self) -> Result<EntryValue, Box<Problem>> {
+        let text = self.value.take();
+        let bytes = text.and_then(|text| Text::from_json(text, self.encoding.as_deref()).bytes());
+        Ok(EntryValue {
+            bytes: bytes.ok_or_else(|| problem(502, "the response has no valid value"))?,
+            content_type: self.content_type.take().unwrap_or_default(),
+            expiry: self.expires_ms.map_or(Expiry::Never, Expiry::At),
+        })
+    }
+
+    fn into_fetched(mut self, key: Bytes) -> Result<Fetched, Box<Problem>> {
+        let mut entry = Entry {
+            key,
+            ..Entry::default()
+        };
+        match (self.status, &self.error) {
+            (200, _) => entry.values = vec![self.take_value()?],
+            (300, _) => {
+                for sibling in &mut self.siblings {
+                    if sibling.deleted {
+                        entry.has_tombstone = true;
+                    } else {
+                        entry.values.push(sibling.take_value()?);
+                    }
+                }
+            }
+            // A bucket that was deleted meanwhile is also a 404.
+            (404, Some(problem)) if problem.kind.ends_with("no-such-key") => {}
+            _ => return Err(self.into_problem()),
+        }
+        Ok(Fetched {
+            entry,
+            etag: self.etag,
+            revision: self.revision,
+            context: self.context,
+        })
+    }
+}
+
+#[allow(clippy::unnecessary_box_returns)] // keeps the results of a batch small
+fn problem(status: u16, detail: &str) -> Box<Problem> {
+    Box::new(Problem {
+        status,
+        detail: detail.to_owned(),
+        ..Problem::default()
+    })
+}
+
+impl Client {
+    /// Looks a bucket up on the data listener. Returns `None` if there is no such bucket.
+    ///
+    /// # Errors
+    /// When no node responds.
+    pub async fn bucket_identity(&self, name: &str) -> Result<Option<BucketIdentity>, Error> {
+        #[derive(Deserialize)]
+        struct Ring {
+            cluster: String,
+            buckets: Vec<BucketIdentity>,
+        }
+        let operation = self.operation(Call::get("/ring".to_owned()), Repeat::Freely);
+        let Ring { cluster, buckets } =
+            found(self.run(&operation, None).await?)?.json("the ring")?;
+        let bucket = buckets.into_iter().find(|bucket| bucket.name == name);
+        Ok(bucket.map(|bucket| BucketIdentity { cluster, ..bucket }))
+    }
+
+    /// Lists one page of keys. The request is never hedged, since a large page is slow on any node.
+    ///
+    /// # Errors
+    /// When no node responds, or the request is refused.
+    pub async fn list_page(&self, bucket: &str, request: &PageRequest) -> Result<Page, Error> {
+        let call = Call::get(format!("/kv/{}", encode(bucket.as_bytes())));
+        let mut operation = self.operation(call, Repeat::Freely);
+        operation.hedge_after = None;
+        let query = &mut operation.query;
+        query.push_some(
+            "prefix",
+            Some(&request.prefix).filter(|prefix| !prefix.is_empty()),
+        );
+        query.push_some("cursor", request.cursor.as_ref());
+        query.push_some("limit", request.limit);
+        query.push_some("r", request.r);
+        query.push_some("order", request.token_order.then_some("token"));
+        found(self.run(&operation, None).await?)?.json("a list of keys")
+    }
+
+    /// Reads keys with their metadata. Returns a result for each key, in order.
+    ///
+    /// # Errors
+    /// When a request fails as a whole.
+    pub async fn read_entries(
+        &self,
+        bucket: &str,
+        keys: &[Bytes],
+        r: Option<Quorum>,
+    ) -> Result<Vec<Result<Fetched, Box<Problem>>>, Error> {
+        let r = r.map(|r| member("r", r.to_string())).unwrap_or_default();
+        let line = |key: &Bytes| {
+            let key = Text::base64(key).text;
+            format!(r#"{{"op":"get","encoding":"base64","key":"{key}"{r}}}"#)
+        };
+        let lines: Vec<String> = keys.iter().map(line).collect();
+        let replies = self.send_lines(bucket, &lines).await?.into_iter().zip(keys);
+        Ok(replies
+            .map(|(line, key)| line.into_fetched(key.clone()))
+            .collect())
+    }
+
+    /// Replaces the state of each key, which must all differ. Returns a result for each entry, in
+    /// order. Writing an entry again after a failure is safe, unless others write to its key.
+    ///
+    /// `keeps_siblings` must say whether this is a `siblings` bucket; there each key is read first.
+    ///
+    /// # Errors
+    /// When a request fails as a whole. Some entries may have been written.
+    pub async fn write_entries(
+        &self,
+        bucket: &str,
+        entries: &[Entry],
+        keeps_siblings: bool,
+        w: Option<Quorum>,
+    ) -> Result<Vec<Result<(), Box<Problem>>>, Error> {
+        let w = w.map(|w| member("w", w.to_string())).unwrap_or_default();
+        let mut current = Vec::new().into_iter();
+        if keeps_siblings {
+            let keys: Vec<Bytes> = entries.iter().map(|entry| entry.key.clone()).collect();
+            let read = self.read_entries(bucket, &keys, Some(Quorum::Quorum));
+            current = read.await?.into_iter();
+        }
+        let mut results = vec![Ok(()); entries.len()];
+        let mut lines = Vec::with_capacity(entries.len());
+        let mut entry_of_line = Vec::with_capacity(entries.len());
+        for (at, entry) in entries.iter().enumerate() {
+            match current.next() {
+                Some(Ok(read)) => lines.extend(entry.write_lines(read.context.as_deref(), &w)),
+                Some(Err(problem)) => results[at] = Err(problem),
+                None if entry.has_siblings() => {
+                    let detail = "the key has siblings, which only a `siblings` bucket can hold";
+                    results[at] = Err(problem(400, detail));
+                }
+                None => lines.extend(entry.write_lines(None, &w)),
+            }
+            entry_of_line.resize(lines.len(), at);
+        }
+        let replies = self.send_lines(bucket, &lines).await?;
+        for (line, at) in replies.into_iter().zip(entry_of_line) {
+            if !(200..300).contains(&line.status) {
+                results[at] = Err(line.into_problem());
+            }
+        }
+        Ok(results)
+    }
+
+    /// Sends any number of lines, in as many consecutive batches as they need.
+    async fn send_lines(&self, bucket: &str, mut lines: &[String]) -> Result<Vec<Line>, Error> {
+        let mut replies = Vec::with_capacity(lines.len());
+        while !lines.is_empty() {
+            let mut bytes = 0;
+            let fitting = lines.iter().take(BATCH_OPERATIONS_MAX).take_while(|line| {
+                bytes += line.len();
+                bytes <= REQUEST_BYTES
+            });
+            let (batch, rest) = lines.split_at(fitting.count().max(1));
+            replies.append(&mut self.send_batch(bucket, batch).await?);
+            lines = rest;
+        }
+        Ok(replies)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_sibling_carries_the_context() {
+        let mut entry = Entry::new("k", "a");
+        entry.values.push(EntryValue {
+            bytes: "b".into(),
+            content_type: "text/\"x\"".into(),
+            expiry: Expiry::At(7),
+        });
+        let lines = entry.write_lines(Some("seen"), "");
+        let parse = |at: usize| serde_json::from_str::<serde_json::Value>(&lines[at]).unwrap();
+        assert_eq!(parse(0)["context"], "seen");
+        let second = json!({
+            "op": "put", "encoding": "base64", "key": "aw==", "value": "Yg==",
+            "content_type": "text/\"x\"", "expires_ms": 7,
+        });
+        assert_eq!(parse(1), second);
+    }
+
+    #[test]
+    fn a_missing_bucket_is_not_an_absent_key() {
+        let read = |kind: &str| {
+            let line = json!({ "status": 404, "error": { "type": kind } });
+            Line::deserialize(line).unwrap().into_fetched("k".into())
+        };
+        assert!(
+            read("urn:torc:no-such-key")
+                .unwrap()
+                .entry
+                .values
+                .is_empty()
+        );
+        assert_eq!(read("urn:torc:no-such-bucket").unwrap_err().status, 404);
+    }
+}

@@ -1,0 +1,95 @@
+//! `torc import`, `torc export` and `torc batch`.
+
+use std::fs;
+
+use serde_json::json;
+use torc_e2e::http::Request;
+
+use super::{export, fails, ok, pipe, report, start, torc};
+
+#[test]
+fn an_export_is_imported_exactly_through_a_pipe() {
+    let cluster = start(1);
+    let records = r#"{"key":"page","value":"a\r\n\"ü\"\u0000","content_type":"text/html","ttl":"1h"}
+        {"key":"/wA=","value":"/v8=","encoding":"base64","expires_ms":4102444800123}
+        {"key":"empty","value":""}
+        {"key":"gone","value":"x","expires_ms":1000}"#;
+    assert!(pipe(torc(&cluster, "import -"), records).contains("\nEQUAL"));
+    ok(&cluster, "bucket create copy");
+    ok(&cluster, "export --file all.jsonl");
+    let exported = fs::read_to_string(cluster.folder().join("all.jsonl")).unwrap();
+    assert_eq!(exported.lines().count(), 3);
+    pipe(torc(&cluster, "import - -b copy"), &exported);
+    assert_eq!(export(&cluster, "copy"), export(&cluster, "default"));
+
+    let get = |key: &str| {
+        cluster.nodes[0]
+            .ask(&Request::get(&format!("/kv/copy/{key}")))
+            .unwrap()
+    };
+    assert_eq!(get("page").text(), "a\r\n\"ü\"\0");
+    assert_eq!(get("page").header("content-type"), Some("text/html"));
+    assert!(get("page").header("x-torc-expires").is_some());
+    assert_eq!(get("%FF%00").body, [0xfe, 0xff]);
+    assert_eq!(
+        get("%FF%00").header("x-torc-expires"),
+        Some("4102444800123")
+    );
+    assert_eq!(
+        ok(&cluster, "export --prefix em"),
+        "{\"key\":\"empty\",\"value\":\"\"}\n"
+    );
+    fails(&cluster, "export -b absent --file all.jsonl", "absent");
+    assert_eq!(
+        fs::read_to_string(cluster.folder().join("all.jsonl")).unwrap(),
+        exported
+    );
+}
+
+#[test]
+fn a_rehearsal_does_not_make_the_real_import_skip_records() {
+    let (rehearsal, real) = (start(1), start(1));
+    let file = real.folder().join("rows");
+    fs::write(&file, "key;value\nk;v\n").unwrap();
+    for cluster in [&rehearsal, &real, &real] {
+        ok(cluster, "bucket create target");
+        ok(cluster, &format!("import {} -b target", file.display()));
+        assert_eq!(ok(cluster, "get k -b target"), "v");
+        ok(cluster, "bucket delete target --yes");
+    }
+}
+
+#[test]
+fn a_dry_run_and_a_value_over_the_nodes_limit_store_nothing() {
+    let cluster = start(1);
+    let rows = format!("key,value\nsmall,1\nlarge,{}\n", "x".repeat(5 << 20));
+    fs::write(cluster.folder().join("rows"), rows).unwrap();
+    assert_eq!(report(&cluster, "import rows --dry-run")["records"], 2);
+    fails(
+        &cluster,
+        "import rows",
+        "record 2 of the export was refused with status 413",
+    );
+    assert_eq!(ok(&cluster, "ls"), "");
+}
+
+#[test]
+fn a_batch_may_be_an_array_with_numeric_quorums() {
+    let cluster = start(1);
+    let put = |key| json!({ "op": "put", "key": key, "value": "v", "w": 1 });
+    let array = format!("[\n{},\n{}\n]", put("x"), put("y"));
+    fs::write(cluster.folder().join("cut"), array.trim_end_matches(']')).unwrap();
+    fails(&cluster, "batch cut", "truncated");
+    let request =
+        Request::new("POST", "/kv/default/_batch").header("content-type", "application/x-ndjson");
+    assert_eq!(
+        cluster.nodes[0]
+            .ask(&request.body(array.clone()))
+            .unwrap()
+            .status,
+        400
+    );
+    assert_eq!(ok(&cluster, "ls"), "");
+    pipe(torc(&cluster, "batch"), &array);
+    assert_eq!(ok(&cluster, "ls").lines().count(), 2);
+}

@@ -1,0 +1,219 @@
+//! JSON records: those of `torc export`, `consul kv export`, `etcdctl get -w json`, and plain objects.
+
+mod stream;
+
+use std::io::BufRead;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::alphabet::STANDARD;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+use torc_client::bulk::{Entry, EntryValue, Expiry};
+
+pub use self::stream::JsonObjects;
+use self::stream::{Container, Object};
+use crate::read::{Columns, Warnings};
+
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &STANDARD,
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+const CONSUL_FIELDS: [&str; 9] = [
+    "key",
+    "flags",
+    "value",
+    "namespace",
+    "partition",
+    "lockindex",
+    "createindex",
+    "modifyindex",
+    "session",
+];
+/// The limits of a node.
+const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+const CONTENT_TYPE_MAX: usize = 256;
+
+pub(crate) fn next_entry(
+    objects: &mut JsonObjects<impl BufRead>,
+    columns: &Columns,
+    warnings: &mut Warnings,
+) -> Result<Option<Entry>, String> {
+    let Some(object) = objects.next_object()? else {
+        if objects.has_array && !objects.has_object {
+            return Err("the JSON array holds no records".to_owned());
+        }
+        return Ok(None);
+    };
+    let fields = Fields(object);
+    let has = |name: &str| {
+        fields
+            .0
+            .keys()
+            .any(|field| field.eq_ignore_ascii_case(name))
+    };
+    let is_consul_field =
+        |field: &String| CONSUL_FIELDS.contains(&field.to_ascii_lowercase().as_str());
+    let entry = match objects.container {
+        Container::Etcd => fields.etcd(warnings),
+        _ if has("create_revision") && has("mod_revision") && !has("encoding") => {
+            fields.etcd(warnings)
+        }
+        Container::Array if has("flags") && fields.0.keys().all(is_consul_field) => {
+            fields.consul(warnings)
+        }
+        _ => fields.plain(columns, warnings),
+    };
+    entry.map(Some)
+}
+
+/// The fields of an object that have not been used yet.
+struct Fields(Object);
+
+impl Fields {
+    fn plain(mut self, columns: &Columns, warnings: &mut Warnings) -> Result<Entry, String> {
+        let encoding = self
+            .parse::<String>("encoding")?
+            .map(|name| name.to_ascii_lowercase());
+        let is_base64 = match encoding.as_deref() {
+            Some("base64") => true,
+            None | Some("" | "text" | "utf-8" | "utf8") => false,
+            Some(other) => {
+                return Err(format!(
+                    "unknown `encoding` \"{other:.60}\"; use \"base64\" or \"text\""
+                ));
+            }
+        };
+        let mut entry = Entry {
+            key: self.required(&columns.key, is_base64)?,
+            ..Entry::default()
+        };
+        if !self.0.contains_key(&columns.value)
+            && let Some(siblings) = self.parse::<Vec<Object>>("siblings")?
+        {
+            for mut sibling in siblings.into_iter().map(Self) {
+                if sibling.parse("deleted")? == Some(true) {
+                    entry.has_tombstone = true;
+                } else {
+                    entry.values.push(sibling.value("value", is_base64)?);
+                }
+            }
+        } else if self
+            .0
+            .get(&columns.value)
+            .is_none_or(|value| value.get() != "null")
+        {
+            entry.values = vec![self.value(&columns.value, is_base64)?];
+        }
+        for name in self.0.keys().filter(|_| !entry.values.is_empty()) {
+            warnings.add(format!("the field `{name:.60}` is not imported"));
+        }
+        Ok(entry)
+    }
+
+    fn etcd(mut self, warnings: &mut Warnings) -> Result<Entry, String> {
+        if self.take("lease").is_some_and(|lease| lease.get() != "0") {
+            warnings.add("etcd leases are not imported: their keys do not expire");
+        }
+        // etcd omits an empty value.
+        let value = self.bytes("value", true)?.unwrap_or_default();
+        Ok(Entry::new(self.required("key", true)?, value))
+    }
+
+    fn consul(mut self, warnings: &mut Warnings) -> Result<Entry, String> {
+        if self.take("flags").is_some_and(|flags| flags.get() != "0") {
+            warnings.add("Consul flags are not imported");
+        }
+        let value = self.bytes("value", true).map_err(|error| {
+            format!("{error} (an array of key, flags and value is read as a Consul export)")
+        })?;
+        Ok(Entry::new(
+            self.required("key", false)?,
+            value.unwrap_or_default(),
+        ))
+    }
+
+    fn value(&mut self, name: &str, is_base64: bool) -> Result<EntryValue, String> {
+        let bytes = self.required(name, is_base64)?;
+        let content_type: String = self.parse("content_type")?.unwrap_or_default();
+        if content_type.len() > CONTENT_TYPE_MAX
+            || content_type.contains(|c: char| c.is_ascii_control() && c != '\t')
+        {
+            return Err(format!(
+                "`content_type` has control characters or is longer than {CONTENT_TYPE_MAX} bytes"
+            ));
+        }
+        let expiry = match (self.take("ttl"), self.parse("expires_ms")?) {
+            (None, None) => Expiry::BucketDefault,
+            (None, Some(0)) => Expiry::Never,
+            (None, Some(at)) => Expiry::At(at),
+            (Some(ttl), None) => Expiry::After(parse_ttl(ttl.get())?),
+            (Some(_), Some(_)) => return Err("give `ttl` or `expires_ms`, not both".to_owned()),
+        };
+        Ok(EntryValue {
+            bytes,
+            content_type,
+            expiry,
+        })
+    }
+
+    /// Removes a field, ignoring case unless it matches exactly. `null` counts as absent.
+    fn take(&mut self, name: &str) -> Option<Box<RawValue>> {
+        let value = self.0.remove(name).or_else(|| {
+            let similar = self
+                .0
+                .keys()
+                .find(|field| field.trim().eq_ignore_ascii_case(name))?
+                .clone();
+            self.0.remove(&similar)
+        });
+        value.filter(|value| value.get() != "null")
+    }
+
+    fn parse<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, String> {
+        let parsed = self.take(name).map(|raw| serde_json::from_str(raw.get()));
+        parsed
+            .transpose()
+            .map_err(|error| format!("`{name}`: {error}"))
+    }
+
+    fn required(&mut self, name: &str, is_base64: bool) -> Result<Bytes, String> {
+        self.bytes(name, is_base64)?
+            .ok_or_else(|| format!("no `{name}`"))
+    }
+
+    /// Returns the content of a string, or the JSON text of any other value.
+    fn bytes(&mut self, name: &str, is_base64: bool) -> Result<Option<Bytes>, String> {
+        let Some(raw) = self.take(name) else {
+            return Ok(None);
+        };
+        if !raw.get().starts_with('"') {
+            return Ok(Some(raw.get().to_owned().into()));
+        }
+        let text: String =
+            serde_json::from_str(raw.get()).map_err(|error| format!("`{name}`: {error}"))?;
+        drop(raw);
+        let mut bytes = text.into_bytes();
+        if is_base64 {
+            // PostgreSQL and base64(1) wrap long lines.
+            bytes.retain(|byte| !byte.is_ascii_whitespace());
+            bytes = BASE64
+                .decode(bytes)
+                .map_err(|error| format!("`{name}` is not base64: {error}"))?;
+        }
+        Ok(Some(bytes.into()))
+    }
+}
+
+fn parse_ttl(json: &str) -> Result<Duration, String> {
+    let text = json.trim_matches('"');
+    let ttl = match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(text).ok(),
+    };
+    ttl.filter(|ttl| (Duration::from_millis(1)..=TTL_MAX).contains(ttl)).ok_or_else(|| {
+        format!("`ttl` is {json:.60}; expected seconds or a time such as \"30m\", above zero and at most 100 years")
+    })
+}

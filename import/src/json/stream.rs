@@ -1,0 +1,219 @@
+//! Splits a stream of JSON into objects without loading it whole. `serde_json` validates each member.
+
+use std::collections::BTreeMap;
+use std::io::BufRead;
+
+use serde_json::value::RawValue;
+
+use crate::read::{COLUMNS_MAX, PIECE_BYTES_MAX};
+
+const TRUNCATED: &str =
+    "the JSON ends early: the file is truncated, or a quote or bracket is not closed";
+/// Members of an etcd range response besides `kvs`.
+const ETCD_MEMBERS: [&str; 3] = ["header", "count", "more"];
+
+/// Members stay unparsed, because long numbers would lose digits.
+pub(super) type Object = BTreeMap<String, Box<RawValue>>;
+
+/// What encloses an object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Container {
+    None,
+    Array,
+    /// The `kvs` array of `etcdctl get -w json`.
+    Etcd,
+}
+
+/// The objects in JSON Lines, in concatenated JSON or in JSON arrays, one at a time.
+pub struct JsonObjects<R> {
+    input: R,
+    pub(super) container: Container,
+    pub(super) has_array: bool,
+    pub(super) has_object: bool,
+    is_first_element: bool,
+    /// Bytes that the current object may still use.
+    budget: usize,
+}
+
+impl<R: BufRead> JsonObjects<R> {
+    /// Reads from the start of `input`.
+    pub fn new(input: R) -> Self {
+        Self {
+            input,
+            container: Container::None,
+            has_array: false,
+            has_object: false,
+            is_first_element: false,
+            budget: 0,
+        }
+    }
+
+    /// Returns the next object as one line of JSON, or `None` at the end.
+    ///
+    /// # Errors
+    /// Describes input that is malformed, truncated or too large.
+    pub fn next_line(&mut self) -> Result<Option<String>, String> {
+        let Some(object) = self.next_object()? else {
+            return Ok(None);
+        };
+        let text = serde_json::to_string(&object).map_err(|error| error.to_string())?;
+        Ok(Some(text.replace(['\n', '\r'], " ")))
+    }
+
+    pub(super) fn next_object(&mut self) -> Result<Option<Object>, String> {
+        loop {
+            self.budget = PIECE_BYTES_MAX;
+            if self.container == Container::None {
+                if self.peek()?.is_none() {
+                    return Ok(None);
+                }
+                if self.accept(b'[')? {
+                    self.enter(Container::Array);
+                    continue;
+                }
+            } else if self.accept(b']')? {
+                if self.container == Container::Etcd {
+                    check_complete(&self.members(false)?)?;
+                }
+                self.container = Container::None;
+                continue;
+            } else if !std::mem::take(&mut self.is_first_element) {
+                self.expect(b',')?;
+            }
+            self.expect(b'{')?;
+            let container = self.container;
+            let object = self.members(true)?;
+            let is_etcd_response = self.container != container
+                || container == Container::None
+                    && object.contains_key("header")
+                    && is_etcd(&object);
+            if !is_etcd_response {
+                self.has_object = true;
+                return Ok(Some(object));
+            }
+            check_complete(&object)?;
+        }
+    }
+
+    fn enter(&mut self, container: Container) {
+        self.container = container;
+        self.is_first_element = true;
+        self.has_array = true;
+    }
+
+    /// Reads up to the end of an object, or up to the first element of an etcd response.
+    fn members(&mut self, mut is_first: bool) -> Result<Object, String> {
+        let mut object = Object::new();
+        while !self.accept(b'}')? {
+            if !std::mem::take(&mut is_first) {
+                self.expect(b',')?;
+            }
+            let name: String = serde_json::from_str(&self.value()?)
+                .map_err(|error| format!("invalid JSON field name: {error}"))?;
+            self.expect(b':')?;
+            if name == "kvs"
+                && self.container == Container::None
+                && is_etcd(&object)
+                && self.accept(b'[')?
+            {
+                self.enter(Container::Etcd);
+                break;
+            }
+            let value = RawValue::from_string(self.value()?)
+                .map_err(|error| format!("`{name:.60}` is invalid JSON: {error} of its value"))?;
+            object.insert(name, value);
+            if object.len() > COLUMNS_MAX {
+                return Err(format!("an object has more than {COLUMNS_MAX} fields"));
+            }
+        }
+        Ok(object)
+    }
+
+    /// Returns the text up to the next `,`, `:` or closing bracket outside strings and brackets.
+    fn value(&mut self) -> Result<String, String> {
+        self.peek()?;
+        let mut text = Vec::new();
+        let (mut depth, mut in_string, mut is_escaped) = (0_usize, false, false);
+        loop {
+            let chunk = self.input.fill_buf().map_err(|error| error.to_string())?;
+            if chunk.is_empty() {
+                return Err(TRUNCATED.to_owned());
+            }
+            let mut len = 0;
+            while len < chunk.len() {
+                match chunk[len] {
+                    _ if is_escaped => is_escaped = false,
+                    b'"' => in_string = !in_string,
+                    b'\\' => is_escaped = in_string,
+                    b'\n' if in_string => {
+                        return Err("a quote is not closed on its line".to_owned());
+                    }
+                    _ if in_string => {}
+                    b',' | b':' | b'}' | b']' if depth == 0 => break,
+                    b'{' | b'[' => depth += 1,
+                    b'}' | b']' => depth -= 1,
+                    _ => {}
+                }
+                len += 1;
+            }
+            let is_complete = len < chunk.len();
+            self.budget = self.budget.checked_sub(len).ok_or_else(too_long)?;
+            text.extend_from_slice(&chunk[..len]);
+            self.input.consume(len);
+            if is_complete {
+                return String::from_utf8(text).map_err(|_| {
+                    "the JSON is not UTF-8; name its encoding with --encoding".to_owned()
+                });
+            }
+        }
+    }
+
+    /// Skips whitespace and returns the next byte without consuming it.
+    fn peek(&mut self) -> Result<Option<u8>, String> {
+        loop {
+            let chunk = self.input.fill_buf().map_err(|error| error.to_string())?;
+            let spaces = chunk.len() - chunk.trim_ascii_start().len();
+            if spaces == 0 {
+                return Ok(chunk.first().copied());
+            }
+            self.budget = self.budget.checked_sub(spaces).ok_or_else(too_long)?;
+            self.input.consume(spaces);
+        }
+    }
+
+    fn accept(&mut self, byte: u8) -> Result<bool, String> {
+        let is_next = self.peek()?.ok_or(TRUNCATED)? == byte;
+        self.input.consume(usize::from(is_next));
+        Ok(is_next)
+    }
+
+    fn expect(&mut self, byte: u8) -> Result<(), String> {
+        if self.accept(byte)? {
+            return Ok(());
+        }
+        let found = self.peek()?.unwrap_or_default().escape_ascii();
+        Err(format!(
+            "invalid JSON: expected `{}`, found `{found}`",
+            char::from(byte)
+        ))
+    }
+}
+
+fn too_long() -> String {
+    format!("a record is longer than {PIECE_BYTES_MAX} bytes")
+}
+
+fn is_etcd(object: &Object) -> bool {
+    object
+        .keys()
+        .all(|name| ETCD_MEMBERS.contains(&name.as_str()))
+}
+
+fn check_complete(response: &Object) -> Result<(), String> {
+    match response.get("more").map(|more| more.get()) {
+        Some("true") => Err(
+            "the etcd response is truncated (`more` is true); export without --limit".to_owned(),
+        ),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,215 @@
+//! Batch reads and writes of an import, with retries.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use torc_client::bulk::Entry;
+use torc_client::{BatchOp, BatchReply, Client, Error as ClientError, Problem};
+
+use crate::{Error, Import};
+
+/// Pauses between tries of a batch that the cluster does not take.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// Where records go. Implemented by [`Client`].
+pub trait Store {
+    /// Does all of the operations; answers in their order.
+    fn batch(
+        &self,
+        bucket: &str,
+        operations: &[BatchOp],
+    ) -> impl Future<Output = Result<Vec<BatchReply>, torc_client::Error>> + Send;
+
+    /// Returns the client behind this store. Without one, records with metadata are refused and
+    /// checkpoints are not bound to a cluster.
+    fn client(&self) -> Option<&Client> {
+        None
+    }
+}
+
+impl Store for Client {
+    async fn batch(
+        &self,
+        bucket: &str,
+        operations: &[BatchOp],
+    ) -> Result<Vec<BatchReply>, torc_client::Error> {
+        Self::batch(self, bucket, operations).await
+    }
+
+    fn client(&self) -> Option<&Client> {
+        Some(self)
+    }
+}
+
+type Replies<T> = Result<Vec<Result<T, Box<Problem>>>, ClientError>;
+
+/// The bucket that an import writes to.
+pub(crate) struct Target<'a, S> {
+    store: &'a S,
+    import: &'a Import,
+    /// Differs between clusters, and between a deleted bucket and its successor of the same name.
+    pub(crate) identity: String,
+    pub(crate) keeps_siblings: bool,
+}
+
+impl<'a, S: Store> Target<'a, S> {
+    /// Identifies the bucket. `key` is any key of the export.
+    pub(crate) async fn connect(
+        store: &'a S,
+        import: &'a Import,
+        key: &Bytes,
+    ) -> Result<Self, Error> {
+        let mut target = Self {
+            store,
+            import,
+            identity: String::new(),
+            keeps_siblings: false,
+        };
+        let Some(client) = store.client() else {
+            return Ok(target);
+        };
+        // The read reports a missing bucket, and waits for one that has just been created.
+        target.read(std::slice::from_ref(key), 1).await?;
+        let lookup = |_: &[usize]| async {
+            let found = client.bucket_identity(&import.bucket).await?;
+            Ok(found.into_iter().map(Ok).collect())
+        };
+        let bucket = target.retry(vec![0], 1, lookup).await?.remove(0);
+        target.identity = format!("{}/{}", bucket.cluster, bucket.id);
+        target.keeps_siblings = bucket.conflict == "siblings";
+        Ok(target)
+    }
+
+    /// Writes the last entry of each key. `first` is the number of the first record, for messages.
+    pub(crate) async fn write(&self, entries: &[Entry], first: u64) -> Result<(), Error> {
+        let all = 0..entries.len();
+        let last: HashMap<&Bytes, usize> = all.clone().map(|at| (&entries[at].key, at)).collect();
+        let pending = all.filter(|&at| last[&entries[at].key] == at).collect();
+        self.retry(pending, first, |pending| {
+            self.write_once(pick(entries, pending))
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Reads keys; an absent key has no values.
+    pub(crate) async fn read(&self, keys: &[Bytes], first: u64) -> Result<Vec<Entry>, Error> {
+        let pending = (0..keys.len()).collect();
+        self.retry(pending, first, |pending| {
+            self.read_once(pick(keys, pending))
+        })
+        .await
+    }
+
+    async fn write_once(&self, entries: Vec<Entry>) -> Replies<()> {
+        let bucket = &self.import.bucket;
+        if let Some(client) = self.store.client() {
+            return client
+                .write_entries(bucket, &entries, self.keeps_siblings, None)
+                .await;
+        }
+        let put = |entry: Entry| BatchOp::Put {
+            value: entry.values[0].bytes.clone(),
+            key: entry.key,
+        };
+        let puts: Vec<BatchOp> = entries.into_iter().map(put).collect();
+        Ok(self
+            .store
+            .batch(bucket, &puts)
+            .await?
+            .iter()
+            .map(status)
+            .collect())
+    }
+
+    async fn read_once(&self, keys: Vec<Bytes>) -> Replies<Entry> {
+        let bucket = &self.import.bucket;
+        if let Some(client) = self.store.client() {
+            let replies = client.read_entries(bucket, &keys, None).await?;
+            return Ok(replies.into_iter().map(|reply| Ok(reply?.entry)).collect());
+        }
+        let gets: Vec<BatchOp> = keys
+            .iter()
+            .cloned()
+            .map(|key| BatchOp::Get { key })
+            .collect();
+        let replies = self.store.batch(bucket, &gets).await?;
+        let entries = replies.iter().zip(keys).map(|(reply, key)| {
+            status(reply)?;
+            Ok(reply
+                .value()
+                .map(|value| Entry::new(key, value))
+                .unwrap_or_default())
+        });
+        Ok(entries.collect())
+    }
+
+    /// Repeats `attempt` for the positions that the cluster cannot serve yet. Returns their results in order.
+    async fn retry<T, F: Future<Output = Replies<T>>>(
+        &self,
+        mut pending: Vec<usize>,
+        first: u64,
+        attempt: impl Fn(&[usize]) -> F,
+    ) -> Result<Vec<T>, Error> {
+        let unavailable = |source: Option<ClientError>| Error::Unavailable {
+            record: first,
+            stored: first - 1,
+            source: source.map(Box::new),
+        };
+        let mut results = BTreeMap::new();
+        let mut pause = PAUSE_MIN;
+        let mut last_error = None;
+        let started = Instant::now();
+        loop {
+            match attempt(&pending).await {
+                Err(error) if error.is_clusters_fault() => last_error = Some(error),
+                Err(error) => return Err(unavailable(Some(error))),
+                Ok(replies) => {
+                    for (&at, reply) in pending.iter().zip(replies) {
+                        match reply {
+                            Ok(result) => drop(results.insert(at, result)),
+                            Err(problem) if matches!(problem.status, 429 | 503) => {}
+                            Err(problem) => {
+                                return Err(Error::Refused {
+                                    record: first + at as u64,
+                                    status: problem.status,
+                                    detail: problem.detail,
+                                });
+                            }
+                        }
+                    }
+                }
+            }
+            pending.retain(|at| !results.contains_key(at));
+            if pending.is_empty() {
+                return Ok(results.into_values().collect());
+            }
+            if started.elapsed() >= self.import.patience {
+                return Err(unavailable(last_error));
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+}
+
+fn pick<T: Clone>(items: &[T], positions: &[usize]) -> Vec<T> {
+    positions.iter().map(|&at| items[at].clone()).collect()
+}
+
+fn status(reply: &BatchReply) -> Result<(), Box<Problem>> {
+    if matches!(reply.status, 200..=299 | 404) {
+        return Ok(());
+    }
+    let detail = reply
+        .more
+        .get("error")
+        .and_then(|problem| problem["detail"].as_str());
+    Err(Box::new(Problem {
+        status: reply.status,
+        detail: detail.unwrap_or("no reason given").to_owned(),
+        ..Problem::default()
+    }))
+}

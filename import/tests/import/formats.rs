@@ -1,0 +1,276 @@
+//! Detection and validation of exports as tools and people write them.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use tempfile::TempDir;
+use torc_client::bulk::{Entry, Expiry};
+use torc_import::{Checked, ColumnType, Error, Options};
+
+use super::{Fake, export, go, import};
+
+const PG_DUMPS: [&[u8]; 3] = [
+    include_bytes!("../pg_dump/copy.sql"),
+    include_bytes!("../pg_dump/inserts-latin1.sql"),
+    include_bytes!("../pg_dump/escapes.sql"),
+];
+
+/// Returns the records, sorted by key, and the warnings.
+fn read_with(
+    content: &[u8],
+    table: &str,
+    set: fn(&mut Options),
+) -> Result<(Vec<Entry>, String), Error> {
+    let directory = TempDir::new().expect("a directory");
+    let mut import = import(&directory, "");
+    std::fs::write(&import.export, content).expect("write");
+    table.clone_into(&mut import.columns.table);
+    let mut options = Options::default();
+    options.detect_format = true;
+    set(&mut options);
+    let checked = Checked::new(&import, &options)?;
+    let mut reader = checked.reader()?;
+    let mut entries: Vec<Entry> =
+        std::iter::from_fn(|| reader.next_entry().expect("checked")).collect();
+    entries.sort_by(|a, b| a.key.cmp(&b.key));
+    Ok((entries, checked.contents().warnings.join("\n")))
+}
+
+#[track_caller]
+fn read(content: &[u8]) -> Vec<Entry> {
+    read_with(content, "", |_| {})
+        .unwrap_or_else(|error| panic!("{}: {error}", content.escape_ascii()))
+        .0
+}
+
+#[track_caller]
+fn refuses(content: &[u8], cause: &str) {
+    let error = read_with(content, "", |_| {}).expect_err(cause).to_string();
+    assert!(error.contains(cause), "expected `{cause}` in: {error}");
+}
+
+fn gzip(content: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(content).expect("memory");
+    encoder.finish().expect("memory")
+}
+
+#[test]
+fn every_layout_in_every_wrapping_gives_the_same_records() {
+    let expected = [Entry::new("city", "Köln"), Entry::new("none", "")];
+    for text in [
+        "key,value\ncity,Köln\nnone,\n",
+        "Copy of settings;\r\n;\r\n KEY ;\"Value\"\r\ncity;\"Köln\"\r\n;\r\n \r\nnone;\r\n",
+        "sep=|\nvalue|id|key\nKöln|1|city\n|2|none",
+        "key\tvalue\rcity\tKöln\rnone\t\r",
+        "[\n {\"Key\": \"city\",\n  \"Value\": \"Köln\"},\n {\"key\": \"none\", \"value\": \"\"}\n]\n",
+        r#"{"key":"Y2l0eQ","value":"S8O2\r\nbG4=","encoding":"base64"} {"key":"none","value":""}"#,
+        r#"[{"key":"city","flags":0,"value":"S8O2bG4="},{"key":"none","flags":0,"value":null}]"#,
+        r#"{"header":{"revision":9},"kvs":[{"key":"Y2l0eQ==","value":"S8O2bG4="},{"key":"bm9uZQ=="}],"count":2}"#,
+        "INSERT INTO settings (id, key, value, at) VALUES (1, 'city', $$Köln$$, now()), (2, 'none', ''::character varying, NULL);",
+        "CREATE TABLE t (INDEX i (key), family varchar(9), value text, key text);\nCREATE TABLE u () INHERITS (t);\nINSERT INTO t VALUES (1, 'Köln', 'city');\nCOPY u FROM stdin;\n2\t\tnone\n\\.\n",
+    ] {
+        for text in [text.to_owned(), format!("\u{feff}{text}")] {
+            let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [text.into_bytes(), little, big] {
+                assert_eq!(read(&bytes), expected);
+                assert_eq!(
+                    read(&[gzip(&bytes[..9]), gzip(&bytes[9..])].concat()),
+                    expected
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn real_pg_dump_output_is_read_as_declared() {
+    let expected = [
+        Entry::new("\\x41", &b"\0\xff\\'"[..]),
+        Entry::new("müsli", ""),
+        Entry::new("tab\tit's\nnext", "plain"),
+    ];
+    for dump in PG_DUMPS {
+        for table in [
+            "",
+            "kv_store",
+            "kvdb.kv_store",
+            "torc_fixture.kvdb.kv_store",
+        ] {
+            let found = read_with(dump, table, |_| {}).expect("a dump");
+            assert_eq!(found, (expected.to_vec(), String::new()));
+        }
+    }
+    refuses(include_bytes!("../pg_dump/custom.dump"), "custom format");
+}
+
+#[test]
+fn a_truncated_file_is_refused_wherever_it_ends() {
+    for dump in PG_DUMPS {
+        let end = dump
+            .windows(8)
+            .rposition(|word| word == b"complete")
+            .expect("a trailer");
+        for len in (40..end).step_by(13) {
+            refuses(&dump[..len], "truncated");
+        }
+    }
+    for whole in [
+        &br#"[{"key":"a","value":1},{"key":"b","value":"2"}]"#[..],
+        &gzip(b"key,value\na,1\n"),
+    ] {
+        for len in 2..whole.len() {
+            refuses(&whole[..len], "truncated");
+        }
+    }
+}
+
+#[test]
+fn refusals_name_their_cause() {
+    for (text, cause) in [
+        (" \n", "no records"),
+        ("key,value\n,\n", "no records"),
+        ("[ ]", "no records"),
+        (r#"{"header":{"revision":1}}"#, "no records"),
+        (
+            "CREATE TABLE t (key text, value text);",
+            "no records in the table public.t",
+        ),
+        ("key,value\nx,\"open\ny,2\n", "quote opened on line 2"),
+        ("key,value\nx,\"open\ny,\"2\"\n", "quote opened on line 2"),
+        ("key,value,value\nx,1,2\n", "more than one column"),
+        ("title\nkey,value\nx,1,5\n", "line 3 has 3 field"),
+        ("PK\x03\x04", "zip"),
+        (r#"{"kvs":[{"key":"eA=="}],"more":true}"#, "--limit"),
+        (r#"{"key":"x","value":"1","ttl":"soon"}"#, "`ttl`"),
+        (
+            r#"{"key":"x","value":"31","encoding":"hex"}"#,
+            "unknown `encoding`",
+        ),
+        (r#"{"key":"x","value":null}"#, "--skip-nulls"),
+        ("INSERT INTO `kv` VALUES ('x','1');", "MySQL"),
+        (
+            "INSERT INTO kv (key, value) VALUES ('x', DEFAULT);",
+            "no plain value",
+        ),
+        (
+            "INSERT INTO kv (key, value) VALUES ('x', 'a'::text || 'b');",
+            "no plain value",
+        ),
+        (
+            "INSERT INTO kv (key, value) VALUES ('x', '1') ('y', '2');",
+            "after a row",
+        ),
+        (
+            "Password:\nINSERT INTO kv (key, value) VALUES ('x', '1');",
+            "`;` is missing",
+        ),
+        (
+            "COPY kv (key, value) FROM stdin;\nx\t1\t2\n\\.\n",
+            "more values",
+        ),
+        (
+            "COPY kv (key, value) FROM stdin WITH CSV;\nx,1\n\\.\n",
+            "without options",
+        ),
+        (
+            &format!("key,value\n{},1\n", "k".repeat(1_025)),
+            "longer than 1024",
+        ),
+    ] {
+        refuses(text.as_bytes(), cause);
+    }
+}
+
+#[test]
+fn tables_of_one_name_are_never_merged() {
+    let row = |value: &str| format!("INSERT INTO kv (key, value) VALUES ('k', '{value}');\n");
+    for switch in ["SET search_path = @, pg_catalog;\n", "\\connect @\n"] {
+        let dump = ["live", "test"]
+            .map(|name| switch.replace('@', name) + &row(name))
+            .concat();
+        refuses(dump.as_bytes(), "test.");
+        assert!(read_with(dump.as_bytes(), "kv", |_| {}).is_err());
+        assert!(read_with(dump.as_bytes(), "other.kv", |_| {}).is_err());
+        let (found, _) = read_with(dump.as_bytes(), "live.kv", |_| {}).expect("one table");
+        assert_eq!(found, [Entry::new("k", "live")]);
+    }
+}
+
+#[test]
+fn a_doubtful_reading_warns_and_names_the_option_that_settles_it() {
+    let check = |content: &[u8], option: &str, set: fn(&mut Options), value: &'static str| {
+        let (_, warnings) = read_with(content, "", |_| {}).expect(option);
+        assert!(warnings.contains(option), "{warnings}");
+        assert_eq!(
+            read_with(content, "", set).expect(option),
+            (vec![Entry::new("k", value)], String::new())
+        );
+    };
+    check(
+        b"key,value\nk,5\x80\n",
+        "--encoding",
+        |o| o.encoding = Some("cp1252".into()),
+        "5€",
+    );
+    check(b"key, value\nk, v\n", "--trim", |o| o.trim = true, "v");
+    check(
+        b"key,value\nk,\\x41\n",
+        "--value-type",
+        |o| o.value_type = Some(ColumnType::Bytea),
+        "A",
+    );
+    let undeclared = b"INSERT INTO t (key, value) VALUES ('k', '\\x41');";
+    check(
+        undeclared,
+        "--value-type",
+        |o| o.value_type = Some(ColumnType::Text),
+        "\\x41",
+    );
+}
+
+#[test]
+fn json_metadata_is_kept() {
+    let text = br#"{"key":"a","value":"","ttl":"2m","content_type":"text/csv"}
+        {"key":"b","value":"","ttl":120} {"key":"c","value":"","expires_ms":5} {"key":"d","value":null}"#;
+    let (entries, _) = read_with(text, "", |options| options.skip_nulls = true).expect("records");
+    let expiries: Vec<Expiry> = entries.iter().map(|entry| entry.values[0].expiry).collect();
+    let ttl = Expiry::After(Duration::from_secs(120));
+    assert_eq!(expiries, [ttl, ttl, Expiry::At(5)]);
+    assert_eq!(entries[0].values[0].content_type, "text/csv");
+}
+
+#[tokio::test]
+async fn an_error_at_the_end_of_the_file_stores_nothing() {
+    let directory = TempDir::new().expect("a directory");
+    let store = Fake::default();
+    let result = go(&import(&directory, &(export(2_500) + "last,\"")), &store).await;
+    assert!(matches!(
+        result,
+        Err(Error::Malformed { record: 2_501, .. })
+    ));
+    assert_eq!(*store.puts.lock().expect("lock"), 0);
+}
+
+mod aside {
+    use super::{gzip, refuses};
+
+    #[test]
+    fn an_oversized_record_in_gzip_is_refused_before_its_end() {
+        // Reading on would reach the invalid tail and give another error.
+        let filler = [gzip(&vec![b'x'; 1 << 20]).repeat(100), b"not gzip".to_vec()].concat();
+        for start in [
+            "key,value\nk,",
+            r#"[{"key":"k","value":""#,
+            "COPY kv (key, value) FROM stdin;\nk\t",
+        ] {
+            refuses(
+                &[&gzip(start.as_bytes())[..], &filler].concat(),
+                "is longer than",
+            );
+        }
+    }
+}

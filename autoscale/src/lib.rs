@@ -23,6 +23,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+use torc_client::Credentials;
 use tracing::{info, warn};
 
 pub use crate::engine::EngineError;
@@ -99,6 +100,18 @@ pub enum AutoscaleError {
 /// # Errors
 /// When it cannot begin; that Prometheus, nodes or engine are away is no reason.
 pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> Result<(), AutoscaleError> {
+    run_with_credentials(settings, Credentials::default(), stop).await
+}
+
+/// Like [`run`], with a token and TLS towards the nodes.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with_credentials(
+    settings: Settings,
+    credentials: Credentials,
+    stop: impl Future<Output = ()>,
+) -> Result<(), AutoscaleError> {
     let book = Arc::new(Book::default());
     let (_stopped, stopping) = watch::channel(false);
     if !settings.once {
@@ -112,7 +125,7 @@ pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> Result<(
     }
     let mut autoscaler = Autoscaler {
         prometheus: Prometheus::new(&settings.prometheus),
-        ring: Ring::new(&settings.admin)?,
+        ring: Ring::new(&settings.admin, credentials)?,
         engine: None,
         nodes: Scaler::new(settings.nodes.rule),
         workers: Scaler::new(settings.workers.rule),

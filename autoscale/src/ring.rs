@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use torc_client::{Admin, Change, Error, RingMember};
+use torc_client::{Admin, Change, Credentials, Error, RingMember};
 
 use crate::chores::Place;
 
@@ -56,12 +56,15 @@ pub enum RingError {
 }
 
 impl Ring {
-    pub(crate) fn new(addresses: &[String]) -> Result<Self, RingError> {
-        let one = |address: &String| Admin::new(vec![address.clone()], PATIENCE);
+    pub(crate) fn new(addresses: &[String], credentials: Credentials) -> Result<Self, RingError> {
+        let one = |address: &String| {
+            Admin::with_credentials(vec![address.clone()], PATIENCE, credentials.clone())
+        };
         let each: Result<Vec<_>, _> = addresses.iter().map(one).collect();
         Ok(Self {
             each: each.map_err(RingError::Address)?,
-            all: Admin::new(addresses.to_vec(), DECIDE_MAX).map_err(RingError::Address)?,
+            all: Admin::with_credentials(addresses.to_vec(), DECIDE_MAX, credentials)
+                .map_err(RingError::Address)?,
         })
     }
 

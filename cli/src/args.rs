@@ -28,6 +28,8 @@ const COMPLETIONS: &str = "For this shell and all later ones:\n  \
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
+    #[command(flatten)]
+    pub(crate) access: crate::connect::AccessArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -82,7 +84,16 @@ pub(crate) enum Command {
     /// Show or check configuration files
     Config(ConfigArgs),
     /// Make a certificate authority and certificates for nodes
-    Pki(PkiArgs),
+    Pki(crate::pki::PkiArgs),
+    /// Create, list and revoke API tokens
+    #[command(subcommand)]
+    Token(crate::token::TokenCommand),
+    /// Turn authentication on or off
+    #[command(subcommand)]
+    Auth(crate::token::AuthCommand),
+    /// Save the addresses and credentials of clusters, and switch between them
+    #[command(subcommand)]
+    Context(crate::context::ContextCommand),
     /// Print completions for a shell
     #[command(after_help = COMPLETIONS)]
     Completions {
@@ -452,30 +463,6 @@ pub(crate) enum ConfigCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct PkiArgs {
-    #[command(subcommand)]
-    pub(crate) command: PkiCommand,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum PkiCommand {
-    /// Make a cluster's certificate authority
-    Init {
-        /// Folder for it; made if it is not there
-        #[arg(long, value_name = "DIR", default_value = "pki")]
-        out: PathBuf,
-    },
-    /// Issue a node's certificate
-    Issue {
-        /// The node's name, as in --name
-        name: String,
-        /// Folder of the certificate authority
-        #[arg(long, value_name = "DIR", default_value = "pki")]
-        pki: PathBuf,
-    },
-}
-
-#[derive(Debug, Args)]
 #[command(
     after_help = "A restart needs neither --bootstrap nor --join: the data directory knows.\n\
     All settings: `torc config default`. Each can also be given as an environment variable (TORC_NAME).\n\
@@ -524,7 +511,16 @@ pub(crate) struct ServeArgs {
     /// When a write counts as durable: fsync, interval or os
     #[arg(long, value_name = "WHEN")]
     pub(crate) durability: Option<String>,
-    /// Listen beyond loopback although there are no tokens in this version
+    /// File with the secret of an admin token; at bootstrap it turns authentication on
+    #[arg(long, value_name = "FILE")]
+    pub(crate) admin_token_file: Option<String>,
+    /// Certificate chain for TLS on both HTTP listeners; reloaded when it changes
+    #[arg(long, value_name = "FILE")]
+    pub(crate) tls_cert: Option<String>,
+    /// Private key of --tls-cert
+    #[arg(long, value_name = "FILE")]
+    pub(crate) tls_key: Option<String>,
+    /// Listen beyond loopback while authentication is off
     #[arg(long)]
     pub(crate) insecure: bool,
     /// Configuration file

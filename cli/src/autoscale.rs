@@ -99,7 +99,8 @@ pub(crate) fn run(args: AutoscaleArgs) -> anyhow::Result<ExitCode> {
         .context("cannot start the runtime")?;
     let settings = settings(args);
     runtime.block_on(async {
-        torc_autoscale::run(settings, serve::stop(None)?).await?;
+        let credentials = crate::connect::credentials(&settings.admin)?;
+        torc_autoscale::run_with_credentials(settings, credentials, serve::stop(None)?).await?;
         Ok(ExitCode::SUCCESS)
     })
 }

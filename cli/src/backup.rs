@@ -334,7 +334,7 @@ fn client(nodes: &[String], deadline: Option<Duration>) -> anyhow::Result<Client
     config.routing = Routing::InTurn;
     config.deadline = deadline.unwrap_or(DEADLINE);
     config.answer_bytes_max = RESPONSE_BYTES_MAX;
-    Ok(Client::new(config)?)
+    crate::connect::client(config)
 }
 
 fn cluster(args: &TransferArgs) -> anyhow::Result<Cluster> {

@@ -64,7 +64,7 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) fn connect(args: &AdminArgs) -> anyhow::Result<Admin> {
-    Ok(Admin::new(args.admin.clone(), DEADLINE)?)
+    crate::connect::admin(args.admin.clone(), DEADLINE)
 }
 
 /// Shows what would move, asks, commits, and follows.
@@ -220,7 +220,8 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
 async fn without_the_asked(before: &RingView) -> Option<RingView> {
     let others = before.members.iter().filter(|m| m.id != before.node);
     // The data listener shows the ring too.
-    let others = Admin::new(others.map(|m| m.http.clone()).collect(), OTHERS_DEADLINE).ok()?;
+    let others =
+        crate::connect::admin(others.map(|m| m.http.clone()).collect(), OTHERS_DEADLINE).ok()?;
     let ring = others.ring().await.ok()?;
     let has_left = !ring.changing && ring.members.iter().all(|m| m.id != before.node);
     has_left.then_some(ring)

@@ -89,7 +89,10 @@ fn text(error: &anyhow::Error) -> String {
 
 fn code(error: &anyhow::Error) -> u8 {
     for cause in error.chain() {
-        if cause.is::<Usage>() || cause.is::<SettingsError>() {
+        if cause.is::<Usage>()
+            || cause.is::<SettingsError>()
+            || cause.is::<torc_client::CredentialsError>()
+        {
             return USAGE;
         }
         if let Some(torc_backup::Error::Usage(_)) = cause.downcast_ref() {
@@ -145,6 +148,12 @@ pub(crate) fn refusal_code(status: u16) -> u8 {
 /// What to do about it.
 fn hint(error: &ClientError) -> Option<&'static str> {
     match error {
+        ClientError::Refused { problem, .. } if problem.status == 401 => {
+            Some("give a token with TORC_TOKEN, --token-file or `torc context`")
+        }
+        ClientError::Unreachable { cause, .. } if cause.to_string().contains("certificate") => {
+            Some("give the cluster's CA with --ca, and an address that the certificate names")
+        }
         ClientError::Unreachable { .. } => Some(
             "is it running? `torc demo` starts a cluster, --node and --admin name other addresses",
         ),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use torc_client::{Client, ClientConfig, Routing};
+use torc_client::{ClientConfig, Routing};
 use torc_import::{Checked, ColumnType, Columns, Format, Import, Options, Progress, Summary};
 
 use crate::args::{DataArgs, Output};
@@ -162,7 +162,7 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     config.deadline = args.data.deadline.unwrap_or(DEADLINE);
     // Storing the same record twice leaves the same value.
     config.retry_unknown = true;
-    let client = Client::new(config)?;
+    let client = crate::connect::client(config)?;
     let mut said = output::Progress::new();
     let summary = torc_import::run_checked(&export, &client, &mut |step| {
         said.say(&match step {

@@ -274,7 +274,7 @@ fn client(args: &DataArgs) -> anyhow::Result<Client> {
     if let Some(deadline) = args.deadline {
         config.deadline = deadline;
     }
-    Ok(Client::new(config)?)
+    crate::connect::client(config)
 }
 
 fn write_options(write: WriteArgs, data: &DataArgs) -> WriteOptions {

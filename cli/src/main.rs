@@ -11,6 +11,8 @@ mod bucket;
 mod change;
 mod compact;
 mod config;
+mod connect;
+mod context;
 mod demo;
 mod exit;
 mod generate;
@@ -24,6 +26,7 @@ mod repair;
 mod ring;
 mod serve;
 mod status;
+mod token;
 mod upgrade;
 mod verify;
 mod worker;
@@ -31,7 +34,7 @@ mod worker;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::Parser as _;
+use clap::{CommandFactory as _, FromArgMatches as _};
 use tikv_jemallocator::Jemalloc;
 
 use crate::args::{Cli, Command};
@@ -46,7 +49,9 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMI
 
 fn main() -> ExitCode {
     torc_node::transport::Build::set_binary(VERSION);
-    let cli = Cli::parse();
+    let matches = context::with_defaults(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    connect::set_flags(cli.access);
     match run(cli.command) {
         Ok(code) => code,
         Err(error) => exit::report(&error),
@@ -78,6 +83,9 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Backup(command) => backup::block_on(backup::run(*command)),
         Command::Restore(args) => backup::block_on(backup::restore(*args)),
         Command::Config(args) => config::run(&args.command),
+        Command::Token(command) => block_on(token::run(command)),
+        Command::Auth(command) => block_on(token::auth(command)),
+        Command::Context(command) => context::run(command),
         Command::Pki(args) => pki::run(args.command),
         Command::Completions { shell } => generate::completions(shell),
         Command::Man { out } => generate::man(&out),

@@ -1,11 +1,42 @@
 //! `torc pki init` and `torc pki issue`.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use torc_node::pki;
 
-use crate::args::PkiCommand;
 use crate::output;
+
+#[derive(Debug, Args)]
+pub(crate) struct PkiArgs {
+    #[command(subcommand)]
+    pub(crate) command: PkiCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum PkiCommand {
+    /// Make a cluster's certificate authority
+    Init {
+        /// Folder for it; made if it is not there
+        #[arg(long, value_name = "DIR", default_value = "pki")]
+        out: PathBuf,
+    },
+    /// Issue a node's certificate
+    Issue {
+        /// The node's name, as in --name
+        name: String,
+        /// Folder of the certificate authority
+        #[arg(long, value_name = "DIR", default_value = "pki")]
+        pki: PathBuf,
+        /// DNS name that HTTPS clients use; repeatable. Without --dns and --ip a renewal keeps the old names
+        #[arg(long, value_name = "NAME", value_delimiter = ',')]
+        dns: Vec<String>,
+        /// IP address that HTTPS clients use; repeatable
+        #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+        ip: Vec<std::net::IpAddr>,
+    },
+}
 
 pub(crate) fn run(command: PkiCommand) -> anyhow::Result<ExitCode> {
     match command {
@@ -19,8 +50,14 @@ pub(crate) fn run(command: PkiCommand) -> anyhow::Result<ExitCode> {
                 pki::CA_KEY
             ))?;
         }
-        PkiCommand::Issue { name, pki } => {
-            let issued = pki::issue(&pki, &name)?;
+        PkiCommand::Issue {
+            name,
+            pki,
+            dns: mut hosts,
+            ip,
+        } => {
+            hosts.extend(ip.iter().map(ToString::to_string));
+            let issued = pki::issue_for_hosts(&pki, &name, &hosts)?;
             output::line(format!(
                 "issued {} and {}: copy both and {} to the node's --pki folder",
                 issued.certificate.display(),

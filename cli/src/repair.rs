@@ -16,7 +16,7 @@ pub(crate) async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
     // The same node must be asked all the time.
     let mut error = None;
     for address in &args.admin.admin {
-        let admin = Admin::new(vec![address.clone()], DEADLINE)?;
+        let admin = crate::connect::admin(vec![address.clone()], DEADLINE)?;
         match admin.repair().await {
             Ok(first) => return follow(&admin, (address.as_str(), first), &args).await,
             Err(other) => error = Some(other),

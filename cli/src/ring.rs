@@ -37,7 +37,7 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
 }
 
 fn admin(args: &AdminArgs) -> anyhow::Result<Admin> {
-    Ok(Admin::new(args.admin.clone(), DEADLINE)?)
+    crate::connect::admin(args.admin.clone(), DEADLINE)
 }
 
 fn state(alive: bool) -> String {

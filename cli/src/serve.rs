@@ -88,11 +88,16 @@ fn flags(args: &ServeArgs) -> Result<Vec<(&str, String, String)>, SettingsError>
         ("weight", args.weight.clone()),
         ("pki", args.pki.clone()),
         ("durability", args.durability.clone()),
+        ("admin_token_file", args.admin_token_file.clone()),
+        ("tls.cert", args.tls_cert.clone()),
+        ("tls.key", args.tls_key.clone()),
         ("insecure", yes(args.insecure)),
     ];
     let mut flags: Vec<_> = named
         .into_iter()
-        .filter_map(|(key, value)| Some((key, value?, format!("--{}", key.replace('_', "-")))))
+        .filter_map(|(key, value)| {
+            Some((key, value?, format!("--{}", key.replace(['_', '.'], "-"))))
+        })
         .collect();
     flags.extend(assignments(&args.set)?);
     Ok(flags)

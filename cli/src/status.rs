@@ -44,7 +44,7 @@ pub(crate) enum Until {
 }
 
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
-    let admin = Admin::new(args.admin.admin.clone(), DEADLINE)?;
+    let admin = crate::connect::admin(args.admin.admin.clone(), DEADLINE)?;
     if let Some(node) = &args.safe_to_stop {
         return safe_to_stop(&admin, node, args.admin.output).await;
     }

@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use torc_client::{Admin, VerifyView};
+use torc_client::VerifyView;
 
 use crate::args::{Output, VerifyArgs};
 use crate::exit::REFUSED;
@@ -13,7 +13,7 @@ use crate::output;
 const DEADLINE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(args: VerifyArgs) -> anyhow::Result<ExitCode> {
-    let admin = Admin::new(args.admin.admin.clone(), DEADLINE)?;
+    let admin = crate::connect::admin(args.admin.admin.clone(), DEADLINE)?;
     let seen = admin.verify(&args.bucket, args.key.as_bytes()).await?;
     match args.admin.output {
         Output::Json => output::json(&seen)?,

@@ -36,7 +36,8 @@ pub(crate) fn run(args: WorkerArgs) -> anyhow::Result<ExitCode> {
             prefetch: args.prefetch,
             tries: args.tries,
         };
-        worker::run(settings, serve::stop(None)?).await?;
+        let credentials = crate::connect::credentials(&settings.nodes)?;
+        worker::run_with_credentials(settings, credentials, serve::stop(None)?).await?;
         Ok(ExitCode::SUCCESS)
     })
 }

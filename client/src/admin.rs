@@ -14,6 +14,7 @@ use crate::api::{Buckets, RingChanges};
 use crate::call::{Operation, Repeat};
 use crate::change::{BucketView, BucketWish, Change, ChangeView, Decided, PlanView};
 use crate::client::{Client, found};
+use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::options::{ClientConfig, Routing};
 use crate::ring::{OwnersView, RingView, VerifyView};
@@ -47,6 +48,18 @@ impl Admin {
     /// # Errors
     /// When no address is given, or one is none.
     pub fn new(addresses: Vec<String>, deadline: Duration) -> Result<Self, Error> {
+        Self::with_credentials(addresses, deadline, Credentials::default())
+    }
+
+    /// Creates a client that uses a token, TLS or both.
+    ///
+    /// # Errors
+    /// Like [`Self::new`].
+    pub fn with_credentials(
+        addresses: Vec<String>,
+        deadline: Duration,
+        credentials: Credentials,
+    ) -> Result<Self, Error> {
         let config = ClientConfig {
             deadline,
             routing: Routing::InOrder,
@@ -54,7 +67,7 @@ impl Admin {
             ..ClientConfig::new(addresses)
         };
         Ok(Self {
-            client: Client::new(config)?,
+            client: Client::with_credentials(config, credentials)?,
         })
     }
 
@@ -256,13 +269,18 @@ impl Admin {
         Ok(())
     }
 
-    async fn post(&self, target: &str, body: &impl Serialize) -> Result<Answer, Error> {
+    pub(crate) async fn post(&self, target: &str, body: &impl Serialize) -> Result<Answer, Error> {
         let body = serde_json::to_vec(body).unwrap_or_default();
         self.send(Method::POST, target.to_owned(), body).await
     }
 
     /// What changes something is asked of the next node only when the one before was not reached.
-    async fn send(&self, method: Method, target: String, body: Vec<u8>) -> Result<Answer, Error> {
+    pub(crate) async fn send(
+        &self,
+        method: Method,
+        target: String,
+        body: Vec<u8>,
+    ) -> Result<Answer, Error> {
         let mut call = Call::get(target);
         (call.method, call.body) = (method, body.into());
         let json = HeaderValue::from_static("application/json");
@@ -271,7 +289,7 @@ impl Admin {
         found(self.client.run(&operation, None).await?)
     }
 
-    async fn get(&self, target: String) -> Result<Answer, Error> {
+    pub(crate) async fn get(&self, target: String) -> Result<Answer, Error> {
         found(self.client.run(&self.operation(target), None).await?)
     }
 

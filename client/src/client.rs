@@ -10,6 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 
 use crate::call::{Operation, Repeat};
+use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::nodes::Nodes;
 use crate::options::{ClientConfig, Query, ReadOptions, Routing, WriteOptions, millis};
@@ -109,8 +110,24 @@ impl Client {
     /// # Errors
     /// When no node is given, or an address is none.
     pub fn new(config: ClientConfig) -> Result<Self, Error> {
-        let nodes = Nodes::new(&config.nodes, config.routing != Routing::InOrder)?;
-        let transport = Transport::new(&config);
+        Self::with_credentials(config, Credentials::default())
+    }
+
+    /// Creates a client that uses a token, TLS or both.
+    ///
+    /// # Errors
+    /// Like [`Self::new`].
+    pub fn with_credentials(config: ClientConfig, credentials: Credentials) -> Result<Self, Error> {
+        // The scheme belongs to the transport: the ring names nodes without one.
+        let bare = |address: &String| {
+            address
+                .strip_prefix("https://")
+                .map_or(address.as_str(), |rest| rest.trim_end_matches('/'))
+                .to_owned()
+        };
+        let addresses: Vec<String> = config.nodes.iter().map(bare).collect();
+        let nodes = Nodes::new(&addresses, config.routing != Routing::InOrder)?;
+        let transport = Transport::new(&config, credentials.for_addresses(&config.nodes));
         Ok(Self {
             inner: Arc::new(Inner {
                 config,

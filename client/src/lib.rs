@@ -30,6 +30,7 @@ pub mod bulk;
 mod call;
 mod change;
 mod client;
+mod credentials;
 mod error;
 mod list;
 mod nodes;
@@ -38,6 +39,7 @@ mod problem;
 mod ring;
 mod status;
 mod text;
+mod tokens;
 mod transport;
 
 pub use admin::{Admin, Agreement};
@@ -47,6 +49,7 @@ pub use change::{
     NodePlanView, PlanView, ProgressView, WaitingView,
 };
 pub use client::{Client, Meta, Read, Value, Watched, Written};
+pub use credentials::{Credentials, CredentialsError, read_token};
 pub use error::{Cause, Error, Outcome};
 pub use list::{ListOptions, ListedKey, Page, Pages};
 pub use options::{ClientConfig, ReadOptions, Routing, WriteOptions};

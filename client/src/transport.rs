@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client as HyperClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
+use crate::credentials::Credentials;
 use crate::error::{Cause, Error};
 use crate::nodes::Node;
 use crate::options::ClientConfig;
@@ -61,12 +63,13 @@ impl Answer {
 /// Pooled connections to all nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Transport {
-    http: HyperClient<HttpConnector, Full<Bytes>>,
+    http: HyperClient<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    credentials: Credentials,
     answer_bytes_max: usize,
 }
 
 impl Transport {
-    pub(crate) fn new(config: &ClientConfig) -> Self {
+    pub(crate) fn new(config: &ClientConfig, credentials: Credentials) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_connect_timeout(Some(config.connect_timeout));
         connector.set_nodelay(true);
@@ -76,9 +79,10 @@ impl Transport {
             .pool_max_idle_per_host(config.idle_connections_max)
             // Only for requests of which nothing was written, on a pooled connection that had been closed.
             .retry_canceled_requests(true)
-            .build(connector);
+            .build(credentials.connector(connector));
         Self {
             http,
+            credentials,
             answer_bytes_max: config.answer_bytes_max,
         }
     }
@@ -90,13 +94,23 @@ impl Transport {
         call: &Call,
         time: Duration,
     ) -> Result<Answer, SendError> {
-        let uri = format!("http://{}{}", node.authority(), call.target);
+        let uri = format!(
+            "{}://{}{}",
+            self.credentials.scheme(),
+            node.authority(),
+            call.target
+        );
         let mut request = Request::builder()
             .method(call.method.clone())
             .uri(uri)
             .body(Full::new(call.body.clone()))
             .map_err(SendError::Unsendable)?;
         request.headers_mut().extend(call.headers.clone());
+        if let Some(token) = self.credentials.authorization() {
+            request
+                .headers_mut()
+                .insert(http::header::AUTHORIZATION, token.clone());
+        }
         let exchange = async {
             let response = self.http.request(request).await.map_err(|error| {
                 if error.is_connect() {

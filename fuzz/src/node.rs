@@ -77,7 +77,8 @@ fn check_settings(settings: &Settings) {
     assert_ne!(settings.http, settings.admin);
     assert!(settings.peer.ip().is_loopback() || settings.pki.is_some());
     for address in [settings.http, settings.admin] {
-        assert!(address.port() != 0 && (address.ip().is_loopback() || settings.insecure));
+        let may_be_exposed = settings.insecure || settings.expects_tokens();
+        assert!(address.port() != 0 && (address.ip().is_loopback() || may_be_exposed));
     }
 }
 
@@ -127,6 +128,21 @@ fn written(settings: &Settings) -> String {
             line("durability", quoted("interval"));
             line("durability_interval", time(interval));
         }
+    }
+    let security = &settings.security;
+    if let Some(file) = &security.admin_token_file {
+        line("admin_token_file", quoted(&file.to_string_lossy()));
+    }
+    if let Some(tls) = &security.tls {
+        line("tls.cert", quoted(&tls.cert.to_string_lossy()));
+        line("tls.key", quoted(&tls.key.to_string_lossy()));
+    }
+    line("cors.origins", format!("{:?}", security.cors_origins));
+    for (key, rate) in [
+        ("limits.rate", security.rate),
+        ("limits.token_rate", security.token_rate),
+    ] {
+        line(key, rate.map_or(0, u32::from).to_string());
     }
     line("insecure", settings.insecure.to_string());
     line("partition_bits", settings.partition_bits.to_string());

@@ -23,7 +23,10 @@ impl Address {
             given: given.chars().take(200).collect(),
         };
         let text = given.trim();
-        let text = text.strip_prefix("http://").unwrap_or(text);
+        let text = text
+            .strip_prefix("http://")
+            .or(text.strip_prefix("https://"))
+            .unwrap_or(text);
         let text = text.strip_suffix('/').unwrap_or(text);
         let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_[]".contains(c);
         let (host, port) = text.rsplit_once(':').ok_or_else(bad)?;

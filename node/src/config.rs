@@ -7,6 +7,7 @@ mod error;
 mod keys;
 mod layers;
 mod memory;
+mod security;
 mod side;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ pub use keys::default_config;
 pub use layers::{FILE_BYTES_MAX, Layers};
 pub(crate) use memory::MemoryShares;
 pub use memory::default_memory;
+pub use security::{Security, SideTls, TlsFiles};
 pub use side::{Cache, CachePlace, Queue};
 pub use units::{format_duration, format_size, parse_duration, parse_size};
 
@@ -63,6 +65,8 @@ pub struct Settings {
     pub durability: Durability,
     /// Listen beyond loopback without tokens.
     pub insecure: bool,
+    /// Tokens, TLS, CORS and rate limits.
+    pub security: Security,
     /// The dead member, by name or id, whose place this node takes when it joins.
     pub replace: Option<String>,
     /// Number of partitions as a power of two; only used at bootstrap.

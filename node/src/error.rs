@@ -27,6 +27,9 @@ pub enum NodeError {
     /// Its certificates.
     #[error(transparent)]
     Pki(#[from] PkiError),
+    /// Its admin token file.
+    #[error("--admin-token-file: {0}")]
+    AdminToken(String),
     /// Its peer listener.
     #[error(transparent)]
     Transport(#[from] TransportError),
@@ -151,6 +154,9 @@ pub enum NodeError {
 /// Why the facade does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
+    /// The certificate or key cannot be used.
+    #[error("cannot serve TLS: {0}")]
+    Tls(#[from] PkiError),
     /// An address cannot be listened on.
     #[error(
         "cannot listen on {address} for the {listener} listener: {source}; choose another address with --{flag}"
@@ -170,6 +176,9 @@ pub enum HttpError {
 /// Why a side service cannot be set up. (That it is away is no reason.)
 #[derive(Debug, thiserror::Error)]
 pub enum SideError {
+    /// Its CA file cannot be used.
+    #[error(transparent)]
+    Ca(#[from] torc_client::CredentialsError),
     /// Its password cannot be read.
     #[error("the password in {path} cannot be read: {source}")]
     Password {

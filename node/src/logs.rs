@@ -39,10 +39,17 @@ pub fn start(filter: Option<&str>) -> Result<(), LogError> {
         .map(str::trim)
         .filter(|text| !text.is_empty())
         .unwrap_or(FILTER_DEFAULT);
-    let parsed = EnvFilter::try_new(filter).map_err(|source| LogError::Filter {
-        filter: filter.to_owned(),
-        source,
-    })?;
+    // A quieter log keeps its audit lines, unless the filter names them.
+    let audit = if filter.contains("audit") {
+        ""
+    } else {
+        "audit=info,"
+    };
+    let parsed =
+        EnvFilter::try_new(format!("{audit}{filter}")).map_err(|source| LogError::Filter {
+            filter: filter.to_owned(),
+            source,
+        })?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(parsed)
         // Otherwise a line that cannot be written ends its thread, and so the node: when a disk is full, or whoever

@@ -20,6 +20,7 @@ use torc_protocol::cluster_io::{
 use torc_protocol::hlc::Hlc;
 use torc_protocol::shard::{Shard, ShardSettings};
 use torc_protocol::store::{Batch, CommitId, StateKey, StoreError, Sync, Write};
+use torc_ring::auth::Auth;
 use torc_ring::config::Secret;
 use torc_ring::{ClusterId, Config, Member, NodeId};
 use torc_storage::{Committer, Deliver, Observe, States, Store};
@@ -38,7 +39,7 @@ use crate::runtime::shard_task::{
     self, Inlets, Mail, Outlets, PEER_BATCHES_MAX, SUBMISSIONS_MAX, Tools,
 };
 use crate::runtime::switchboard::{Routing, Switchboard};
-use crate::service::Handle;
+use crate::service::{Handle, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
 
@@ -56,6 +57,12 @@ pub async fn run(
     stop: impl Future<Output = ()>,
     cuts: Option<Cuts>,
 ) -> Result<(), NodeError> {
+    let admin_token = settings
+        .security
+        .admin_token_file
+        .as_deref()
+        .map(tokens::read_admin_token)
+        .transpose()?;
     let files = files::claim(settings.limits.connections)?;
     settings.limits.connections = files.connections;
     let settings = Arc::new(settings);
@@ -147,6 +154,7 @@ pub async fn run(
     let known = persisted.decided.last().cloned();
     let of_cluster = ClusterSettings {
         lost: opened.dirty_boot,
+        bootstrap_auth: admin_token.map(Auth::bootstrap).unwrap_or_default(),
         ..cluster_settings(&settings)?
     };
     if opened.dirty_boot {
@@ -185,6 +193,9 @@ pub async fn run(
     let watcher = tokio::spawn(watch_disk(handle.clone(), store.clone()));
     let calendar = tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
     follow_cuts(&transport, cuts);
+    if let Some(hash) = admin_token {
+        tokio::spawn(tokens::register_admin(handle.clone(), hash));
+    }
 
     let (stop_http, stopping) = watch::channel(false);
     let servers = listeners.serve(handle.clone(), stopping);

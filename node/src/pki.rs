@@ -6,6 +6,7 @@
 //! Nothing here checks what a certificate's owner may do.
 
 mod files;
+mod http;
 mod reload;
 
 use std::fmt;
@@ -28,6 +29,8 @@ use torc_ring::config::is_node_name;
 use tracing::warn;
 use x509_parser::extensions::GeneralName;
 
+pub use self::http::issue_for_hosts;
+pub(crate) use self::http::read_server_key;
 use files::{
     check_own, lock, make_dir, read_certificate, read_certificates, read_file, read_key_pair,
     warn_if_readable, write_file,
@@ -45,7 +48,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const NODE_LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 /// A certificate with less than this left is renewed by whoever has the CA's key, and warned of elsewhere.
-const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
+pub(crate) const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// What went wrong with certificates and keys.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +75,8 @@ pub enum PkiError {
     BadName { name: String },
     #[error("`ca` is the name of the CA's own files; give the node another name")]
     ReservedName,
+    #[error("`{host}` is not a DNS name or IP address")]
+    BadHost { host: String },
     #[error("{} holds no usable {what} in PEM form", path.display())]
     Malformed { what: &'static str, path: PathBuf },
     #[error("{} has expired; issue a new one with `torc pki issue`, or a new CA with `torc pki init` when it is ca.pem", path.display())]
@@ -168,9 +173,7 @@ pub fn init(dir: &Path) -> Result<Ca, PkiError> {
 /// # Errors
 /// When the name is invalid, the CA or its key is missing or expired, or the folder cannot be written.
 pub fn issue(dir: &Path, name: &str) -> Result<Issued, PkiError> {
-    check_name(name)?;
-    let _lock = lock(dir)?;
-    issue_locked(dir, name)
+    issue_for_hosts(dir, name, &[])
 }
 
 /// Where the development CA of this user lives.
@@ -257,7 +260,7 @@ impl Identity {
         check_own(&dir.join(CA_KEY), 0o077, 0o600)?;
         let cas = read_certificates(&dir.join(CA_CERTIFICATE))?;
         let key = KeyPair::generate()?;
-        let (certificate, expires) = sign(dir, name, &key)?;
+        let (certificate, expires) = sign(dir, name, &key, Vec::new())?;
         let key =
             PrivateKeyDer::try_from(key.serialize_der()).map_err(|_| PkiError::Malformed {
                 what: "private key",
@@ -475,7 +478,10 @@ fn make_ca(dir: &Path) -> Result<Ca, PkiError> {
     Ok(ca)
 }
 
-fn issue_locked(dir: &Path, name: &str) -> Result<Issued, PkiError> {
+fn issue_locked(dir: &Path, name: &str, mut hosts: Vec<SanType>) -> Result<Issued, PkiError> {
+    if hosts.is_empty() {
+        hosts = http::hosts_of(&certificate_path(dir, name)).unwrap_or_default();
+    }
     let key_path = key_path(dir, name);
     let key = if key_path.is_file() {
         read_key_pair(&key_path)?
@@ -484,7 +490,7 @@ fn issue_locked(dir: &Path, name: &str) -> Result<Issued, PkiError> {
         write_file(&key_path, &key.serialize_pem(), 0o600)?;
         key
     };
-    let (certificate, expires) = sign(dir, name, &key)?;
+    let (certificate, expires) = sign(dir, name, &key, hosts)?;
     let path = certificate_path(dir, name);
     write_file(&path, &certificate.pem(), 0o644)?;
     Ok(Issued {
@@ -498,6 +504,7 @@ fn sign(
     dir: &Path,
     name: &str,
     key: &KeyPair,
+    hosts: Vec<SanType>,
 ) -> Result<(rcgen::Certificate, SystemTime), PkiError> {
     let ca_path = dir.join(CA_CERTIFICATE);
     let ca_key_path = dir.join(CA_KEY);
@@ -520,6 +527,7 @@ fn sign(
         SanType::DnsName(PEER_DNS_NAME.try_into()?),
         SanType::URI(format!("{URI_PREFIX}{name}").as_str().try_into()?),
     ];
+    params.subject_alt_names.extend(hosts);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,

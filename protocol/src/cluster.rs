@@ -204,6 +204,7 @@ impl Cluster {
                 let mut config =
                     Config::bootstrap(cluster, (seed, secret), partition_bits, self.member.clone());
                 config.cluster_version = self.settings.bootstrap_version;
+                config.extensions.auth = self.settings.bootstrap_auth.clone();
                 self.bootstrap(config);
             }
             ClusterInput::Contacts(contacts) => self.on_contacts(contacts, now),

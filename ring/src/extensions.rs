@@ -124,6 +124,7 @@ macro_rules! sections {
 // Append only: names and order are part of the format.
 sections! {
     recoveries: crate::recovery::Recoveries,
+    auth: crate::auth::Auth,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

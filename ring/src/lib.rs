@@ -3,6 +3,7 @@
 
 mod address;
 mod assign;
+pub mod auth;
 pub mod change;
 pub mod config;
 pub mod extensions;

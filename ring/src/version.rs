@@ -64,6 +64,7 @@ macro_rules! features {
 // Append only: a feature's position is its cluster version.
 features! {
     MembershipRepair => "recording address changes and forced recoveries",
+    Tokens => "API tokens",
 }
 
 impl Feature {

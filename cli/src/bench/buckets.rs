@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use torc_client::{Admin, BucketWish, Client, ClientConfig, RingBucket, RingView};
+use torc_client::{BucketWish, ClientConfig, RingBucket, RingView};
 
 use super::nodes::Nodes;
 use crate::exit::Usage;
@@ -81,7 +81,7 @@ impl Buckets {
         };
         // Before it is sent: a request whose answer is lost may have made it.
         self.made.push(name.clone());
-        Admin::new(admins, DECIDE_MAX)?
+        crate::connect::admin(admins, DECIDE_MAX)?
             .put_bucket(&name, &wish)
             .await
             .with_context(|| format!("cannot make the bucket `{name}`"))?;
@@ -122,7 +122,7 @@ impl Buckets {
         let Some(admins) = nodes.admins().filter(|_| stays) else {
             return Ok(());
         };
-        let admin = Admin::new(admins, DECIDE_MAX)?;
+        let admin = crate::connect::admin(admins, DECIDE_MAX)?;
         for name in self.made {
             admin.delete_bucket(&name).await.with_context(|| {
                 format!("the bucket `{name}` is left; `torc bucket delete {name} --yes` removes it")
@@ -144,5 +144,7 @@ fn find(ring: &RingView, name: &str, n: u16) -> Option<RingBucket> {
 }
 
 async fn ring(addresses: Vec<String>) -> anyhow::Result<RingView> {
-    Ok(Client::new(ClientConfig::new(addresses))?.ring().await?)
+    Ok(crate::connect::client(ClientConfig::new(addresses))?
+        .ring()
+        .await?)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use torc_client::{Admin, Error as ClientError};
+use torc_client::Error as ClientError;
 
 use super::args::NodesArgs;
 use crate::args::{DemoArgs, DemoTarget, Output};
@@ -36,6 +36,9 @@ pub(crate) enum Nodes {
 impl Nodes {
     /// Finds or starts them.
     pub(crate) async fn open(args: &NodesArgs, stops: &mut Stops) -> anyhow::Result<Self> {
+        if args.start.is_some() || args.demo.is_some() {
+            crate::connect::use_no_credentials();
+        }
         if let Some(nodes) = args.start {
             return Self::start(nodes, &args.durability, stops).await;
         }
@@ -150,7 +153,7 @@ async fn views(target: &DemoTarget) -> anyhow::Result<Vec<NodeView>> {
 
 /// Waits until a node says that it is ready.
 pub(crate) async fn wait_ready(admin: &str) -> anyhow::Result<()> {
-    let admin = Admin::new(vec![admin.to_owned()], ASK_MAX)?;
+    let admin = crate::connect::admin(vec![admin.to_owned()], ASK_MAX)?;
     let wait = async {
         while !matches!(admin.ready().await, Ok::<_, ClientError>(Ok(()))) {
             tokio::time::sleep(PAUSE).await;

@@ -110,7 +110,10 @@ pub(crate) fn target(
         w: ask.w,
         deadline: drive.deadline,
     };
-    Ok(Target::new(&spec, asking, drive.allow_remote)?)
+    Ok(Target {
+        credentials: crate::connect::credentials(&spec.addresses)?,
+        ..Target::new(&spec, asking, drive.allow_remote)?
+    })
 }
 
 /// The load phase.

@@ -114,7 +114,7 @@ fn usage_errors_exit_with_two_before_anything_happens() {
         &["get"],
         &["get", "k", "-r", "0"],
         &["get", "k", "--node", "nowhere"],
-        &["put", "k", "v", "--node", "https://127.0.0.1:1"],
+        &["put", "k", "v", "--node", "ftp://127.0.0.1:1"],
         &["status", "--admin", "x"],
         &["serve", "--http", "10.0.0.1:8081"],
         &["serve", "--weight", "0"],

@@ -4,6 +4,7 @@
 //! The types in this module gain fields as the API grows. Those at the crate's root do not; where a response has
 //! more than one of them holds, it is flattened into a type here.
 
+mod auth;
 mod buckets;
 mod cluster;
 mod health;
@@ -12,6 +13,7 @@ mod operations;
 mod ring;
 mod storage;
 
+pub use self::auth::*;
 pub use self::buckets::*;
 pub use self::cluster::*;
 pub use self::health::*;

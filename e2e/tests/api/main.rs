@@ -5,3 +5,4 @@ mod console;
 mod logs;
 mod older_clients;
 mod peers;
+mod security;

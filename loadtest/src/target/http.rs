@@ -10,8 +10,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use torc_client::Credentials;
 
 use super::Failure;
 use crate::address::Address;
@@ -25,6 +28,13 @@ const ROOM: usize = 16 << 10;
 /// Wait after no address took a connection, so that a dead server is not asked without end.
 const PAUSE: Duration = Duration::from_millis(10);
 
+/// A TCP or TLS stream.
+type Stream = Box<dyn Duplex>;
+
+trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> Duplex for T {}
+
 /// A connection, made when it is needed.
 #[derive(Debug)]
 pub(crate) struct Http {
@@ -33,7 +43,8 @@ pub(crate) struct Http {
     deadline: Duration,
     at: usize,
     failed_in_a_row: usize,
-    stream: Option<TcpStream>,
+    stream: Option<Stream>,
+    credentials: Credentials,
     out: Vec<u8>,
     input: Vec<u8>,
     filled: usize,
@@ -66,9 +77,17 @@ impl Http {
             at,
             failed_in_a_row: 0,
             stream: None,
+            credentials: Credentials::default(),
             out: Vec::with_capacity(4 << 10),
             input: vec![0; ROOM],
             filled: 0,
+        }
+    }
+
+    pub(crate) fn with_credentials(self, credentials: Credentials) -> Self {
+        Self {
+            credentials,
+            ..self
         }
     }
 
@@ -117,6 +136,10 @@ impl Http {
         }
         out.extend_from_slice(b" HTTP/1.1\r\nhost: ");
         out.extend_from_slice(self.addresses[self.at].text.as_bytes());
+        if let Some(token) = self.credentials.authorization() {
+            out.extend_from_slice(b"\r\nauthorization: ");
+            out.extend_from_slice(token.as_bytes());
+        }
         if let Some(content_type) = asked.content_type {
             out.extend_from_slice(b"\r\ncontent-type: ");
             out.extend_from_slice(content_type.as_bytes());
@@ -129,9 +152,23 @@ impl Http {
         out.extend_from_slice(asked.body);
     }
 
-    async fn connect(&mut self) -> Result<TcpStream, Failure> {
-        let connected = TcpStream::connect(self.addresses[self.at].socket).await;
-        match connected.and_then(|stream| stream.set_nodelay(true).map(|()| stream)) {
+    async fn dial(&self) -> io::Result<Stream> {
+        let address = &self.addresses[self.at];
+        let stream = TcpStream::connect(address.socket).await?;
+        stream.set_nodelay(true)?;
+        let Some(tls) = self.credentials.tls() else {
+            return Ok(Box::new(stream));
+        };
+        let (host, _) = address.text.rsplit_once(':').unwrap_or_default();
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+            .map_err(io::Error::other)?;
+        Ok(Box::new(
+            TlsConnector::from(tls).connect(name, stream).await?,
+        ))
+    }
+
+    async fn connect(&mut self) -> Result<Stream, Failure> {
+        match Box::pin(self.dial()).await {
             Ok(stream) => {
                 self.failed_in_a_row = 0;
                 Ok(stream)
@@ -150,9 +187,10 @@ impl Http {
         }
     }
 
-    async fn over(&mut self, stream: &mut TcpStream, keep: &mut bool) -> Result<Answered, Failure> {
+    async fn over(&mut self, stream: &mut Stream, keep: &mut bool) -> Result<Answered, Failure> {
         let lost = |_| Failure::ConnectionLost;
         stream.write_all(&self.out).await.map_err(lost)?;
+        stream.flush().await.map_err(lost)?;
         self.filled = 0;
         let head = loop {
             self.fill(stream).await?;
@@ -181,7 +219,7 @@ impl Http {
     }
 
     /// Reads some more.
-    async fn fill(&mut self, stream: &mut TcpStream) -> Result<(), Failure> {
+    async fn fill(&mut self, stream: &mut Stream) -> Result<(), Failure> {
         if self.filled == self.input.len() {
             if self.filled >= ANSWER_BYTES_MAX {
                 return Err(Failure::Malformed);
@@ -198,11 +236,7 @@ impl Http {
     }
 
     /// Reads a body in chunks, and pushes them together in place.
-    async fn chunks(
-        &mut self,
-        stream: &mut TcpStream,
-        start: usize,
-    ) -> Result<Range<usize>, Failure> {
+    async fn chunks(&mut self, stream: &mut Stream, start: usize) -> Result<Range<usize>, Failure> {
         let (mut at, mut end) = (start, start);
         loop {
             let (prefix, len) = loop {

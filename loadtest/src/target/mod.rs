@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::Serialize;
-use torc_client::Quorum;
+use torc_client::{Credentials, Quorum};
 
 use crate::address::Address;
 use crate::error::Error;
@@ -135,6 +135,8 @@ pub struct Target {
     pub addresses: Arc<[Address]>,
     /// How it is asked.
     pub asking: Asking,
+    /// The token and TLS settings for torc.
+    pub credentials: Credentials,
 }
 
 impl Target {
@@ -163,6 +165,7 @@ impl Target {
             kind: spec.kind,
             addresses: addresses.into(),
             asking,
+            credentials: Credentials::default().for_addresses(&spec.addresses),
         })
     }
 

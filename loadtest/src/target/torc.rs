@@ -33,7 +33,8 @@ impl Torc {
             value.map_or_else(String::new, |value| format!("?{name}={value}"))
         };
         Self {
-            http: Http::new(target.addresses.clone(), first, asking.deadline),
+            http: Http::new(target.addresses.clone(), first, asking.deadline)
+                .with_credentials(target.credentials.clone()),
             path: format!("/kv/{}/", asking.bucket),
             batch: format!("/kv/{}/_batch", asking.bucket),
             read_query: query("r", asking.r),
@@ -125,7 +126,7 @@ fn says(body: &[u8], word: &[u8]) -> bool {
 pub(crate) fn client(target: &Target) -> Result<Client, Error> {
     let mut config = ClientConfig::new(target.addresses.iter().map(|address| address.text.clone()));
     config.deadline = target.asking.deadline;
-    Client::new(config).map_err(|_| Error::BadAddress {
+    Client::with_credentials(config, target.credentials.clone()).map_err(|_| Error::BadAddress {
         given: target
             .addresses
             .first()
@@ -136,7 +137,9 @@ pub(crate) fn client(target: &Target) -> Result<Client, Error> {
 /// Data addresses of all members, where the client may be sent.
 pub(crate) async fn members(target: &Target) -> Result<Vec<String>, ClientError> {
     let config = ClientConfig::new(target.addresses.iter().map(|address| address.text.clone()));
-    let ring = Client::new(config)?.ring().await?;
+    let ring = Client::with_credentials(config, target.credentials.clone())?
+        .ring()
+        .await?;
     Ok(ring.members.into_iter().map(|member| member.http).collect())
 }
 

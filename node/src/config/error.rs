@@ -92,8 +92,8 @@ pub enum SettingsError {
         advertise: &'static str,
     },
     #[error(
-        "{listener} = {address} is reachable from other machines and there are no tokens in this version: \
-         listen on 127.0.0.1, or pass --insecure if the network is trusted"
+        "{listener} = {address} is reachable from other machines and there are no tokens: pass --admin-token-file \
+         with --tls-cert and --tls-key, listen on 127.0.0.1, or pass --insecure if the network is trusted"
     )]
     Unprotected {
         listener: &'static str,
@@ -105,6 +105,8 @@ pub enum SettingsError {
          pass --pki DIR"
     )]
     PeerWithoutPki { address: String },
+    #[error("TLS needs both a certificate and its key: give --tls-cert and --tls-key")]
+    IncompleteTls,
     #[error("cache.redis and cache.sentinels exclude each other: the sentinels know the server")]
     ServerAndSentinels,
     #[error(

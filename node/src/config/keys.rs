@@ -22,6 +22,8 @@ pub(super) enum Kind {
     HostPorts,
     /// Several names of buckets.
     Buckets,
+    /// Several web origins.
+    Origins,
     /// `true` or `false`.
     Flag,
     /// A whole number.
@@ -50,6 +52,9 @@ impl Kind {
                 "a list of 1-100 addresses as HOST:PORT, such as [\"127.0.0.1:7081\"]".to_owned()
             }
             Self::Buckets => "a list of 1-100 names of buckets, such as [\"default\"]".to_owned(),
+            Self::Origins => {
+                "a list of origins without a path, such as [\"https://app.example\"]".to_owned()
+            }
             Self::Flag => "true or false".to_owned(),
             Self::Number(range) => {
                 format!("a whole number from {} to {}", range.start(), range.end())
@@ -249,11 +254,18 @@ pub(super) static KEYS: &[Key] = &[
         "\"100ms\"",
         "Time between fsyncs for `interval`.",
     ),
+    optional(
+        "admin_token_file",
+        Kind::Path,
+        "\"admin.token\"",
+        "File with the secret of an admin token. At bootstrap it turns authentication on. Later it adds the \
+         token, unless it was revoked.",
+    ),
     key(
         "insecure",
         Kind::Flag,
         "false",
-        "Listen beyond loopback although there are no tokens in this version. Anybody who reaches the \
+        "Listen beyond loopback while authentication is off. Anybody who then reaches the \
          listeners reads and writes every key.",
     ),
     key(
@@ -312,6 +324,18 @@ pub(super) static KEYS: &[Key] = &[
         Kind::Number(1..=1_000_000),
         "1024",
         "Requests in work at a time; more are refused with 429.",
+    ),
+    key(
+        "limits.rate",
+        Kind::Number(0..=100_000_000),
+        "0",
+        "Key requests per second on this node; more are refused with 429. 0 for no limit.",
+    ),
+    key(
+        "limits.token_rate",
+        Kind::Number(0..=100_000_000),
+        "0",
+        "The same limit for each token on this node.",
     ),
     optional(
         "limits.bodies",
@@ -460,7 +484,9 @@ pub(super) fn retired_variable(variable: &str) -> Option<&'static str> {
 
 /// The keys of the node, then those of its side services.
 fn all() -> impl Iterator<Item = &'static Key> {
-    KEYS.iter().chain(super::side::KEYS)
+    KEYS.iter()
+        .chain(super::security::KEYS)
+        .chain(super::side::KEYS)
 }
 
 /// The key of that name.

@@ -15,6 +15,7 @@ use toml::de::{DeTable, DeValue};
 use super::error::{Origin, SettingsError};
 use super::keys::{self, Key, Kind};
 use super::memory::{MemoryShares, default_memory};
+use super::security::is_origin;
 use super::units::{format_duration, parse_duration, parse_size};
 use super::{AntiEntropy, Durability, Hints, Limits, Settings, Start, Storage};
 
@@ -31,13 +32,17 @@ const FOREIGN_VARIABLES: &[&str] = &[
     "TORC_BACKUP_IDENTITY",
     "TORC_BACKUP_RECIPIENT",
     "TORC_BIN",
+    "TORC_CA",
     "TORC_CACHE_DIR",
     "TORC_CONFIG",
+    "TORC_CONTEXT",
     "TORC_CXX",
     "TORC_LOG",
     "TORC_LONG",
     "TORC_NODE_URL",
     "TORC_SEED",
+    "TORC_TOKEN",
+    "TORC_TOKEN_FILE",
     "TORC_WITHOUT_DOCKER",
 ];
 
@@ -227,6 +232,7 @@ impl Layers {
             pki: self.optional("pki")?.map(PathBuf::from),
             durability: self.durability()?,
             insecure: self.flag("insecure")?,
+            security: self.security()?,
             replace: self.optional("replace")?,
             partition_bits: self.number("partition_bits")? as u8,
             shards: self.number("shards")? as usize,
@@ -319,7 +325,7 @@ impl Layers {
             }
         }
         for (listener, address) in [("http", settings.http), ("admin", settings.admin)] {
-            if !address.ip().is_loopback() && !settings.insecure {
+            if !address.ip().is_loopback() && !settings.insecure && !settings.expects_tokens() {
                 return Err(SettingsError::Unprotected {
                     listener,
                     address: address.to_string(),
@@ -412,6 +418,7 @@ impl Layers {
     pub(super) fn list(&self, name: &'static str) -> Result<Option<Vec<String>>, SettingsError> {
         self.read(name, |kind, raw| match kind {
             Kind::Buckets => buckets(raw),
+            Kind::Origins => items(raw).filter(|list| list.iter().all(|item| is_origin(item))),
             _ => addresses(raw),
         })
     }

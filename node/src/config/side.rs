@@ -6,12 +6,15 @@ use std::time::Duration;
 use super::error::SettingsError;
 use super::keys::{Key, Kind, key, optional};
 use super::layers::Layers;
+use super::security::SideTls;
 
 /// The read cache: a Redis of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cache {
     /// Where it is.
     pub place: CachePlace,
+    /// Whether connections use TLS.
+    pub tls: SideTls,
     /// User, where Redis has users.
     pub user: Option<String>,
     /// File that holds the password.
@@ -51,6 +54,8 @@ pub enum CachePlace {
 pub struct Queue {
     /// `host:port` of each broker.
     pub brokers: Vec<String>,
+    /// Whether connections use TLS.
+    pub tls: SideTls,
     /// Virtual host.
     pub vhost: String,
     /// User.
@@ -105,6 +110,18 @@ pub(super) static KEYS: &[Key] = &[
         Kind::Path,
         "\"/run/secrets/sentinel\"",
         "File that holds the password of the sentinels, where they have one.",
+    ),
+    key(
+        "cache.tls",
+        Kind::Flag,
+        "false",
+        "Connect to Redis and the sentinels with TLS.",
+    ),
+    optional(
+        "cache.ca",
+        Kind::Path,
+        "\"cache-ca.pem\"",
+        "CA certificates to trust instead of the system's. Implies `cache.tls`.",
     ),
     key(
         "cache.ttl",
@@ -165,6 +182,18 @@ pub(super) static KEYS: &[Key] = &[
         "File that holds the password of RabbitMQ. Without it RabbitMQ's default one is used, on loopback only.",
     ),
     key(
+        "queue.tls",
+        Kind::Flag,
+        "false",
+        "Connect to RabbitMQ with TLS.",
+    ),
+    optional(
+        "queue.ca",
+        Kind::Path,
+        "\"queue-ca.pem\"",
+        "CA certificates to trust instead of the system's. Implies `queue.tls`.",
+    ),
+    key(
         "queue.length",
         Kind::Number(1..=100_000_000),
         "1000000",
@@ -203,6 +232,7 @@ impl Layers {
         };
         Ok(Some(Cache {
             place,
+            tls: self.side_tls("cache.tls", "cache.ca")?,
             user: self.optional("cache.user")?,
             password_file: self.optional("cache.password_file")?.map(PathBuf::from),
             sentinel_password_file: self
@@ -231,6 +261,7 @@ impl Layers {
         }
         Ok(Some(Queue {
             brokers,
+            tls: self.side_tls("queue.tls", "queue.ca")?,
             vhost: self
                 .optional("queue.vhost")?
                 .unwrap_or_else(|| "/".to_owned()),

@@ -22,6 +22,7 @@ use serde_json::{Value as Json, json};
 use torc_client::api::QuorumSetting;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, Value};
 use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX, Kind};
+use torc_ring::auth::Role;
 use torc_ring::{Bucket, BucketId, Quorum};
 
 use super::admin::put_text;
@@ -100,6 +101,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         .and_then(|rest| rest.strip_suffix("/_batch"))
         .unwrap_or_default();
     let name = parse_bucket(raw.as_bytes()).map_err(|error| keys::refuse_path(error, path))?;
+    call.guard.caller.require_on(Role::Read, &name, None)?;
     let asked = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?;
     let (mut time, together) = call.deadlines(asked.deadline)?;
     let media = call
@@ -136,6 +138,16 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         value_bytes: limits.value_bytes,
     };
     let planned: Vec<Planned> = lines.into_iter().map(|line| plan(&line, &rules)).collect();
+    let authorize = |planned: Planned| {
+        let (key, op) = planned?;
+        let role = match op {
+            ClientOp::Get { .. } => Role::Read,
+            _ => Role::Write,
+        };
+        call.permit_line(role, &name, &key)?;
+        Ok((key, op))
+    };
+    let planned = planned.into_iter().map(authorize).collect();
     let worker = Worker {
         handle: call.handle().clone(),
         room: call.facade.room.clone(),

@@ -123,6 +123,11 @@ impl http_body::Body for Body {
             }
             Content::Full(bytes) => Poll::Ready(Some(bytes)),
             Content::Stream(mut chunks) => {
+                if let Some(Err(denial)) = this.guard.as_ref().map(Guard::reauthenticate) {
+                    // Streams are NDJSON, in chunks of whole lines.
+                    let line = serde_json::json!({"error": Refused::from(denial).to_json()});
+                    return Poll::Ready(Some(Ok(Frame::data(format!("{line}\n").into()))));
+                }
                 let next = chunks.as_mut().poll_next(cx);
                 if !matches!(next, Poll::Ready(None)) {
                     this.content = Content::Stream(chunks);
@@ -176,6 +181,7 @@ pub(super) async fn gather(
     let patience = guard.facade.handle.settings().limits.body_timeout;
     let result = tokio::time::timeout(patience, reading).await;
     let bytes = result.map_err(|_| Problem::body_too_slow(patience))??;
+    guard.reauthenticate()?;
     if was_placed {
         guard.place()?;
     }

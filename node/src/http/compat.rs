@@ -9,6 +9,7 @@ use torc_client::api;
 use torc_protocol::client::{ClientOp, ClientReply, Value};
 use torc_protocol::record::{KEY_LEN_MAX, Kind, Record};
 use torc_ring::Quorum;
+use torc_ring::auth::Role;
 use torc_ring::config::DEFAULT_BUCKET;
 use utoipa::ToSchema;
 
@@ -151,6 +152,12 @@ fn target(call: &Call<'_>, key: Bytes) -> Result<Target, Refused> {
     if key.len() > KEY_LEN_MAX {
         return Err(Problem::key_too_long(key.len()));
     }
+    let role = if call.parts.method.is_safe() {
+        Role::Read
+    } else {
+        Role::Write
+    };
+    call.permit(role, DEFAULT_BUCKET, &key)?;
     Target::new(call.view()?, DEFAULT_BUCKET, key)
 }
 

@@ -10,6 +10,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,7 +20,6 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpStream;
 
 use super::problem;
 
@@ -39,6 +39,7 @@ const DRAINING: u8 = 3;
 /// What is known of a connection; shared by its socket, its requests and its watchdog.
 #[derive(Debug)]
 pub(super) struct Conn {
+    pub(super) peer: SocketAddr,
     opened: Instant,
     /// HTTP/1 only: between requests, within a head, within a request, or its response is being flushed.
     phase: AtomicU8,
@@ -74,8 +75,9 @@ pub(super) enum Health {
 }
 
 impl Conn {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(peer: SocketAddr) -> Self {
         Self {
+            peer,
             opened: Instant::now(),
             phase: AtomicU8::new(IDLE),
             active: AtomicU32::new(0),
@@ -221,9 +223,14 @@ impl Drop for Taking {
     }
 }
 
+/// A TCP or TLS stream.
+pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Socket for T {}
+
 /// The socket.
 pub(super) struct Guarded {
-    stream: TcpStream,
+    stream: Box<dyn Socket>,
     conn: Arc<Conn>,
     /// Read already, to find out which HTTP it is.
     prefix: Bytes,
@@ -241,7 +248,7 @@ pub(super) struct Guarded {
 }
 
 impl Guarded {
-    pub(super) fn new(stream: TcpStream, conn: Arc<Conn>, header_bytes: usize) -> Self {
+    pub(super) fn new(stream: Box<dyn Socket>, conn: Arc<Conn>, header_bytes: usize) -> Self {
         let prefix = Bytes::new();
         Self {
             stream,
@@ -495,12 +502,18 @@ impl AsyncWrite for Guarded {
         let this = self.get_mut();
         ready!(this.poll_replacement(cx))?;
         // hyper flushes only when it has handed over every byte that it had.
-        this.conn.stalled_since.store(0, Ordering::Relaxed);
         let _ =
             this.conn
                 .phase
                 .compare_exchange(DRAINING, IDLE, Ordering::AcqRel, Ordering::Relaxed);
-        Pin::new(&mut this.stream).poll_flush(cx)
+        // TLS may still hold bytes that the peer does not take.
+        let flushed = Pin::new(&mut this.stream).poll_flush(cx);
+        if flushed.is_pending() {
+            this.conn.mark(&this.conn.stalled_since);
+        } else {
+            this.conn.stalled_since.store(0, Ordering::Relaxed);
+        }
+        flushed
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -83,6 +83,7 @@ pub(super) async fn serve(call: &Call<'_>) -> Result<Response<Body>, Refused> {
         trace: call.trace.clone(),
         bucket,
         prefix: asked.prefix,
+        is_scoped: call.guard.caller.is_scoped(),
     };
     // The pages in flight are in memory until they were sent, or all of them are there.
     let keys = asked.limit.unwrap_or(PAGE).min(PAGE);
@@ -269,6 +270,8 @@ struct Source {
     trace: Bytes,
     bucket: BucketId,
     prefix: Bytes,
+    /// Whether the caller may see only some keys.
+    is_scoped: bool,
 }
 
 type Asking = BoxFuture<'static, Result<(Vec<ListedKey>, Option<Cursor>), Refused>>;
@@ -367,6 +370,13 @@ impl Walk {
         let ring = &self.view.ring;
         if next.is_some() {
             self.reached.clone_from(&next);
+            // A cursor must not reveal a skipped key. Its token alone resumes just before that key.
+            if let Some(at) = &mut self.reached
+                && self.source.is_scoped
+                && !at.key.0.starts_with(&self.source.prefix)
+            {
+                at.key = Blob(Bytes::new());
+            }
         } else if u32::from(partition.0) + 1 < ring.partitions() {
             let following = PartitionId(partition.0 + 1);
             self.reached = Some(Cursor {

@@ -4,16 +4,17 @@
 //! the answer (request id, metrics, log), one room per resource does the work. Everything refused becomes
 //! a document of `problem`. Nothing here decides anything about keys: that is asked of the core through
 //! [`Handle::submit`].
-//!
-//! Not here: TLS, tokens.
 
+mod access;
 mod admin;
+mod audit;
 mod backup;
 mod batch;
 mod body;
 mod compat;
 mod conn;
 mod console;
+mod cors;
 mod health;
 mod keys;
 mod lifecycle;
@@ -34,6 +35,8 @@ mod storage;
 mod tags;
 #[cfg(test)]
 mod tests;
+mod tls;
+mod tokens;
 mod writes;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -58,7 +61,9 @@ use self::route::RouteTable;
 use crate::metrics::Shed;
 use crate::quiet::Quiet;
 use crate::room::Room;
+use crate::runtime::tokens::limiter;
 use crate::service::Handle;
+use crate::service::auth::Caller;
 use crate::status::NotReady;
 
 /// Which of the two listeners a request came in at.
@@ -83,6 +88,10 @@ struct Facade {
     room: Room,
     /// Of warnings about single requests.
     quiet: Quiet,
+    /// Limits audit lines about denials.
+    denials: Quiet,
+    /// Enforces `limits.rate`.
+    limiter: Option<governor::DefaultDirectRateLimiter>,
     contexts: OnceLock<ContextKey>,
     queue_keys: OnceLock<QueueKey>,
 }
@@ -96,6 +105,8 @@ impl Facade {
         let room = limits.bodies.max(greatest);
         Self {
             room: Room::new(room),
+            denials: Quiet::of(audit::DENIALS_PER_SECOND),
+            limiter: limiter(handle.settings().security.rate),
             routes: RouteTable::new(&routes::ROUTES, handle.metrics()),
             handle,
             ids: Ids::new(),
@@ -125,6 +136,7 @@ impl Facade {
 struct Guard {
     facade: Arc<Facade>,
     conn: Arc<Conn>,
+    caller: Caller,
     /// Its number on the connection.
     number: u32,
     /// Whether it holds one of the places for requests in work.
@@ -134,11 +146,12 @@ struct Guard {
 }
 
 impl Guard {
-    fn new(facade: Arc<Facade>, conn: Arc<Conn>) -> Self {
+    fn new(facade: Arc<Facade>, conn: Arc<Conn>, caller: Caller) -> Self {
         let number = conn.request_begins();
         Self {
             facade,
             conn,
+            caller,
             number,
             placed: AtomicBool::new(false),
             watching: AtomicBool::new(false),
@@ -209,6 +222,8 @@ struct Call<'a> {
     guard: &'a Guard,
     parts: &'a Parts,
     heads: Heads<'a>,
+    /// What an admin action applies to, where its path does not say.
+    audit_subject: OnceLock<String>,
     /// Id in logs.
     trace: Bytes,
 }

@@ -7,7 +7,7 @@ use utoipa::{PartialSchema, ToSchema};
 
 use super::Side;
 use super::problem::PROBLEM_JSON;
-use super::route::Route;
+use super::route::{Permission, Route};
 use super::routes::ROUTES;
 
 const SCHEMAS: &str = "#/components/schemas/";
@@ -61,7 +61,10 @@ pub(super) fn document(side: Side) -> Value {
         },
         "servers": [{"url": "/"}],
         "paths": paths,
-        "components": {"schemas": schemas},
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
     })
 }
 
@@ -85,6 +88,12 @@ fn operation(route: &Route) -> Value {
     let mut error = json!({PROBLEM_JSON: body("Problem")});
     if route.is_legacy() {
         error["application/json"] = body("Detail");
+    }
+    if route.permission != Permission::Public {
+        // The empty alternative: a cluster may have authentication off.
+        operation["security"] = json!([{"token": []}, {}]);
+        operation["responses"]["401"] = json!({"description": "No valid token"});
+        operation["responses"]["403"] = json!({"description": "The token lacks `permission`"});
     }
     let responses = &mut operation["responses"];
     responses["default"] = json!({"description": "Any other error"});

@@ -42,7 +42,8 @@ pub(super) async fn plan(call: &Call<'_>, body: Incoming) -> Reply {
 )]
 pub(super) async fn commit(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
-    let request = read(call, body).await?;
+    let request: api::RingChanges = read(call, body).await?;
+    let _ = call.audit_subject.set(json!(request).to_string());
     Ok(json_response(&admin::commit(call.handle(), request).await?))
 }
 

@@ -3,6 +3,7 @@
 //! Every refusal of the facade is made by one of the constructors here, so that the same cause always has
 //! the same type, title and numbers. `detail` says what was tried, on what, and what to do.
 
+mod access;
 mod operator;
 mod refusals;
 mod storage;
@@ -11,7 +12,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ALLOW, CONNECTION, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER};
+use http::header::{ALLOW, CONNECTION, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Map, Value, json};
 use torc_protocol::client::ClientError;
@@ -38,6 +39,7 @@ pub(super) struct Problem {
     pub(super) detail: Cow<'static, str>,
     members: Vec<(&'static str, Value)>,
     allow: Option<HeaderValue>,
+    challenge: Option<&'static str>,
     content_range: Option<u64>,
     retry_after: Option<u32>,
     /// The connection cannot go on: unread bytes of this request may be on their way.
@@ -68,6 +70,7 @@ impl Problem {
             detail: detail.into(),
             members: Vec::new(),
             allow: None,
+            challenge: None,
             content_range: None,
             retry_after: None,
             close: false,
@@ -240,6 +243,9 @@ impl Problem {
         {
             headers.insert(CONTENT_RANGE, value);
         }
+        if let Some(challenge) = self.challenge {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+        }
         if self.close {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -290,6 +296,12 @@ pub(super) fn for_refused_head(status: u16, line: usize, header_bytes: usize) ->
 /// What a client is told that did not send its head in time.
 pub(super) fn for_slow_head(limit: Duration) -> Bytes {
     Problem::head_too_slow(limit).to_wire()
+}
+
+/// The response to plain HTTP on a TLS listener.
+pub(super) fn for_plain_http() -> Bytes {
+    let detail = "this port serves TLS only: use https://";
+    Problem::bad("tls-required", "TLS required", detail).to_wire()
 }
 
 /// What a client is told that is one connection too many.

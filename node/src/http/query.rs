@@ -102,7 +102,7 @@ pub(super) fn for_each_bytes(
 }
 
 /// `+` is a space in a query, by old custom of HTML forms.
-fn decode(value: &str) -> Result<Cow<'_, [u8]>, Refused> {
+pub(super) fn decode(value: &str) -> Result<Cow<'_, [u8]>, Refused> {
     if value.contains('+') {
         let spaced = value.replace('+', " ");
         let decoded = path::decode(spaced.as_bytes()).map_err(|_| Problem::bad_escape())?;

@@ -1,20 +1,19 @@
 //! From request to resource, and what every answer has in common: request id, metrics, log line.
 
-use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, HeaderValue, ORIGIN};
-use http::{HeaderName, Method, Request, Response, StatusCode, Uri};
+use http::header::{CONTENT_LENGTH, HeaderValue};
+use http::{HeaderName, Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 
 use super::body::Body;
 use super::problem::{Problem, Refused, TARGET_MAX};
 use super::request::Heads;
-use super::route::Resource;
-use super::{Call, Guard, Side, console};
+use super::route::{Permission, Resource};
+use super::{Call, Guard, Side, access, audit, console, cors};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// A request that takes longer is worth a line in the log.
@@ -34,9 +33,13 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
         guard: &guard,
         parts: &parts,
         heads,
+        audit_subject: OnceLock::new(),
         trace: trace.clone(),
     };
     let done = dispatch(&call, resource, body).await;
+    if let Err(problem) = &done {
+        audit::denial(&call, problem);
+    }
     let mut response = match done.and_then(|response| within(&guard, response)) {
         Ok(response) => response,
         Err(refused) if resource.is_some_and(|found| found.routes[0].is_legacy()) => {
@@ -51,6 +54,7 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
         let has_content = response.status() != StatusCode::NO_CONTENT;
         console::confine(response.headers_mut(), has_content);
     }
+    cors::share(&call, response.headers_mut());
     if parts.method == Method::HEAD {
         response = without_body(response);
     }
@@ -88,9 +92,7 @@ async fn dispatch(
         return Err(Problem::fragment());
     }
     call.heads.check(call.parts)?;
-    if call.side == Side::Admin {
-        check_origin(call)?;
-    }
+    cors::check(call)?;
     if call
         .parts
         .uri
@@ -101,32 +103,21 @@ async fn dispatch(
     }
     let resource = resource.ok_or_else(|| nothing_here(call))?;
     let Some(route) = resource.route(&call.parts.method) else {
-        return Err(Problem::method(&resource.allow()));
+        return cors::preflight(call, resource).ok_or_else(|| Problem::method(&resource.allow()));
     };
+    access::authorize(call, &call.guard.caller, route)?;
     if route.touches_keys() {
+        access::throttle(call)?;
         call.guard.place()?;
     }
-    (route.handler)(call, body).await
-}
-
-/// Where only this machine reaches the admin listener, a web page of another site must not change the cluster by the
-/// hands of whoever looks at it, be it by a name that was made to point here (DNS rebinding). Browsers name the page
-/// that sends a change in `Origin` (Fetch standard, 3.2); programs send none.
-fn check_origin(call: &Call<'_>) -> Result<(), Refused> {
-    let changes = !matches!(call.parts.method, Method::GET | Method::HEAD);
-    let Some(origin) = call.parts.headers.get(ORIGIN).filter(|_| changes) else {
-        return Ok(());
-    };
-    let is_local = || {
-        let origin: Uri = origin.to_str().ok()?.parse().ok()?;
-        let host = origin.host()?.trim_matches(['[', ']']);
-        let ip = host.parse::<IpAddr>();
-        Some(host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback()))
-    };
-    if call.handle().settings().admin.ip().is_loopback() && is_local() != Some(true) {
-        return Err(Problem::foreign_page());
+    let work = (route.handler)(call, body);
+    if route.permission == Permission::Administer {
+        audit::action(call, work).await
+    } else if access::is_watch(call) {
+        Box::pin(access::while_authorized(call, route, work)).await
+    } else {
+        work.await
     }
-    Ok(())
 }
 
 /// No such resource, or one of the other listener, which people mix up: then it says so.

@@ -10,7 +10,8 @@ use super::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Writ
 use super::route::Subject::{Handler, Key, Prefix};
 use super::route::{IntoReply, Route, routes};
 use super::{
-    admin, backup, batch, compat, console, health, keys, lifecycle, list, operate, storage, writes,
+    admin, backup, batch, compat, console, health, keys, lifecycle, list, operate, storage, tokens,
+    writes,
 };
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
@@ -57,6 +58,13 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Monitor => admin::bucket(call);
         Admin, Administer => operate::put_bucket(call, body).await;
         Admin, Administer => operate::delete_bucket(call).await;
+
+        Both, AnyToken => tokens::status(call);
+        Admin, Administer => tokens::enable(call).await;
+        Admin, Administer => tokens::disable(call).await;
+        Admin, Administer => tokens::list(call).await;
+        Admin, Administer => tokens::create(call, body).await;
+        Admin, Administer => tokens::revoke(call).await;
 
         Both, Public => console::page(call);
         Both, Public => console::asset(call);

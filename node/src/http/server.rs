@@ -1,6 +1,6 @@
 //! Two listeners, their connections, and how they stop.
 //!
-//! HTTP/1.1 and HTTP/2 with prior knowledge on the same port. What hyper decides alone: an HTTP/2 client
+//! HTTP/1.1 and HTTP/2 (by ALPN or prior knowledge) on the same port. What hyper decides alone: an HTTP/2 client
 //! that breaks the protocol is told so by frames, not by a document (a header list above its limit gets a
 //! bare 431), and a malformed head that follows another request whose answer the client does not take gets
 //! hyper's own bare line.
@@ -20,9 +20,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_rustls::TlsAcceptor;
 
 use super::conn::{Conn, Guarded, Health};
-use super::{Facade, Guard, Side, problem, router};
+use super::tls::Tls;
+use super::{Facade, Guard, Side, access, problem, router};
 use crate::config::{Limits, Settings};
 use crate::error::HttpError;
 use crate::metrics::Shed;
@@ -61,15 +63,26 @@ pub struct Servers {
 pub struct Listeners {
     data: (TcpListener, SocketAddr),
     admin: (TcpListener, SocketAddr),
+    tls: Option<Tls>,
 }
 
 impl Listeners {
     /// Listens on both addresses.
     ///
     /// # Errors
-    /// When one cannot be listened on.
+    /// When one cannot be listened on, or the TLS certificate cannot be used.
     pub async fn bind(settings: &Settings) -> Result<Self, HttpError> {
+        let tls = settings.security.tls.clone().map(Tls::load).transpose()?;
+        if tls.is_none()
+            && !settings.insecure
+            && !(settings.http.ip().is_loopback() && settings.admin.ip().is_loopback())
+        {
+            tracing::warn!(
+                "tokens and values cross the network unencrypted; set --tls-cert and --tls-key"
+            );
+        }
         Ok(Self {
+            tls,
             data: bind("data", "http", settings.http).await?,
             admin: bind("admin", "admin", settings.admin).await?,
         })
@@ -79,7 +92,9 @@ impl Listeners {
     /// work are finished, and at `limits.shutdown` what is left is cut off.
     #[must_use]
     pub fn serve(self, handle: Handle, stop: watch::Receiver<bool>) -> Servers {
-        let Self { data, admin } = self;
+        let Self { data, admin, tls } = self;
+        let acceptor = tls.as_ref().map(Tls::acceptor);
+        let reload = tls.map(|tls| tokio::spawn(tls.reload()));
         let addresses = BoundAddresses {
             http: data.1,
             admin: admin.1,
@@ -87,15 +102,19 @@ impl Listeners {
         let facade = Arc::new(Facade::new(handle));
         let data = tokio::spawn(listen(
             data.0,
+            acceptor.clone(),
             Side::Data,
             Arc::clone(&facade),
             stop.clone(),
         ));
-        let admin = tokio::spawn(listen(admin.0, Side::Admin, facade, stop));
+        let admin = tokio::spawn(listen(admin.0, acceptor, Side::Admin, facade, stop));
         let done = tokio::spawn(async move {
             // A listener that panicked has said so; the other one still ends in order.
             let _ = data.await;
             let _ = admin.await;
+            if let Some(reload) = reload {
+                reload.abort();
+            }
         });
         Servers { addresses, done }
     }
@@ -138,6 +157,7 @@ impl Drop for Counted {
 
 async fn listen(
     socket: TcpListener,
+    tls: Option<TlsAcceptor>,
     side: Side,
     facade: Arc<Facade>,
     mut stop: watch::Receiver<bool>,
@@ -153,8 +173,8 @@ async fn listen(
             () = stopped(&mut stop) => break,
             accepted = socket.accept() => accepted,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
+        let (stream, peer) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, for one: without a pause this loop would take a whole core.
                 tracing::warn!(%error, "cannot accept a connection; pausing for 50 ms");
@@ -164,10 +184,15 @@ async fn listen(
         };
         // Where Nagle's algorithm cannot be turned off, answers are merely slower.
         let _ = stream.set_nodelay(true);
+        let accepted = Accepted {
+            stream,
+            conn: Arc::new(Conn::new(peer)),
+            tls: tls.clone(),
+        };
         let Some(counted) = Counted::below(&open, limits.connections) else {
             facade.handle.metrics().on_shed(Shed::Connections);
             refuse(
-                stream,
+                accepted,
                 Counted::below(&refusals, REFUSALS_MAX),
                 limits.connections,
             );
@@ -179,7 +204,7 @@ async fn listen(
             .metrics()
             .on_connections(side == Side::Admin, 1);
         tokio::spawn(async move {
-            connection(stream, side, &facade, stop).await;
+            connection(accepted, side, &facade, stop).await;
             facade
                 .handle
                 .metrics()
@@ -197,14 +222,44 @@ async fn listen(
 }
 
 /// Accepted, told that it is one too many, and closed: better than a connection that hangs in the backlog.
-fn refuse(stream: TcpStream, lingering: Option<Counted>, limit: usize) {
+fn refuse(accepted: Accepted, lingering: Option<Counted>, limit: usize) {
     let Some(lingering) = lingering else { return };
     tokio::spawn(async move {
-        let io = Guarded::new(stream, Arc::new(Conn::new()), 0);
-        io.close(Some(problem::for_connection_limit(limit)), LINGER)
-            .await;
+        if let Ok(Some(io)) = timeout(LINGER, accepted.open(0)).await {
+            io.close(Some(problem::for_connection_limit(limit)), LINGER)
+                .await;
+        }
         drop(lingering);
     });
+}
+
+/// A connection before its TLS handshake.
+struct Accepted {
+    stream: TcpStream,
+    conn: Arc<Conn>,
+    tls: Option<TlsAcceptor>,
+}
+
+impl Accepted {
+    /// Completes the handshake, if there is one. Tells a client that sent plain HTTP to use TLS.
+    async fn open(self, header_bytes: usize) -> Option<Guarded> {
+        const TLS_HANDSHAKE: u8 = 0x16;
+        let Self { stream, conn, tls } = self;
+        let Some(tls) = tls else {
+            return Some(Guarded::new(Box::new(stream), conn, header_bytes));
+        };
+        let mut first = [0];
+        stream.peek(&mut first).await.ok()?;
+        if first != [TLS_HANDSHAKE] {
+            let io = Guarded::new(Box::new(stream), conn, header_bytes);
+            io.close(Some(problem::for_plain_http()), LINGER).await;
+            return None;
+        }
+        let stream = Box::pin(tls.accept(stream)).await.inspect_err(
+            |error| tracing::debug!(peer = %conn.peer, %error, "TLS handshake failed"),
+        );
+        Some(Guarded::new(Box::new(stream.ok()?), conn, header_bytes))
+    }
 }
 
 /// Waits until the node is to stop, or whoever could say so is gone.
@@ -224,14 +279,18 @@ enum End {
 }
 
 async fn connection(
-    stream: TcpStream,
+    accepted: Accepted,
     side: Side,
     facade: &Arc<Facade>,
     mut stop: watch::Receiver<bool>,
 ) {
     let limits = &facade.handle.settings().limits;
-    let conn = Arc::new(Conn::new());
-    let mut io = Guarded::new(stream, Arc::clone(&conn), limits.header_bytes);
+    let conn = Arc::clone(&accepted.conn);
+    let opened = tokio::select! {
+        () = stopped(&mut stop) => return,
+        opened = timeout(limits.header_timeout, accepted.open(limits.header_bytes)) => opened,
+    };
+    let Ok(Some(mut io)) = opened else { return };
     let http2 = tokio::select! {
         biased;
         () = stopped(&mut stop) => return,
@@ -242,8 +301,10 @@ async fn connection(
             Err(_) => return io.close(Some(problem::for_slow_head(limits.header_timeout)), LINGER).await,
         },
     };
-    let requests = service_fn(|request| {
-        let guard = Guard::new(Arc::clone(facade), Arc::clone(&conn));
+    let requests = service_fn(|request: http::Request<_>| {
+        let authorization = request.headers().get(http::header::AUTHORIZATION);
+        let caller = access::identify(&facade.handle, side, authorization);
+        let guard = Guard::new(Arc::clone(facade), Arc::clone(&conn), caller);
         router::serve(guard, side, request).map(Ok::<_, Infallible>)
     });
     let mut watched = Watched {

@@ -1,5 +1,6 @@
 //! The facade over raw sockets, with a fake node behind it that keeps its keys in memory.
 
+mod access;
 mod backend;
 mod client;
 mod console;

@@ -20,6 +20,7 @@ use torc_protocol::queued::{self, MESSAGE_LEN_MAX, Queued, WriteId, WriteState};
 use torc_protocol::record::{Kind, Record};
 use torc_protocol::time::MS;
 use torc_protocol::version::Version;
+use torc_ring::auth::Role;
 use torc_ring::config::DEFAULT_BUCKET;
 use torc_ring::{BucketId, Quorum};
 
@@ -102,6 +103,16 @@ pub(super) fn accepted(accepted: &Accepted) -> Response<Body> {
     response
 }
 
+/// A deleted bucket has no name, so only tokens for all buckets cover it.
+fn permit(call: &Call<'_>, role: Role, bucket: BucketId, key: &[u8]) -> Result<(), Refused> {
+    let view = call.view()?;
+    call.permit(
+        role,
+        view.bucket(bucket).map_or("", |bucket| &bucket.name),
+        key,
+    )
+}
+
 fn queue<'a>(call: &'a Call<'_>) -> Result<&'a Queue, Refused> {
     let queue = call.handle().side().queue.as_deref();
     queue.ok_or_else(Problem::no_queue)
@@ -128,6 +139,7 @@ pub(super) async fn status(call: &Call<'_>) -> Reply {
     let id = keys
         .parse_id(text.as_bytes())
         .map_err(|error| Problem::no_write(&error.to_string()))?;
+    permit(call, Role::Read, id.bucket, &id.key)?;
     let (key, encoding) = views::text(&id.key);
     let mut said = QueuedWrite {
         id: text.to_owned(),
@@ -239,6 +251,7 @@ pub(super) async fn apply(call: &Call<'_>, body: Incoming) -> Reply {
     let write = keys
         .decode(&message)
         .map_err(|error| Problem::bad_message(&error.to_string()))?;
+    permit(call, Role::Write, write.bucket, &write.key)?;
     let accepted = write.record.version().hlc.micros();
     match given_up {
         Some(reason) => note(call, queue, &write, &reason).await,

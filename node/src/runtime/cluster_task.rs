@@ -269,6 +269,7 @@ impl ClusterTask {
     async fn flush(&mut self) -> Result<(), NodeError> {
         if let Some(latest) = self.cluster.latest() {
             self.tools.handle.set_decided(latest.version);
+            self.tools.handle.set_tokens(latest);
         }
         while let Some(output) = self.cluster.next_output() {
             self.perform(output).await?;

@@ -11,5 +11,6 @@ pub(crate) mod outbox;
 mod published;
 pub(crate) mod shard_task;
 pub(crate) mod switchboard;
+pub(crate) mod tokens;
 
 pub use self::handle::{Parts, RuntimeHandle, Submission};

@@ -12,6 +12,7 @@ use torc_protocol::time::{Now, SECOND};
 use torc_ring::{ConfigVersion, NodeId, RingVersion};
 
 use super::RuntimeHandle;
+use super::tokens::TokenIndex;
 use crate::status::{Agreement, Load, NotReady, State, TransferProgress};
 
 /// A shard that has done nothing for so many seconds hangs, most likely on its disk.
@@ -25,6 +26,7 @@ pub(super) struct Published {
     /// Version of the newest config that this node knows to be decided.
     decided: AtomicU64,
     state: RwLock<State>,
+    tokens: RwLock<TokenIndex>,
     /// Hints that wait in each shard for each target: count, bytes.
     hints: Mutex<BTreeMap<(usize, NodeId), (u64, u64)>>,
     /// Of each shard: age of agreement in microseconds, pairs, pairs in doubt.
@@ -174,6 +176,7 @@ impl RuntimeHandle {
 
     /// Puts another view in place.
     pub fn set_view(&self, view: Arc<View>) {
+        self.set_tokens(&view.config);
         let ring = view.config.ring_version;
         let mut change = self.published().change.lock();
         if view.config.target.is_none() {
@@ -183,6 +186,16 @@ impl RuntimeHandle {
         }
         drop(change);
         *self.published().view.write() = Some(view);
+    }
+
+    /// Publishes the tokens of a decided config, unless those of a newer one are known.
+    pub(super) fn set_tokens(&self, config: &torc_ring::Config) {
+        let rate = self.settings().security.token_rate;
+        self.published().tokens.write().update(config, rate);
+    }
+
+    pub(crate) fn tokens(&self) -> RwLockReadGuard<'_, TokenIndex> {
+        self.published().tokens.read()
     }
 
     /// Says which config is the newest that is decided.

@@ -1,13 +1,15 @@
 //! What a request means, apart from how HTTP carries it.
 
 pub(crate) mod admin;
-pub mod config_update;
+pub(crate) mod auth;
 mod backups;
+pub mod config_update;
 mod health;
 pub(crate) mod keys;
 pub(crate) mod plans;
 pub(crate) mod recovery;
 pub(crate) mod storage;
+pub(crate) mod tokens;
 pub(crate) mod upgrade;
 pub(crate) mod views;
 

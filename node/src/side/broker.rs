@@ -44,6 +44,7 @@ const HEARTBEAT_SECONDS: u16 = 5;
 pub(super) struct Brokers {
     settings: config::Queue,
     password: String,
+    tls: Option<Arc<rustls::ClientConfig>>,
     name: String,
     /// Whose turn it is.
     next: usize,
@@ -127,6 +128,7 @@ impl Brokers {
             None => "guest".to_owned(),
         };
         Ok(Self {
+            tls: super::tls_config(&settings.tls)?,
             settings,
             password,
             name: name.to_owned(),
@@ -188,6 +190,7 @@ impl Brokers {
         let properties = ConnectionProperties::default().with_connection_name(name);
         let socket = Socket::default();
         let wire = Arc::clone(&socket.0);
+        let tls = self.tls.clone();
         let dial = Connection::connector(
             uri,
             lapin::runtime::default_runtime()?,
@@ -198,7 +201,11 @@ impl Brokers {
                 if let AsyncTcpStream::Plain(plain) = &stream {
                     wire.lock().hold(plain.get_ref())?;
                 }
-                Ok(stream)
+                // TLS starts only now, so that the socket can also be shut during the handshake.
+                let Some(tls) = tls.clone() else {
+                    return Ok(stream);
+                };
+                Ok(stream.into_rustls(&tls.into(), &uri.authority.host).await?)
             },
             properties,
         );
@@ -312,6 +319,7 @@ mod tests {
             vhost: "/".to_owned(),
             user: "guest".to_owned(),
             password_file: None,
+            tls: config::SideTls::Off,
             length: 1_000,
             lifetime: Duration::from_secs(60),
             changes: false,

@@ -11,6 +11,7 @@
 //! doubtful: this node does not ask Redis for it until the entry has been removed there.
 
 mod doubts;
+mod finder;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -19,11 +20,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use parking_lot::{Mutex, RwLock};
 use redis::aio::MultiplexedConnection;
-use redis::sentinel::{SentinelClient, SentinelClientBuilder, SentinelServerType};
-use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo as _,
-    RedisConnectionInfo, RedisError, Script,
-};
+use redis::{AsyncConnectionConfig, RedisError, Script};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, timeout};
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, record_of};
@@ -33,8 +30,9 @@ use torc_ring::{Bucket, BucketId, Quorum};
 use tracing::{info, warn};
 
 use self::doubts::Doubts;
+use self::finder::Finder;
 use super::SideError;
-use crate::config::{self, CachePlace};
+use crate::config;
 use crate::metrics::{CacheResult, Metrics};
 pub use crate::status::CacheState;
 use crate::status::Condition;
@@ -135,12 +133,6 @@ struct Connected {
     connection: MultiplexedConnection,
     address: String,
     generation: u64,
-}
-
-/// Knows which server is to be used.
-enum Finder {
-    Server(Client, String),
-    Sentinels(tokio::sync::Mutex<SentinelClient>),
 }
 
 impl std::fmt::Debug for Cache {
@@ -566,66 +558,6 @@ impl Cache {
         self.bytes_now.store(bytes.unwrap_or(0), Ordering::Relaxed);
         Ok(())
     }
-}
-
-impl Finder {
-    fn new(
-        settings: &config::Cache,
-        password: Option<&str>,
-        of_sentinels: Option<&str>,
-    ) -> Result<Self, RedisError> {
-        match &settings.place {
-            CachePlace::Server(address) => {
-                let (host, port) = split(address);
-                let mut redis = RedisConnectionInfo::default();
-                if let Some(user) = &settings.user {
-                    redis = redis.set_username(user);
-                }
-                if let Some(password) = password {
-                    redis = redis.set_password(password);
-                }
-                let info: ConnectionInfo = (host, port).into_connection_info()?;
-                let client = Client::open(info.set_redis_settings(redis))?;
-                Ok(Self::Server(client, address.clone()))
-            }
-            CachePlace::Sentinels { addresses, master } => {
-                let sentinels = addresses.iter().map(|address| {
-                    let (host, port) = split(address);
-                    ConnectionAddr::Tcp(host.to_owned(), port)
-                });
-                let mut builder =
-                    SentinelClientBuilder::new(sentinels, master, SentinelServerType::Master)?;
-                if let Some(user) = &settings.user {
-                    builder = builder.set_client_to_redis_username(user);
-                }
-                if let Some(password) = password {
-                    builder = builder.set_client_to_redis_password(password);
-                }
-                if let Some(password) = of_sentinels {
-                    builder = builder.set_client_to_sentinel_password(password);
-                }
-                Ok(Self::Sentinels(tokio::sync::Mutex::new(builder.build()?)))
-            }
-        }
-    }
-
-    async fn find(&self) -> Result<(Client, String), RedisError> {
-        match self {
-            Self::Server(client, address) => Ok((client.clone(), address.clone())),
-            Self::Sentinels(sentinels) => {
-                let client = sentinels.lock().await.async_get_client().await?;
-                let address = client.get_connection_info().addr().to_string();
-                Ok((client, address))
-            }
-        }
-    }
-}
-
-/// Host and port of an address that the settings have checked.
-fn split(address: &str) -> (&str, u16) {
-    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    (host, port.parse().unwrap_or(6379))
 }
 
 /// What a write is about, kept while it is on its way.

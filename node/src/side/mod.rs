@@ -17,7 +17,7 @@ use torc_storage::{Committer, Store};
 use self::cache::Cache;
 use self::changes::Outbox;
 use self::queue::Queue;
-use crate::config::Settings;
+use crate::config::{Settings, SideTls};
 pub use crate::error::SideError;
 use crate::metrics::Metrics;
 use crate::runtime::RuntimeHandle;
@@ -113,4 +113,14 @@ fn password(path: &Path) -> Result<String, SideError> {
         source,
     })?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+/// Returns the TLS configuration for a side service, if it uses TLS.
+fn tls_config(tls: &SideTls) -> Result<Option<Arc<rustls::ClientConfig>>, SideError> {
+    let none = torc_client::Credentials::default();
+    Ok(match tls {
+        SideTls::Off => None,
+        SideTls::SystemCas => none.with_system_cas().tls(),
+        SideTls::Ca(path) => none.with_ca_file(path)?.tls(),
+    })
 }

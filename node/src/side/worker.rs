@@ -29,6 +29,7 @@ use lapin::{BasicProperties, Channel, Confirmation, Connection};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
+use torc_client::Credentials;
 use tracing::{info, warn};
 
 use self::link::{Answer, Nodes};
@@ -174,6 +175,18 @@ pub async fn run(
     settings: WorkerSettings,
     stop: impl Future<Output = ()>,
 ) -> Result<(), WorkerError> {
+    run_with_credentials(settings, Credentials::default(), stop).await
+}
+
+/// Like [`run`], with a token and TLS towards the nodes.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with_credentials(
+    settings: WorkerSettings,
+    credentials: Credentials,
+    stop: impl Future<Output = ()>,
+) -> Result<(), WorkerError> {
     let mut brokers = Brokers::new(settings.queue.clone(), "worker")?;
     let book = Arc::new(Book::default());
     let (stop_all, stopping) = watch::channel(false);
@@ -185,7 +198,7 @@ pub async fn run(
         })?;
     info!(http = %address, nodes = settings.nodes.join(","), "worker started");
     let worker = Arc::new(Worker {
-        nodes: Nodes::new(&settings.nodes),
+        nodes: Nodes::new(&settings.nodes, credentials),
         tries: settings.tries,
         book,
         stopping,
@@ -418,8 +431,10 @@ impl Worker {
 fn judge(status: StatusCode, superseded: bool, detail: impl FnOnce() -> String) -> Answer {
     match status {
         StatusCode::NO_CONTENT | StatusCode::OK => Answer::Stored { superseded },
-        // Overloaded, no quorum, not ready, full: another time.
-        StatusCode::TOO_MANY_REQUESTS
+        // Overloaded, no quorum, not ready, full, or a bad worker token: another time.
+        StatusCode::UNAUTHORIZED
+        | StatusCode::FORBIDDEN
+        | StatusCode::TOO_MANY_REQUESTS
         | StatusCode::BAD_GATEWAY
         | StatusCode::SERVICE_UNAVAILABLE
         | StatusCode::GATEWAY_TIMEOUT
@@ -446,7 +461,7 @@ mod tests {
     #[test]
     fn what_the_cluster_cannot_do_now_is_never_the_messages_fault() {
         let of = |status| judge(status, false, || "why".to_owned());
-        for status in [429, 502, 503, 504, 507, 408] {
+        for status in [401, 403, 429, 502, 503, 504, 507, 408] {
             let status = StatusCode::from_u16(status).expect("a status");
             assert_eq!(of(status), Answer::Unavailable, "{status}");
         }

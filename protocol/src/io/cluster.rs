@@ -63,6 +63,8 @@ pub struct ClusterSettings {
     pub lost: bool,
     /// The version of a cluster that this node bootstraps.
     pub bootstrap_version: ClusterVersion,
+    /// The tokens of a cluster that this node bootstraps.
+    pub bootstrap_auth: torc_ring::auth::Auth,
     /// A deliberate bug.
     #[cfg(feature = "mutants")]
     pub mutant: Option<crate::mutant::Mutant>,
@@ -80,6 +82,7 @@ impl ClusterSettings {
             replaces: None,
             lost: false,
             bootstrap_version: ClusterVersion::LATEST,
+            bootstrap_auth: torc_ring::auth::Auth::default(),
             #[cfg(feature = "mutants")]
             mutant: None,
         }

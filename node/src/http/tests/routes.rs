@@ -298,7 +298,7 @@ async fn a_page_of_another_site_cannot_change_the_cluster_through_a_name_that_po
         ("http://127.0.0.1:9081", 503),
         ("http://[::1]:9081", 503),
     ] {
-        let headers = [json, ("origin", origin)];
+        let headers = [json, ("origin", origin), ("sec-fetch-site", "same-origin")];
         let changed = admin.ask("POST", "/ring/abort", &headers, b"{}").await;
         assert_eq!(changed.status, status, "{origin}");
         let read = admin.ask("GET", "/ring", &headers[1..], b"").await;

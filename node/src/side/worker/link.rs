@@ -7,12 +7,15 @@ use bytes::Bytes;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use torc_client::Credentials;
 
 use super::{content_type, judge};
+use crate::quiet::Quiet;
 
 /// For one node to answer; above the nodes' own deadline.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -41,26 +44,35 @@ pub(super) enum Answer {
 
 pub(super) struct Nodes {
     addresses: Vec<String>,
-    client: Client<HttpConnector, Full<Bytes>>,
+    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    credentials: Credentials,
+    warnings: Quiet,
+    started: Instant,
     next: AtomicUsize,
 }
 
 impl Nodes {
-    pub(super) fn new(addresses: &[String]) -> Self {
+    pub(super) fn new(addresses: &[String], credentials: Credentials) -> Self {
+        let credentials = credentials.for_addresses(addresses);
         let mut connector = HttpConnector::new();
         connector.set_connect_timeout(Some(CONNECT_MAX));
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_MAX)
-            .build(connector);
+            .build(credentials.connector(connector));
         let bare = |address: &String| {
-            let address = address.trim_start_matches("http://");
+            let address = address
+                .trim_start_matches("http://")
+                .trim_start_matches("https://");
             address.trim_end_matches('/').to_owned()
         };
         Self {
             addresses: addresses.iter().map(bare).collect(),
             client,
+            credentials,
+            warnings: Quiet::of(1),
+            started: Instant::now(),
             next: AtomicUsize::new(0),
         }
     }
@@ -93,18 +105,46 @@ impl Nodes {
         Answer::Unavailable
     }
 
+    /// Logs at most once in ten seconds.
+    fn warn(&self, node: &str, reason: &str) {
+        if self
+            .warnings
+            .admits(self.started.elapsed().as_secs() / 10)
+            .is_some()
+        {
+            tracing::warn!(
+                node,
+                reason,
+                "cannot deliver a queued write; it stays queued"
+            );
+        }
+    }
+
     async fn ask_one(&self, address: &str, target: &str, message: &Bytes) -> Option<Answer> {
         let (name, value) = content_type();
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(Method::POST)
-            .uri(format!("http://{address}{target}"))
+            .uri(format!("{}://{address}{target}", self.credentials.scheme()))
             .header(name, value)
             .body(Full::new(message.clone()))
             .ok()?;
-        let response = self.client.request(request).await.ok()?;
+        if let Some(token) = self.credentials.authorization() {
+            request
+                .headers_mut()
+                .insert(http::header::AUTHORIZATION, token.clone());
+        }
+        let response = self
+            .client
+            .request(request)
+            .await
+            .inspect_err(|error| self.warn(address, &format!("{error:?}")))
+            .ok()?;
         let status = response.status();
         let superseded = response.headers().contains_key("x-torc-superseded");
         let detail = detail(response).await;
+        if matches!(status.as_u16(), 401 | 403) {
+            self.warn(address, detail.as_deref().unwrap_or("access denied"));
+        }
         Some(judge(status, superseded, || {
             detail.unwrap_or_else(|| format!("a node answered {status}"))
         }))

@@ -1,0 +1,95 @@
+//! Builds clients with the token and CA of the flags, the environment or the current context, in that order.
+
+use std::env;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use clap::Args;
+use torc_client::{Admin, Client, ClientConfig, Credentials, read_token};
+
+use crate::context;
+use crate::exit::Usage;
+
+static FLAGS: OnceLock<AccessArgs> = OnceLock::new();
+/// A command talks to one cluster: addresses that it learns from the ring get the credentials of the first ones.
+static CREDENTIALS: OnceLock<Credentials> = OnceLock::new();
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct AccessArgs {
+    /// File with the token to send to nodes [env: TORC_TOKEN_FILE, or the token itself in TORC_TOKEN]
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Access")]
+    token_file: Option<PathBuf>,
+    /// CA certificate that nodes are verified by; turns TLS on [env: TORC_CA]
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Access")]
+    ca: Option<PathBuf>,
+}
+
+pub(crate) fn set_flags(flags: AccessArgs) {
+    let _ = FLAGS.set(flags);
+}
+
+/// Sends no token and uses no TLS from now on, as a demo cluster expects.
+pub(crate) fn use_no_credentials() {
+    let _ = CREDENTIALS.set(Credentials::default());
+}
+
+/// Returns an environment variable; an empty one counts as unset.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Returns the token of the flags or the environment.
+pub(crate) fn given_token() -> anyhow::Result<Option<String>> {
+    let file = match (
+        FLAGS.get().and_then(|flags| flags.token_file.clone()),
+        variable("TORC_TOKEN"),
+    ) {
+        (None, Some(token)) => return Ok(Some(token)),
+        (file, _) => file.or_else(|| variable("TORC_TOKEN_FILE").map(PathBuf::from)),
+    };
+    Ok(file.as_deref().map(read_token).transpose()?)
+}
+
+/// Returns the CA file of the flags or the environment.
+pub(crate) fn given_ca() -> Option<PathBuf> {
+    FLAGS
+        .get()
+        .and_then(|flags| flags.ca.clone())
+        .or_else(|| variable("TORC_CA").map(PathBuf::from))
+}
+
+/// Returns the credentials for these addresses, or those of the cluster that this command already talks to.
+pub(crate) fn credentials(addresses: &[String]) -> anyhow::Result<Credentials> {
+    if let Some(known) = CREDENTIALS.get() {
+        return Ok(known.clone().for_addresses(addresses));
+    }
+    let context = context::current().map_err(|error| Usage(format!("{error:#}")))?;
+    let context = context
+        .filter(|context| context.applies_to(addresses))
+        .unwrap_or_default();
+    let mut credentials = Credentials::default();
+    if let Some(token) = given_token()?.or(context.token) {
+        credentials = credentials.with_token(&token)?;
+    }
+    if let Some(ca) = given_ca().or(context.ca) {
+        credentials = credentials.with_ca_file(&ca)?;
+    }
+    Ok(credentials.for_addresses(addresses))
+}
+
+fn remembered(addresses: &[String]) -> anyhow::Result<Credentials> {
+    let credentials = credentials(addresses)?;
+    let _ = CREDENTIALS.set(credentials.clone());
+    Ok(credentials)
+}
+
+pub(crate) fn client(config: ClientConfig) -> anyhow::Result<Client> {
+    let credentials = remembered(&config.nodes)?;
+    Ok(Client::with_credentials(config, credentials)?)
+}
+
+pub(crate) fn admin(addresses: Vec<String>, deadline: Duration) -> anyhow::Result<Admin> {
+    let credentials = remembered(&addresses)?;
+    Ok(Admin::with_credentials(addresses, deadline, credentials)?)
+}

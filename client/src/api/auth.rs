@@ -1,0 +1,80 @@
+//! Tokens and authentication.
+
+use serde::{Deserialize, Serialize};
+pub use torc_ring::auth::Role;
+use utoipa::ToSchema;
+
+/// A token's secret. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TokenSecret(pub String);
+
+impl std::fmt::Debug for TokenSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("TokenSecret(..)")
+    }
+}
+
+/// A token to create.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TokenRequest {
+    /// Its name in listings and the audit log.
+    pub name: String,
+    /// What it may do.
+    #[schema(value_type = String, pattern = "^(read|write|admin|metrics)$")]
+    pub role: Role,
+    /// Limit it to this bucket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bucket: Option<String>,
+    /// Limit it to keys that start with this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// Its lifetime, such as `90d`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires: Option<String>,
+    /// Register this secret instead of generating one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret: Option<TokenSecret>,
+}
+
+/// A token without its secret.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct TokenInfo {
+    /// Its name.
+    pub name: String,
+    /// What it may do.
+    #[schema(value_type = String, pattern = "^(read|write|admin|metrics)$")]
+    pub role: Role,
+    /// The only bucket that it may use.
+    pub bucket: Option<String>,
+    /// What its keys must start with.
+    pub prefix: Option<String>,
+    /// When it expires, in milliseconds since 1970.
+    pub expires_ms: Option<u64>,
+}
+
+/// A new token.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CreatedToken {
+    /// Its secret, which cannot be shown again.
+    pub token: TokenSecret,
+    /// Its name and permissions.
+    #[serde(flatten)]
+    pub info: TokenInfo,
+}
+
+/// All tokens.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Tokens {
+    /// The tokens, oldest first.
+    pub tokens: Vec<TokenInfo>,
+}
+
+/// Whether tokens are required, and who the caller is.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AuthStatus {
+    /// Whether requests need a token.
+    pub enabled: bool,
+    /// The request's token, if it is valid.
+    pub token: Option<TokenInfo>,
+}

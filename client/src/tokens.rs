@@ -1,0 +1,73 @@
+//! Managing tokens and turning authentication on and off.
+
+use http::Method;
+use torc_ring::auth::ApiToken;
+
+use crate::api::{AuthStatus, CreatedToken, TokenInfo, TokenRequest, Tokens};
+use crate::text::encode;
+use crate::{Admin, Error};
+
+impl From<&ApiToken> for TokenInfo {
+    fn from(token: &ApiToken) -> Self {
+        Self {
+            name: token.name.clone(),
+            role: token.role,
+            bucket: token.bucket.clone(),
+            prefix: token.prefix.clone(),
+            expires_ms: token.expires_ms,
+        }
+    }
+}
+
+impl Admin {
+    /// Creates a token and returns its secret.
+    ///
+    /// # Errors
+    /// When the request is refused or no majority is reachable.
+    pub async fn create_token(&self, request: &TokenRequest) -> Result<CreatedToken, Error> {
+        self.post("/tokens", request).await?.json("a token")
+    }
+
+    /// Lists the tokens.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn tokens(&self) -> Result<Tokens, Error> {
+        self.get("/tokens".to_owned()).await?.json("the tokens")
+    }
+
+    /// Revokes a token.
+    ///
+    /// # Errors
+    /// Like [`Admin::create_token`].
+    pub async fn revoke_token(&self, name: &str) -> Result<(), Error> {
+        let target = format!("/tokens/{}", encode(name.as_bytes()));
+        self.send(Method::DELETE, target, Vec::new()).await?;
+        Ok(())
+    }
+
+    /// Returns whether tokens are required, and this client's token.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn auth(&self) -> Result<AuthStatus, Error> {
+        self.get("/auth".to_owned())
+            .await?
+            .json("the authentication status")
+    }
+
+    /// Makes every node require tokens, or stop requiring them.
+    ///
+    /// # Errors
+    /// Like [`Admin::create_token`].
+    pub async fn set_auth(&self, enabled: bool) -> Result<(), Error> {
+        let target = if enabled {
+            "/auth/enable"
+        } else {
+            "/auth/disable"
+        };
+        self.send(Method::POST, target.to_owned(), Vec::new())
+            .await?;
+        Ok(())
+    }
+}

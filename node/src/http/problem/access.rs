@@ -1,0 +1,106 @@
+//! Errors of authentication, authorization and token management.
+
+use http::StatusCode;
+use torc_ring::auth::AuthError;
+
+use super::{Problem, Refused};
+use crate::service::auth::Denial;
+use crate::service::tokens::TokenError;
+
+impl From<Denial> for Refused {
+    fn from(denial: Denial) -> Self {
+        const INVALID: &str = r#"Bearer realm="torc", error="invalid_token""#;
+        let unauthorized = |challenge, detail: &'static str| {
+            Problem {
+                challenge: Some(challenge),
+                ..Problem::new(
+                    StatusCode::UNAUTHORIZED,
+                    "unauthorized",
+                    "Unauthorized",
+                    detail,
+                )
+            }
+            .boxed()
+        };
+        let (role, detail) = match denial {
+            Denial::NoToken => {
+                return unauthorized(
+                    r#"Bearer realm="torc""#,
+                    "a token is required: send `Authorization: Bearer TOKEN`",
+                );
+            }
+            Denial::UnknownToken => {
+                return unauthorized(INVALID, "the token is unknown or was revoked");
+            }
+            Denial::Expired => return unauthorized(INVALID, "the token has expired"),
+            Denial::Role(role) => (role, format!("the token lacks the `{role}` permission")),
+            Denial::Scope(role, grant) => {
+                let bucket = grant
+                    .token
+                    .bucket
+                    .iter()
+                    .map(|name| format!("bucket `{name}`"));
+                let prefix = grant
+                    .token
+                    .prefix
+                    .iter()
+                    .map(|text| format!("prefix `{text}`"));
+                let scope = bucket.chain(prefix).collect::<Vec<_>>().join(" and ");
+                (
+                    role,
+                    format!("the token lacks the `{role}` permission outside {scope}"),
+                )
+            }
+        };
+        Problem::new(StatusCode::FORBIDDEN, "forbidden", "Forbidden", detail)
+            .with("permission", role.to_string())
+            .boxed()
+    }
+}
+
+impl From<TokenError> for Refused {
+    fn from(error: TokenError) -> Self {
+        let error = match error {
+            TokenError::Admin(error) => return Problem::operator(error),
+            TokenError::Auth(error) => error,
+        };
+        let (status, kind, title) = match error {
+            AuthError::Invalid(_) => (StatusCode::BAD_REQUEST, "token", "Invalid token settings"),
+            AuthError::NotFound => (StatusCode::NOT_FOUND, "no-such-token", "No such token"),
+            _ => (
+                StatusCode::CONFLICT,
+                "token-conflict",
+                "Token change refused",
+            ),
+        };
+        Problem::new(status, kind, title, error.to_string()).boxed()
+    }
+}
+
+#[allow(clippy::unnecessary_box_returns)] // see `Refused`
+impl Problem {
+    /// Limits are at least one request per second, so there is room again within a second.
+    pub(in crate::http) fn rate_limited(setting: &str) -> Refused {
+        let detail = format!("the request rate exceeds `{setting}` on this node");
+        Self::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "rate-limited",
+            "Rate limit exceeded",
+            detail,
+        )
+        .with("outcome", "not-written")
+        .retry(1)
+        .boxed()
+    }
+
+    pub(in crate::http) fn cross_origin() -> Refused {
+        let detail = "a web page of another origin sent this request; add it to `cors.origins` to allow that";
+        Self::new(
+            StatusCode::FORBIDDEN,
+            "origin",
+            "Page of another site",
+            detail,
+        )
+        .boxed()
+    }
+}

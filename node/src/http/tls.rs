@@ -1,0 +1,92 @@
+//! TLS for both listeners, with a certificate that follows its files.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::RwLock;
+use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_rustls::TlsAcceptor;
+use tracing::{info, warn};
+
+use crate::config::TlsFiles;
+use crate::pki::{self, PkiError};
+
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// A warning that still applies is repeated this often.
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
+
+#[derive(Debug)]
+struct Current(RwLock<Arc<CertifiedKey>>);
+
+impl ResolvesServerCert for Current {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(&self.0.read()))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Tls {
+    files: TlsFiles,
+    current: Arc<Current>,
+    config: Arc<ServerConfig>,
+}
+
+impl Tls {
+    pub(super) fn load(files: TlsFiles) -> Result<Self, PkiError> {
+        let (key, _) = pki::read_server_key(&files)?;
+        let current = Arc::new(Current(RwLock::new(Arc::new(key))));
+        let mut config = ServerConfig::builder_with_provider(pki::provider())
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_cert_resolver(current.clone());
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        config.ignore_client_order = true;
+        Ok(Self {
+            files,
+            current,
+            config: Arc::new(config),
+        })
+    }
+
+    pub(super) fn acceptor(&self) -> TlsAcceptor {
+        Arc::clone(&self.config).into()
+    }
+
+    /// Rereads the files until it is cancelled. Open connections are not affected, and unusable files are ignored.
+    pub(super) async fn reload(self) {
+        // Renewal hooks commonly send SIGHUP, which would otherwise end the process.
+        let _hangup = signal(SignalKind::hangup());
+        let mut warned: Option<(String, Instant)> = None;
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let files = self.files.clone();
+            let warning =
+                match tokio::task::spawn_blocking(move || pki::read_server_key(&files)).await {
+                    Ok(Ok((key, expires))) => {
+                        let expires_at = humantime::format_rfc3339_seconds(expires);
+                        if key.cert != self.current.0.read().cert {
+                            *self.current.0.write() = Arc::new(key);
+                            info!(%expires_at, "reloaded the TLS certificate");
+                        }
+                        if expires > SystemTime::now() + pki::RENEW_BEFORE {
+                            warned = None;
+                            continue;
+                        }
+                        format!("the TLS certificate expires at {expires_at}; renew it")
+                    }
+                    Ok(Err(error)) => format!("keeping the previous TLS certificate: {error}"),
+                    Err(_) => return,
+                };
+            if warned
+                .as_ref()
+                .is_none_or(|(last, at)| *last != warning || at.elapsed() > WARNING_INTERVAL)
+            {
+                warn!("{warning}");
+                warned = Some((warning, Instant::now()));
+            }
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Routes that manage tokens and their enforcement.
+
+use http::header::CACHE_CONTROL;
+use http::{HeaderValue, StatusCode};
+use hyper::body::Incoming;
+use torc_client::api;
+
+use super::Call;
+use super::operate::{no_parameters, read};
+use super::response::{Reply, json_response, json_status, no_content};
+use crate::service::{admin, tokens};
+
+/// Show whether tokens are required, and the caller's token
+#[utoipa::path(get, path = "/auth", tag = "auth",
+    responses((status = 200, description = "The status", body = api::AuthStatus)),
+)]
+pub(super) fn status(call: &Call<'_>) -> Reply {
+    no_parameters(call)?;
+    let caller = &call.guard.caller;
+    Ok(json_response(&api::AuthStatus {
+        enabled: caller.enforced,
+        token: caller.token().map(Into::into),
+    }))
+}
+
+/// Require tokens on every node
+#[utoipa::path(post, path = "/auth/enable", tag = "auth",
+    responses(
+        (status = 204, description = "Enabled"),
+        (status = 409, description = "There is no valid admin token"),
+    ),
+)]
+pub(super) async fn enable(call: &Call<'_>) -> Reply {
+    set_enabled(call, true).await
+}
+
+/// Stop requiring tokens
+#[utoipa::path(post, path = "/auth/disable", tag = "auth",
+    responses((status = 204, description = "Disabled")),
+)]
+pub(super) async fn disable(call: &Call<'_>) -> Reply {
+    set_enabled(call, false).await
+}
+
+async fn set_enabled(call: &Call<'_>, enabled: bool) -> Reply {
+    no_parameters(call)?;
+    tokens::update(call.handle(), |auth, now| auth.set_enabled(enabled, now)).await?;
+    Ok(no_content())
+}
+
+/// List the tokens
+#[utoipa::path(get, path = "/tokens", tag = "auth",
+    responses((status = 200, description = "All tokens, without their secrets", body = api::Tokens)),
+)]
+pub(super) async fn list(call: &Call<'_>) -> Reply {
+    no_parameters(call)?;
+    let config = admin::status(call.handle()).await?.config;
+    let tokens = config
+        .extensions
+        .auth
+        .tokens()
+        .iter()
+        .map(Into::into)
+        .collect();
+    Ok(json_response(&api::Tokens { tokens }))
+}
+
+/// Create a token
+#[utoipa::path(post, path = "/tokens", tag = "auth",
+    request_body = api::TokenRequest,
+    responses(
+        (status = 201, description = "The token with its secret", body = api::CreatedToken),
+        (status = 409, description = "The name or secret is taken"),
+    ),
+)]
+pub(super) async fn create(call: &Call<'_>, body: Incoming) -> Reply {
+    no_parameters(call)?;
+    let request: api::TokenRequest = read(call, body).await?;
+    let _ = call
+        .audit_subject
+        .set(format!("{} ({})", request.name, request.role));
+    let created = tokens::create(call.handle(), request).await?;
+    let mut response = json_status(StatusCode::CREATED, &created);
+    response
+        .headers_mut()
+        .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}
+
+/// Revoke a token
+#[utoipa::path(delete, path = "/tokens/{name}", tag = "auth",
+    responses(
+        (status = 204, description = "Revoked"),
+        (status = 404, description = "No such token"),
+        (status = 409, description = "It is the last valid admin token"),
+    ),
+)]
+pub(super) async fn revoke(call: &Call<'_>) -> Reply {
+    no_parameters(call)?;
+    let name = call
+        .parts
+        .uri
+        .path()
+        .strip_prefix("/tokens/")
+        .unwrap_or_default();
+    tokens::update(call.handle(), |auth, now| auth.revoke(name, now)).await?;
+    Ok(no_content())
+}

@@ -1,0 +1,59 @@
+//! The tokens of the newest decided config, indexed for requests.
+//!
+//! They take effect when a config is decided, so that a revocation does not wait for it to be applied.
+
+use std::collections::HashMap;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use torc_ring::auth::ApiToken;
+use torc_ring::{Config, ConfigVersion};
+
+/// A token and its rate limiter on this node.
+#[derive(Debug)]
+pub(crate) struct Grant {
+    pub(crate) token: ApiToken,
+    pub(crate) limiter: Option<DefaultDirectRateLimiter>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct TokenIndex {
+    /// `None` until the node knows a config.
+    pub(crate) version: Option<ConfigVersion>,
+    pub(crate) enabled: bool,
+    /// The map's hasher is randomly keyed and `blake3::Hash` compares in constant time, so a lookup's timing
+    /// reveals nothing about a stored hash.
+    pub(crate) grants: HashMap<blake3::Hash, Arc<Grant>>,
+}
+
+impl TokenIndex {
+    /// Takes over the tokens of a newer config. Unchanged tokens keep their rate limiters.
+    pub(super) fn update(&mut self, config: &Config, rate: Option<NonZeroU32>) {
+        if self.version >= Some(config.version) {
+            return;
+        }
+        let auth = &config.extensions.auth;
+        let grants = auth.tokens().iter().map(|token| {
+            let hash = blake3::Hash::from_bytes(token.hash.0);
+            let kept = self.grants.remove(&hash).filter(|old| old.token == *token);
+            let new = || {
+                Arc::new(Grant {
+                    token: token.clone(),
+                    limiter: limiter(rate),
+                })
+            };
+            (hash, kept.unwrap_or_else(new))
+        });
+        *self = Self {
+            version: Some(config.version),
+            enabled: auth.is_enabled(),
+            grants: grants.collect(),
+        };
+    }
+}
+
+/// Creates a limiter for `rate` requests per second, with bursts of as many.
+pub(crate) fn limiter(rate: Option<NonZeroU32>) -> Option<DefaultDirectRateLimiter> {
+    rate.map(|rate| RateLimiter::direct(Quota::per_second(rate)))
+}

@@ -51,6 +51,10 @@ pub(crate) enum Command {
     /// Delete keys, whether or not they are there
     #[command(visible_alias = "rm")]
     Delete(DeleteArgs),
+    /// Add to a counter and print the new number
+    Incr(crate::atomic::IncrArgs),
+    /// Run a command while holding a lock
+    Lock(crate::lock::LockArgs),
     /// List keys
     Ls(ListArgs),
     /// Do many operations, as JSON Lines or a JSON array, from a file or standard input
@@ -194,6 +198,8 @@ pub(crate) struct PutArgs {
     pub(crate) content_type: Option<String>,
     #[command(flatten)]
     pub(crate) write: WriteArgs,
+    #[command(flatten)]
+    pub(crate) atomic: crate::atomic::AtomicArgs,
     /// Form of the output; json has version and context, text prints nothing
     #[arg(long, value_enum, default_value_t)]
     pub(crate) output: Output,
@@ -208,6 +214,8 @@ pub(crate) struct DeleteArgs {
     pub(crate) keys: Vec<OsString>,
     #[command(flatten)]
     pub(crate) write: WriteArgs,
+    #[command(flatten)]
+    pub(crate) atomic: crate::atomic::AtomicArgs,
     #[command(flatten)]
     pub(crate) data: DataArgs,
 }
@@ -421,7 +429,7 @@ pub(crate) struct BucketSettings {
     /// Replicas that a write waits for [a new bucket: quorum]
     #[arg(short, value_name = "REPLICAS")]
     pub(crate) w: Option<Quorum>,
-    /// How concurrent writes are resolved: lww
+    /// How concurrent writes are resolved: lww or linearizable
     #[arg(long, value_name = "MODE")]
     pub(crate) conflict: Option<String>,
     /// Time after which values that name none are gone, such as 7d; `none` takes it away

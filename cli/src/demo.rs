@@ -20,14 +20,18 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::MissedTickBehavior;
+use torc_client::BucketWish;
 
 use crate::args::{DemoArgs, DemoCommand};
+use crate::bench::buckets;
 use crate::exit::Usage;
 use crate::output::{self, Progress};
 use cluster::Cluster;
 use control::{Action, Control, Order, Request};
 use home::Home;
 
+/// Name and conflict mode of the buckets that a new demo has besides `default`.
+const BUCKETS: &[(&str, &str)] = &[("atomic", "linearizable")];
 /// How often nodes that ended by themselves are looked for.
 const LOOK: Duration = Duration::from_millis(250);
 
@@ -93,7 +97,7 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let mut control = Control::open()?;
     let mut progress = Progress::new();
     let started = tokio::select! {
-        started = cluster.start(&mut progress) => started,
+        started = start(&mut cluster, &mut progress) => started,
         () = stops.wait() => Err(anyhow::anyhow!("stopped before the cluster was ready")),
     };
     progress.finish();
@@ -117,6 +121,24 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     home.close()?;
     output::line(text::farewell(&home)).ok();
     result.map(|()| ExitCode::SUCCESS)
+}
+
+async fn start(cluster: &mut Cluster, progress: &mut Progress) -> anyhow::Result<()> {
+    cluster.start(progress).await?;
+    for &(name, conflict) in BUCKETS.iter().filter(|_| cluster.is_new()) {
+        let wish = BucketWish {
+            conflict: Some(conflict.to_owned()),
+            ..BucketWish::default()
+        };
+        buckets::create(
+            cluster.admin_addresses(),
+            cluster.data_addresses(),
+            name,
+            &wish,
+        )
+        .await?;
+    }
+    Ok(())
 }
 
 /// Until a signal: carries out what second terminals ask for, and says when a node has ended by itself.

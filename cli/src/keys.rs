@@ -33,8 +33,8 @@ pub(crate) async fn get(args: GetArgs) -> anyhow::Result<ExitCode> {
         r: args.r,
         deadline: args.data.deadline,
     };
-    let read = client
-        .get(&args.data.bucket, args.key.as_bytes(), &options)
+    let (read, revision) = client
+        .get_with_revision(&args.data.bucket, args.key.as_bytes(), &options)
         .await?;
     let Some(value) = read.value else {
         let key = args.key.to_string_lossy();
@@ -66,6 +66,7 @@ pub(crate) async fn get(args: GetArgs) -> anyhow::Result<ExitCode> {
                 "last_modified": value.meta.last_modified,
                 "expires_ms": value.meta.expires_ms,
                 "context": read.context,
+                "revision": revision,
             }))?;
         }
     }
@@ -84,6 +85,20 @@ pub(crate) async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
         content_type: args.content_type,
         ..write_options(args.write, &args.data)
     };
+    if args.atomic.is_set() {
+        let committed = client
+            .put_if(
+                &args.data.bucket,
+                args.key.as_bytes(),
+                value,
+                &args.atomic.options(options),
+            )
+            .await?;
+        if args.output == Output::Json {
+            output::json(&crate::atomic::to_json(&args.key, &committed))?;
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
     let written = client
         .put(&args.data.bucket, args.key.as_bytes(), value, &options)
         .await?;
@@ -103,10 +118,22 @@ pub(crate) async fn delete(args: DeleteArgs) -> anyhow::Result<ExitCode> {
     let client = client(&args.data)?;
     let options = write_options(args.write, &args.data);
     for key in &args.keys {
+        let failed = || format!("cannot delete `{}`", key.to_string_lossy());
+        if args.atomic.is_set() {
+            client
+                .delete_if(
+                    &args.data.bucket,
+                    key.as_bytes(),
+                    &args.atomic.options(options.clone()),
+                )
+                .await
+                .with_context(failed)?;
+            continue;
+        }
         let written = client
             .delete(&args.data.bucket, key.as_bytes(), &options)
             .await
-            .with_context(|| format!("cannot delete `{}`", key.to_string_lossy()))?;
+            .with_context(failed)?;
         warn_superseded(&written, key);
     }
     Ok(ExitCode::SUCCESS)
@@ -268,7 +295,7 @@ fn next_lines(input: &mut dyn BufRead) -> anyhow::Result<Vec<String>> {
 }
 
 /// One request needs no ring: any node serves any key.
-fn client(args: &DataArgs) -> anyhow::Result<Client> {
+pub(crate) fn client(args: &DataArgs) -> anyhow::Result<Client> {
     let mut config = ClientConfig::new(args.node.clone());
     config.routing = Routing::InTurn;
     if let Some(deadline) = args.deadline {

@@ -4,6 +4,7 @@
 //! processes is at home here.
 
 mod args;
+mod atomic;
 mod autoscale;
 mod backup;
 mod bench;
@@ -19,6 +20,7 @@ mod generate;
 mod health;
 mod import;
 mod keys;
+mod lock;
 mod output;
 mod pki;
 mod recover;
@@ -68,6 +70,8 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Get(args) => block_on(keys::get(args)),
         Command::Put(args) => block_on(keys::put(args)),
         Command::Delete(args) => block_on(keys::delete(args)),
+        Command::Incr(args) => block_on(atomic::incr(args)),
+        Command::Lock(args) => block_on(lock::run(args)),
         Command::Ls(args) => block_on(keys::list(args)),
         Command::Batch(args) => block_on(keys::batch(args)),
         Command::Status(args) => block_on(status::run(args)),

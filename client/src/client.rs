@@ -250,6 +250,26 @@ impl Client {
     ) -> Result<Written, Error> {
         let (method, body) = what;
         let (bucket, key) = place;
+        let operation = self.write_operation(method, bucket, key, body, options)?;
+        let answer = found(self.run(&operation, Some(place)).await?)?;
+        Ok(Written {
+            etag: answer.header(ETAG.as_str()),
+            context: answer.header(CONTEXT.as_str()),
+            superseded: answer
+                .headers
+                .get(SUPERSEDED)
+                .is_some_and(|value| value == "true"),
+        })
+    }
+
+    pub(crate) fn write_operation(
+        &self,
+        method: Method,
+        bucket: &str,
+        key: &[u8],
+        body: Bytes,
+        options: &WriteOptions,
+    ) -> Result<Operation, Error> {
         let mut headers = HeaderMap::new();
         if let Some(content_type) = options
             .content_type
@@ -273,18 +293,10 @@ impl Client {
         }
         operation.query = options.query();
         operation.deadline = options.deadline.unwrap_or(self.inner.config.deadline);
-        let answer = found(self.run(&operation, Some(place)).await?)?;
-        Ok(Written {
-            etag: answer.header(ETAG.as_str()),
-            context: answer.header(CONTEXT.as_str()),
-            superseded: answer
-                .headers
-                .get(SUPERSEDED)
-                .is_some_and(|value| value == "true"),
-        })
+        Ok(operation)
     }
 
-    fn read_operation(
+    pub(crate) fn read_operation(
         &self,
         method: Method,
         bucket: &str,
@@ -389,7 +401,7 @@ fn key_target(bucket: &str, key: &[u8]) -> String {
     format!("/kv/{}/{}", encode(bucket.as_bytes()), encode(key))
 }
 
-fn header_value(text: &str) -> Result<HeaderValue, Error> {
+pub(crate) fn header_value(text: &str) -> Result<HeaderValue, Error> {
     HeaderValue::from_str(text).map_err(|error| Error::BadRequest(error.into()))
 }
 
@@ -405,7 +417,7 @@ pub(crate) fn found(answer: Answer) -> Result<Answer, Error> {
     })
 }
 
-fn read(answer: Answer) -> Result<Read, Error> {
+pub(crate) fn read(answer: Answer) -> Result<Read, Error> {
     let context = answer.header(CONTEXT.as_str());
     if answer.status == StatusCode::NOT_FOUND {
         let problem = Problem::read(answer.status, None, &answer.body);

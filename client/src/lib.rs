@@ -33,9 +33,11 @@ mod client;
 mod credentials;
 mod error;
 mod list;
+mod lock;
 mod nodes;
 mod options;
 mod problem;
+mod register;
 mod ring;
 mod status;
 mod text;
@@ -52,8 +54,10 @@ pub use client::{Client, Meta, Read, Value, Watched, Written};
 pub use credentials::{Credentials, CredentialsError, read_token};
 pub use error::{Cause, Error, Outcome};
 pub use list::{ListOptions, ListedKey, Page, Pages};
+pub use lock::{Lease, LeaseLost};
 pub use options::{ClientConfig, ReadOptions, Routing, WriteOptions};
 pub use problem::Problem;
+pub use register::{AtomicOptions, Committed, Condition};
 pub use ring::{
     CopyView, Owner, OwnersView, RingBucket, RingMember, RingTable, RingView, VerifyView,
 };

@@ -12,6 +12,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
+use crate::http::Request;
 use crate::process::torc;
 use crate::{ports, wait};
 
@@ -199,6 +200,29 @@ impl Cluster {
         let running = self.nodes.iter().filter(|node| node.is_launched()).count();
         for node in self.nodes.iter().filter(|node| node.is_launched()) {
             node.wait_metric("torc_nodes_live", &[], |live| live >= running as f64);
+        }
+    }
+
+    /// Creates a `linearizable` bucket, and waits until every node serves it.
+    pub fn create_linearizable_bucket(&self, name: &str) {
+        let create = Request::put(
+            &format!("/buckets/{name}"),
+            r#"{"conflict":"linearizable"}"#,
+        )
+        .header("content-type", "application/json");
+        let created = self.nodes[0].ask_admin(&create);
+        assert!(
+            created
+                .as_ref()
+                .is_ok_and(|response| response.status == 200),
+            "{}",
+            shown(created)
+        );
+        for node in &self.nodes {
+            wait::until("the new bucket", READY_MAX, || {
+                let text = node.ask(&Request::get(&format!("/kv/{name}/k")))?.text();
+                text.contains("no-such-key").then_some(()).ok_or(text)
+            });
         }
     }
 

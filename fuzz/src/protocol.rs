@@ -60,6 +60,10 @@ fn look(bytes: Bytes) {
         record.content_type().len(),
         record.value_bytes().len(),
     );
+    if let Some(state) = torc_protocol::register::State::decode(&record) {
+        let again = state.to_record(record.version());
+        assert_eq!(again.client_view(), record.client_view());
+    }
     let visible = record.is_visible(1_000);
     if record.kind() == Kind::Siblings {
         let set = Siblings::read(&record).expect("a parsed set can be read");

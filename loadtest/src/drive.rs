@@ -529,7 +529,7 @@ impl Lane<'_> {
             let (drawn, value) = {
                 let mut generator = self.generator.borrow_mut();
                 let drawn = generator.draw();
-                let writes = matches!(drawn.kind, Kind::Put | Kind::Insert | Kind::Rmw);
+                let writes = matches!(drawn.kind, Kind::Put | Kind::Insert | Kind::Rmw | Kind::Cas);
                 (
                     drawn,
                     if writes {
@@ -626,8 +626,20 @@ async fn perform(
             .map(|_| false),
         Kind::Rmw => {
             let missing = connection.perform(read).await? == Done::Missing;
-            connection.perform(write).await.map(|_| missing)
+            connection
+                .replace(&key, value, false)
+                .await
+                .map(|_| missing)
         }
+        Kind::Cas => {
+            connection
+                .compare_and_set(&key, |_| Some(value.clone()))
+                .await
+        }
+        Kind::Incr => connection
+            .increment(&format!("counter{}", drawn.record))
+            .await
+            .map(|()| false),
         Kind::Scan => {
             keys.clear();
             keys.extend((drawn.record..drawn.record + drawn.count).map(self::key));

@@ -16,7 +16,7 @@ pub enum Error {
     },
     /// A mix that is none.
     #[error(
-        "`{given}` is no mix of operations; give weights such as get=95,put=5 (of get, put, insert, scan, rmw, delete)"
+        "`{given}` is no mix of operations; give weights such as get=95,put=5 (of get, put, insert, scan, rmw, delete, cas, incr)"
     )]
     BadMix {
         /// What was given.

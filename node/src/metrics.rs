@@ -147,7 +147,7 @@ pub struct Metrics {
     /// `consistency` is the number of replicas waited for. Pairs with `torc_coordinator_seconds`.
     coordinated: Tally,
     /// `torc_coordinator_seconds{op}`: from the request's arrival at the shard to its reply, of all but watches.
-    coordinator_seconds: [Histogram; 4],
+    coordinator_seconds: [Histogram; TIMED.len()],
     /// `torc_replica_ops_total{op,outcome}`: what coordinators, this node's own included, asked of this replica.
     replica: Tally,
     /// `torc_replica_commit_seconds`: one group commit, from write to durable. Its count pairs with that of
@@ -167,6 +167,8 @@ pub struct Metrics {
     /// `torc_hedged_reads_total`: reads that asked one replica more because another was slow. Pairs with
     /// `torc_coordinator_ops_total{op="get"}`.
     hedged: Counter,
+    /// `torc_consensus_steps_total{step}`, in the order of [`CONSENSUS_STEPS`].
+    consensus: [Counter; CONSENSUS_STEPS.len()],
     /// `torc_read_repairs_total{mode}`: reads that found replicas that differ; pairs with the same.
     read_repairs: [Counter; 3],
     /// `torc_hints_stored_total`: hints written. Pairs with delivered, dropped, and those that wait.
@@ -209,10 +211,13 @@ impl Default for Metrics {
             http: HttpCounts::default(),
             http_seconds: times(),
             connections: Default::default(),
-            coordinated: Tally::new(&["put", "delete", "prepare", "store", "get", "watch", "list"]),
+            coordinated: Tally::new(&[
+                "put", "delete", "prepare", "store", "get", "watch", "list", "update",
+            ]),
             coordinator_seconds: std::array::from_fn(|_| times()),
             replica: Tally::new(&[
                 "write", "hint", "repair", "read", "digest", "list", "watch", "stand_in",
+                "promise", "accept",
             ]),
             commit_seconds: times(),
             commit_batch: Histogram::new(BATCH_BOUNDS),
@@ -221,6 +226,7 @@ impl Default for Metrics {
             guest_bytes: Default::default(),
             peer_refused: ByName::default(),
             hedged: Counter::default(),
+            consensus: Default::default(),
             read_repairs: Default::default(),
             hints_stored: Counter::default(),
             hints_delivered: Counter::default(),
@@ -240,7 +246,16 @@ impl Default for Metrics {
 }
 
 /// Operations that `torc_coordinator_seconds` knows; a watch waits by design and would hide the others.
-const TIMED: [&str; 4] = ["put", "delete", "get", "list"];
+const TIMED: [&str; 5] = ["put", "delete", "get", "list", "update"];
+const CONSENSUS_STEPS: [&str; 7] = [
+    "fast_read",
+    "slow_read",
+    "prepare",
+    "accept",
+    "confirm",
+    "conflict",
+    "failover",
+];
 const MODES: [&str; 3] = ["blocking", "async", "off"];
 
 impl Metrics {
@@ -343,6 +358,11 @@ impl Metrics {
             }
             Event::Replica { op, outcome, .. } => self.replica.add(op, 0, outcome),
             Event::PeerLatency { peer, micros } => self.peer_reply.of(*peer).observe(*micros),
+            Event::Consensus { step } => {
+                if let Some(at) = CONSENSUS_STEPS.iter().position(|known| known == step) {
+                    self.consensus[at].add(1);
+                }
+            }
             Event::Hedged => self.hedged.add(1),
             Event::ReadRepair { mode } => {
                 let at = match mode {

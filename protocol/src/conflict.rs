@@ -6,27 +6,23 @@ use torc_ring::ConflictMode;
 
 use crate::types::hlc::Hlc;
 use crate::types::record::{
-    HEADER_LEN, KIND_TOMBSTONE, KIND_VALUE, Kind, Outline, Record, RecordError, check, digest,
-    expiry, u64_at, value_range,
+    HEADER_LEN, KIND_REGISTER, KIND_TOMBSTONE, KIND_VALUE, Kind, Outline, Record, RecordError,
+    check, digest, expiry, u64_at, value_range,
 };
 use crate::types::siblings;
 use crate::types::version::Digest;
 
 pub(crate) mod lww;
+pub(crate) mod register;
 
 /// Whether clients can use buckets of this mode.
 pub(crate) fn is_served(mode: ConflictMode) -> bool {
-    mode == ConflictMode::Lww
-}
-
-/// Whether the bucket's records are merged at all: registers of consensus are not.
-pub(crate) fn is_merged(mode: ConflictMode) -> bool {
-    mode != ConflictMode::Linearizable
+    mode != ConflictMode::Siblings
 }
 
 /// Whether buckets of this mode have floors, below which dead records are collected.
 pub(crate) fn is_collected(mode: ConflictMode) -> bool {
-    mode == ConflictMode::Lww
+    mode != ConflictMode::Siblings
 }
 
 /// Whether two replicas that differ each need the other's state, whichever digest is greater.
@@ -39,13 +35,14 @@ pub(crate) fn accepts(mode: ConflictMode, record: &Record) -> bool {
     match record.kind() {
         Kind::Value | Kind::Tombstone => mode != ConflictMode::Siblings,
         Kind::Siblings => mode == ConflictMode::Siblings,
+        Kind::Register => mode == ConflictMode::Linearizable,
     }
 }
 
 /// Whether merging records of this kind always yields the one with the greater digest.
 pub(crate) fn greatest_wins(record: &Record) -> bool {
     match record.kind() {
-        Kind::Value | Kind::Tombstone => true,
+        Kind::Value | Kind::Tombstone | Kind::Register => true,
         Kind::Siblings => false,
     }
 }
@@ -79,7 +76,8 @@ impl Record {
     pub fn is_visible(&self, micros: u64) -> bool {
         match self.kind() {
             Kind::Value => self.expiry().is_none_or(|at| at > micros),
-            Kind::Tombstone => false,
+            // Only a consensus read can tell whether a stored register was chosen.
+            Kind::Tombstone | Kind::Register => false,
             Kind::Siblings => siblings::is_visible(self.as_bytes(), micros),
         }
     }
@@ -108,6 +106,7 @@ pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
     let version = Hlc(u64_at(bytes, 2));
     match (bytes[1], u64_at(bytes, 26)) {
         (KIND_TOMBSTONE, _) => Some(version),
+        (KIND_REGISTER, at) if at != 0 => Some(Hlc(at)),
         (KIND_VALUE, expiry) if expiry != 0 => {
             // An expiry beyond what a timestamp can hold never comes.
             let expiry = (expiry <= u64::MAX >> crate::types::hlc::COUNTER_BITS)

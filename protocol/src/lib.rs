@@ -31,3 +31,9 @@ pub mod record {
     pub use crate::conflict::{check_outline, dead_at};
     pub use crate::types::record::*;
 }
+
+/// Consensus registers, the state of `linearizable` buckets.
+pub mod register {
+    pub use crate::conflict::register::*;
+    pub use crate::wire::register::*;
+}

@@ -76,6 +76,16 @@ mutants! {
     TieByArrival = 27,
     /// A hint is removed when it is sent.
     HintRemovedBeforeAck = 28,
+    /// A proposer whose accept phase was rejected goes on without a new prepare phase.
+    PrepareSkipped = 31,
+    /// A proposer keeps its ballots, and their acceptors, across ring versions.
+    BallotSurvivesConfig = 32,
+    /// A register that repair has installed counts as a vote, whatever its replica has promised.
+    RepairedStateVotes = 33,
+    /// Promises are lost in a restart. (In the simulator's disk.)
+    PromiseLost = 34,
+    /// A WAL that has lost its last synced writes is taken for a clean one. (In the simulator's disk.)
+    TruncatedWalTrusted = 35,
     /// An abort waits for the members of the target.
     AbortNeedsTarget = 36,
     /// A second ack of the same owner counts again.
@@ -147,4 +157,8 @@ mutants! {
     TreesSavedEarly = 69,
     /// A page of a list ends where the owner that got furthest has ended.
     ListOverreaches = 70,
+    /// A retried update of a register is applied again.
+    RetryAppliedTwice = 80,
+    /// A coordinator judges the expiry of a register by its own clock alone.
+    ExpiryWithoutConsensus = 81,
 }

@@ -14,7 +14,7 @@ use crate::io::shard::{Input, Output, View};
 use crate::io::store::{CommitId, Found, HintTotal, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::clock::ClockGuard;
-use crate::shard::coordinator::{Coordinator, Latencies};
+use crate::shard::coordinator::{Coordinator, Latencies, Proposer};
 use crate::shard::effects::{Effects, Notice, Owner, Timer};
 use crate::shard::gc::Keeper;
 use crate::shard::handoff::Hints;
@@ -102,6 +102,7 @@ pub struct Shard {
     repair: Repair,
     gc: Keeper,
     coordinator: Coordinator,
+    proposer: Proposer,
     /// Ring version for which [`Output::Drained`] is still owed.
     drain: Option<RingVersion>,
 }
@@ -128,6 +129,7 @@ impl Shard {
             repair: Repair::new(settings, now),
             gc: Keeper::new(settings, now),
             coordinator: Coordinator::new(settings.lingering_max),
+            proposer: Proposer::new(settings),
             drain: None,
             topo,
         }
@@ -256,7 +258,8 @@ impl Shard {
             Some(Owner::Handoff) => _ = self.hints.on_read(cx!(self), id, &result),
             Some(Owner::Repair) => self.repair.on_read(local!(self), id, result),
             Some(Owner::Gc) => self.gc.on_read(local!(self), id, result),
-            Some(Owner::Clock | Owner::Coordinator) | None => {}
+            Some(Owner::Acceptor) => self.replica.acceptor.on_read(local!(self), id, result),
+            Some(Owner::Clock | Owner::Coordinator | Owner::Proposer) | None => {}
         }
     }
 
@@ -275,7 +278,14 @@ impl Shard {
                     .on_committed(local!(self), &mut self.replica, id, result);
             }
             Some(Owner::Gc) => self.gc.on_committed(local!(self), &self.hints, id, ok),
-            Some(Owner::Coordinator) | None => {}
+            Some(Owner::Acceptor) => {
+                if let Some((key, digest)) =
+                    self.replica.acceptor.on_committed(local!(self), id, result)
+                {
+                    self.replica.fire(local!(self), &key, digest);
+                }
+            }
+            Some(Owner::Coordinator | Owner::Proposer) | None => {}
         }
     }
 
@@ -284,7 +294,8 @@ impl Shard {
             Timer::Op(id, Owner::Coordinator) => self.coordinator.on_timer(op!(self), id),
             Timer::Op(id, Owner::Handoff) => _ = self.hints.on_timer(cx!(self), id),
             Timer::Op(id, Owner::Repair) => self.repair.on_timer(local!(self), id),
-            Timer::Op(_, Owner::Clock | Owner::Replica | Owner::Gc) => {}
+            Timer::Op(id, Owner::Proposer) => self.proposer.on_timer(op!(self), id),
+            Timer::Op(_, Owner::Clock | Owner::Acceptor | Owner::Replica | Owner::Gc) => {}
             Timer::Housekeeping => self.housekeeping(),
             Timer::Trees => self.repair.on_pump(local!(self)),
             Timer::Hints => self.hints.housekeeping(cx!(self)),
@@ -349,6 +360,7 @@ impl Shard {
         if ring <= before && before != RingVersion(0) {
             return;
         }
+        self.proposer.on_new_ring(op!(self));
         for id in self.coordinator.op_ids() {
             self.coordinator.restart(op!(self), id, ring);
             self.route_notices();

@@ -18,6 +18,7 @@ pub mod acceptor;
 pub mod cluster;
 pub mod floor;
 pub mod message;
+pub mod register;
 pub mod sync;
 
 /// Version of this format; a peer that speaks another one is refused.

@@ -114,6 +114,12 @@ impl Quorum {
         }
     }
 
+    /// Returns whether this asks for more than half of `n` replicas.
+    #[must_use]
+    pub fn is_majority(self, n: u8) -> bool {
+        2 * self.required(n.into()) > usize::from(n)
+    }
+
     /// Whether this makes sense for a bucket of `n` replicas.
     #[must_use]
     pub fn fits(self, n: u8) -> bool {
@@ -487,6 +493,13 @@ impl Config {
             }
         }
         self.buckets.iter().try_for_each(validate_bucket)?;
+        if self
+            .buckets
+            .iter()
+            .any(|bucket| bucket.conflict == ConflictMode::Linearizable)
+        {
+            self.require(crate::Feature::Linearizable)?;
+        }
         self.extensions.validate(self)?;
         self.validate_tables()
     }

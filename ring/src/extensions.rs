@@ -125,6 +125,7 @@ macro_rules! sections {
 sections! {
     recoveries: crate::recovery::Recoveries,
     auth: crate::auth::Auth,
+    revision_floors: crate::revisions::RevisionFloors,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

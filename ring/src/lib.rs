@@ -14,6 +14,7 @@ pub mod placement;
 pub mod plan;
 mod rebalance;
 pub mod recovery;
+pub mod revisions;
 pub mod token;
 pub mod version;
 mod walk;

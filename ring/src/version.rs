@@ -65,6 +65,7 @@ macro_rules! features {
 features! {
     MembershipRepair => "recording address changes and forced recoveries",
     Tokens => "API tokens",
+    Linearizable => "the `linearizable` conflict mode",
 }
 
 impl Feature {

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value};
 use torc_protocol::message::{Cursor, OpId, RecordKey};
 use torc_protocol::record::{Kind, Record};
+use torc_protocol::register::{Action, Update};
 use torc_protocol::time::{MS, Mono, SECOND};
 use torc_protocol::version::{Digest, Version};
 use torc_ring::{Bucket, BucketId, ConfigVersion, PartitionId, Quorum, RingVersion};
@@ -19,6 +20,7 @@ use crate::plan::Plan;
 use crate::world::{BUCKET, Ev, Place, Slot, World, bucket_of, number_in, number_of_bytes};
 
 mod answers;
+mod registers;
 mod writes;
 
 pub(crate) use self::writes::Queued;
@@ -52,6 +54,7 @@ pub(crate) struct Clients {
     stood_in: BTreeMap<u64, Version>,
     /// Keys that were ever deleted or given a time to live.
     mortal: BTreeSet<u64>,
+    registers: registers::Registers,
 }
 
 /// A request that has no answer yet.
@@ -91,6 +94,7 @@ enum What {
         r: Option<Quorum>,
     },
     List(Listing),
+    Register(registers::Attempt),
 }
 
 /// A write, with what its author chose.
@@ -182,6 +186,9 @@ impl World {
             return;
         }
         self.clients.issued += 1;
+        if self.has_registers() {
+            return self.register_turn(client, node);
+        }
         let key = self.some_key(node);
         let mix = self.plan.mix;
         let mut at = self.rng.below(mix.iter().sum());
@@ -324,6 +331,9 @@ impl World {
 
     /// The checker's own read.
     pub(crate) fn read_at(&mut self, node: usize, key: u64, quorum: Quorum) -> RequestId {
+        if self.has_registers() {
+            return self.call_register(None, node, key, None);
+        }
         let op = ClientOp::Get {
             key: self.record_key(key).key,
             r: Some(quorum),
@@ -340,6 +350,9 @@ impl World {
 
     /// The checker's own write.
     pub(crate) fn write_at(&mut self, node: usize, key: u64, quorum: Quorum) -> RequestId {
+        if self.has_registers() {
+            return self.call_register(None, node, key, Some(Update::new(Action::Increment(1))));
+        }
         let write = self.clients.next;
         let value = Value {
             bytes: Bytes::copy_from_slice(&write.to_be_bytes()),
@@ -383,6 +396,7 @@ impl World {
         let (partition, bucket, floors) = match &what {
             What::Write(Written { key, .. })
             | What::Prepare(Written { key, .. })
+            | What::Register(registers::Attempt { key, .. })
             | What::Read { key, .. } => (
                 self.partition_of(*key),
                 bucket_of(*key),
@@ -468,6 +482,8 @@ impl World {
             (What::Prepare(_), false) => "op: prepare failed",
             (What::Read { .. }, true) => "op: read ok",
             (What::Read { .. }, false) => "op: read failed",
+            (What::Register(_), true) => "op: register ok",
+            (What::Register(_), false) => "op: register failed",
             (What::List(_), true) => "op: list ok",
             (What::List(_), false) => "op: list failed",
         };
@@ -484,6 +500,7 @@ impl World {
             });
         }
         match (&op.what, reply) {
+            (What::Register(attempt), _) => self.on_register_reply(*attempt, reply),
             (What::Write(written), ClientReply::Stored { digest, superseded }) => {
                 self.on_stored(at, &op, written, (*digest, *superseded));
             }
@@ -570,6 +587,9 @@ impl World {
 
     /// A record is on its way to a disk.
     pub(crate) fn saw(&mut self, key: &RecordKey, record: &Record) {
+        if self.has_registers() {
+            return self.saw_register(key, record);
+        }
         if record.dead_at().is_some() {
             self.clients.mortal.insert(number_of_bytes(&key.key));
         }

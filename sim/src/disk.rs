@@ -398,8 +398,8 @@ impl Store {
     /// A tombstone takes the place of a value.
     fn bury(&mut self, key: &RecordKey, record: &Record) {
         if let Some(old) = self.records.get(key)
-            && old.kind() == Kind::Value
-            && record.kind() == Kind::Tombstone
+            && !old.is_deletion()
+            && record.is_deletion()
             && record.version() > old.version()
         {
             self.graves.insert(key.clone(), old.clone());

@@ -461,7 +461,7 @@ impl World {
     /// A request must succeed now, at least when it is repeated.
     fn succeed(&mut self, what: &str, node: usize, ask: impl Fn(&mut Self, usize) -> RequestId) {
         let oks = |world: &Self| {
-            ["op: read ok", "op: write ok"]
+            ["op: read ok", "op: write ok", "op: register ok"]
                 .iter()
                 .map(|name| world.counts.of(name))
                 .sum::<u64>()

@@ -7,6 +7,7 @@ use torc_protocol::floor_message::{FloorAnswer, FloorAsk, FloorBody};
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::{PeerBody, PeerMessage, RecordKey, RequestKind};
 use torc_protocol::record::Record;
+use torc_protocol::register::AcceptorRequest;
 use torc_protocol::store::{StateKey, Write};
 use torc_protocol::time::MS;
 use torc_ring::{BucketId, Config, ConfigVersion, NodeId, PartitionId, RingVersion};
@@ -136,6 +137,10 @@ impl World {
     }
 
     fn records_of(&self, node: usize, partition: PartitionId) -> Vec<(RecordKey, Record)> {
+        if self.has_registers() {
+            // The checks of single records need one version for each write. Histories are checked instead.
+            return Vec::new();
+        }
         let bits = self.plan.bits;
         let (first, last) = (partition.first_token(bits), partition.last_token(bits));
         let records = self.nodes[node].disk.visible.between(BUCKET, first, last);
@@ -320,7 +325,16 @@ impl World {
                 self.faults.floor_loss * if late { 2 } else { 1 }
                     + if raises { self.faults.raise_loss } else { 0 }
             }
-            PeerBody::Request(request) if matches!(request.kind, RequestKind::Write { .. }) => {
+            PeerBody::Request(request)
+                if matches!(
+                    request.kind,
+                    RequestKind::Write { .. }
+                        | RequestKind::Acceptor {
+                            request: AcceptorRequest::Accept { .. },
+                            ..
+                        }
+                ) =>
+            {
                 self.faults.write_loss
             }
             PeerBody::Request(request) if self.faults.again > 0 => {

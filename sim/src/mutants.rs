@@ -38,7 +38,15 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         // Reads notice that replicas disagree before the end does.
         Mutant::TieByArrival | Mutant::MergeByMillisecond => &[I::Converge, I::Order, I::Durable],
         Mutant::DoubtForgotten => &[I::Genuine],
-        Mutant::SupersededUntold | Mutant::ListOverreaches => &[I::Order],
+        Mutant::SupersededUntold
+        | Mutant::ListOverreaches
+        | Mutant::PrepareSkipped
+        | Mutant::BallotSurvivesConfig
+        | Mutant::RepairedStateVotes
+        | Mutant::PromiseLost
+        | Mutant::TruncatedWalTrusted
+        | Mutant::RetryAppliedTwice
+        | Mutant::ExpiryWithoutConsensus => &[I::Order],
         // What a comparison overlooks, a ring change does not bring either.
         Mutant::LeafForgotten => &[I::Converge, I::Covered, I::Floors],
         // A copy that was left out may differ for ever before anybody reads what is wrong in it.
@@ -91,5 +99,20 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::FloorOverwritten => &[I::Floors],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash => &[I::Converge],
         Mutant::FloorOfNoAnswer => &[I::Order, I::Readable],
+    }
+}
+
+/// Returns the first seed of the worlds in which a mutant can show.
+#[must_use]
+pub fn first_seed(mutant: Mutant) -> u64 {
+    match mutant {
+        Mutant::PrepareSkipped
+        | Mutant::BallotSurvivesConfig
+        | Mutant::RepairedStateVotes
+        | Mutant::PromiseLost
+        | Mutant::TruncatedWalTrusted
+        | Mutant::RetryAppliedTwice
+        | Mutant::ExpiryWithoutConsensus => crate::plan::LINEARIZABLE_SEEDS.start,
+        _ => 0,
     }
 }

@@ -7,11 +7,14 @@ use std::collections::BTreeSet;
 
 use torc_protocol::mutant::Mutant;
 use torc_protocol::time::{MS, SECOND};
-use torc_ring::{Quorum, ReadRepair};
+use torc_ring::{ConflictMode, Quorum, ReadRepair};
 
 use crate::rng::Rng;
 
+mod registers;
 mod themes;
+
+pub use self::registers::LINEARIZABLE_SEEDS;
 
 /// r and w of a bucket by default.
 const MAJORITIES: (Quorum, Quorum) = (Quorum::Quorum, Quorum::Quorum);
@@ -37,6 +40,8 @@ pub struct Plan {
     pub early: bool,
     /// Partitions as a power of two.
     pub bits: u8,
+    /// The bucket's conflict mode.
+    pub conflict: ConflictMode,
     /// The bucket's n.
     pub n: u8,
     /// The bucket's r.
@@ -254,6 +259,9 @@ impl Plan {
         if rng.chance(300) {
             plan.faults.stops = rng.pick(&[1, 3]);
         }
+        if LINEARIZABLE_SEEDS.contains(&seed) {
+            plan.draw_registers();
+        }
         plan
     }
 
@@ -296,6 +304,7 @@ impl Plan {
             nodes,
             spares: 0,
             orderly: false,
+            conflict: ConflictMode::Lww,
             formation,
             early: rng.chance(150),
             bits: rng.pick(&[0, 2, 4, 6]),

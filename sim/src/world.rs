@@ -85,11 +85,13 @@ pub fn run(plan: &Plan, trace: bool) -> Outcome {
     let lived = catch_unwind(AssertUnwindSafe(|| {
         world.form();
         world.live();
+        world.check_registers();
         if world.goes_on() && plan.faults.disaster > 0 {
             world.lose_majority();
         }
         if world.goes_on() {
             world.finish();
+            world.check_registers();
         }
     }));
     if let Err(panic) = lived {

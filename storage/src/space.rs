@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
-use torc_protocol::record::Kind;
 use torc_protocol::store::{Batch, Write};
 
 /// How long a measurement counts; bytes written meanwhile are subtracted from it.
@@ -28,7 +27,7 @@ pub(crate) enum Room {
 /// The least room that a batch needs; a batch is refused as a whole.
 pub(crate) fn needs(batch: &Batch) -> Room {
     let each = |write: &Write| match write {
-        Write::Merge { record, .. } if record.kind() == Kind::Tombstone => Room::Deletes,
+        Write::Merge { record, .. } if record.is_deletion() => Room::Deletes,
         Write::Merge { .. } | Write::HintPut { .. } => Room::All,
         Write::Drop(_)
         | Write::Remove { .. }

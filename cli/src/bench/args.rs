@@ -35,7 +35,8 @@ pub(crate) enum BenchCommand {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct WorkloadArgs {
     /// One of YCSB's core workloads: a (half reads, half updates), b (95 % reads), c (reads), d (reads of the
-    /// latest), e (scans), f (read-modify-write)
+    /// latest), e (scans), f (read-modify-write). Or, on etcd or a linearizable bucket: cas (read, then
+    /// compare-and-set), incr (counters)
     #[arg(
         long,
         value_name = "LETTER",
@@ -43,7 +44,7 @@ pub(crate) struct WorkloadArgs {
         conflicts_with = "mix"
     )]
     pub(crate) workload: String,
-    /// Another mix, as weights: get=90,put=9,delete=1 (of get, put, insert, scan, rmw, delete)
+    /// Another mix, as weights: get=90,put=9,delete=1 (of get, put, insert, scan, rmw, delete, cas, incr)
     #[arg(long, value_name = "WEIGHTS")]
     pub(crate) mix: Option<Mix>,
     /// Which records are asked for: zipfian, latest or uniform [default: the workload's; uniform with --mix]
@@ -167,6 +168,10 @@ pub(crate) struct RunArgs {
     pub(crate) ask: AskArgs,
     #[command(flatten)]
     pub(crate) nodes: NodesArgs,
+    /// Run on a temporary bucket of this conflict mode; needs --start or --demo [default: linearizable for
+    /// cas and incr]
+    #[arg(long, value_name = "MODE", value_parser = super::buckets::CONFLICT_MODES, conflicts_with = "bucket")]
+    pub(crate) conflict: Option<String>,
     /// Kill a node this long after the measurement began, and before its end; the last node of --start or --demo
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) kill_after: Option<Duration>,
@@ -204,6 +209,9 @@ pub(crate) struct SweepArgs {
     /// Keys that are probed at a time
     #[arg(long, value_name = "COUNT", default_value_t = 32)]
     pub(crate) probed_keys: usize,
+    /// Do not compare the conflict modes
+    #[arg(long)]
+    pub(crate) no_modes: bool,
     /// Do not kill a node
     #[arg(long)]
     pub(crate) no_outage: bool,

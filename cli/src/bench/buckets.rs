@@ -8,6 +8,7 @@ use torc_client::{BucketWish, ClientConfig, RingBucket, RingView};
 use super::nodes::Nodes;
 use crate::exit::Usage;
 
+pub(crate) const CONFLICT_MODES: [&str; 3] = ["lww", "siblings", "linearizable"];
 /// Time for a node to take part in a decision.
 const DECIDE_MAX: Duration = Duration::from_secs(20);
 /// Time until all nodes have applied it, and the pause between two looks.
@@ -81,35 +82,26 @@ impl Buckets {
         };
         // Before it is sent: a request whose answer is lost may have made it.
         self.made.push(name.clone());
-        crate::connect::admin(admins, DECIDE_MAX)?
-            .put_bucket(&name, &wish)
-            .await
-            .with_context(|| format!("cannot make the bucket `{name}`"))?;
-        let everywhere = async {
-            let mut found = None;
-            for address in nodes.addresses() {
-                found = loop {
-                    if let Ok(ring) = self::ring(vec![address.clone()]).await
-                        && let Some(bucket) = find(&ring, &name, n)
-                        && !ring.changing
-                    {
-                        break Some(bucket);
-                    }
-                    tokio::time::sleep(PAUSE).await;
-                };
-            }
-            found
+        create(admins, nodes.addresses(), &name, &wish).await
+    }
+
+    /// Creates a temporary bucket of this conflict mode.
+    pub(crate) async fn of_mode(nodes: &Nodes, mode: &str) -> anyhow::Result<Self> {
+        let admins = nodes.admins().ok_or_else(|| {
+            Usage(
+                "--conflict needs --start or --demo; elsewhere name a bucket with --bucket"
+                    .to_owned(),
+            )
+        })?;
+        let name = format!("bench-{mode}-{}", std::process::id());
+        let wish = BucketWish {
+            conflict: Some(mode.to_owned()),
+            ..BucketWish::default()
         };
-        tokio::time::timeout(APPLY_MAX, everywhere)
-            .await
-            .ok()
-            .flatten()
-            .with_context(|| {
-                format!(
-                    "not every node knows the bucket `{name}` after {} s",
-                    APPLY_MAX.as_secs()
-                )
-            })
+        Ok(Self {
+            all: vec![create(admins, nodes.addresses(), &name, &wish).await?],
+            made: vec![name],
+        })
     }
 
     /// Deletes those that were made.
@@ -147,4 +139,42 @@ async fn ring(addresses: Vec<String>) -> anyhow::Result<RingView> {
     Ok(crate::connect::client(ClientConfig::new(addresses))?
         .ring()
         .await?)
+}
+
+/// Creates a bucket and waits until every node serves it.
+pub(crate) async fn create(
+    admins: Vec<String>,
+    addresses: Vec<String>,
+    name: &str,
+    wish: &BucketWish,
+) -> anyhow::Result<RingBucket> {
+    let created = crate::connect::admin(admins, DECIDE_MAX)?
+        .put_bucket(name, wish)
+        .await
+        .with_context(|| format!("cannot make the bucket `{name}`"))?;
+    let everywhere = async {
+        let mut found = None;
+        for address in addresses {
+            found = loop {
+                if let Ok(ring) = ring(vec![address.clone()]).await
+                    && let Some(bucket) = find(&ring, name, created.n.into())
+                    && !ring.changing
+                {
+                    break Some(bucket);
+                }
+                tokio::time::sleep(PAUSE).await;
+            };
+        }
+        found
+    };
+    tokio::time::timeout(APPLY_MAX, everywhere)
+        .await
+        .ok()
+        .flatten()
+        .with_context(|| {
+            format!(
+                "not every node knows the bucket `{name}` after {} s",
+                APPLY_MAX.as_secs()
+            )
+        })
 }

@@ -1,7 +1,7 @@
 //! `torc bench`: the load generator of `torc-loadtest`, its progress and its reports.
 
 pub(crate) mod args;
-mod buckets;
+pub(crate) mod buckets;
 mod compare;
 mod nodes;
 mod run;
@@ -57,7 +57,7 @@ fn plan(args: &DriveArgs) -> Plan {
 fn workload(args: &WorkloadArgs) -> anyhow::Result<Workload> {
     let size = args.value_size.clone();
     let mut workload = match &args.mix {
-        None => Workload::ycsb(&args.workload, args.records, size)?,
+        None => Workload::named(&args.workload, args.records, size)?,
         Some(mix) => Workload {
             name: "mix".to_owned(),
             mix: mix.clone(),

@@ -7,9 +7,10 @@ use std::time::Duration;
 use torc_loadtest::drive::{self, Measured, Plan};
 use torc_loadtest::report::{Page, RUN_COLUMNS, RunResult, missing_line, run_rows};
 use torc_loadtest::target::{Asking, Target, TargetKind, TargetSpec};
-use torc_loadtest::workload::Workload;
+use torc_loadtest::workload::{Kind, Workload};
 
 use super::args::{AskArgs, DriveArgs, RunArgs};
+use super::buckets::Buckets;
 use super::nodes::{Nodes, wait_ready};
 use super::watch::{End, eprint_line, watch};
 use super::{plan, workload, write_files};
@@ -39,7 +40,7 @@ pub(crate) async fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     }
     let mut stops = Stops::new()?;
     let mut nodes = Nodes::open(&args.nodes, &mut stops).await?;
-    let result = with_nodes(args, (&plan, &workload), &mut nodes, &mut stops).await;
+    let result = with_bucket(args, &plan, &workload, &mut nodes, &mut stops).await;
     let closed = nodes.close(&mut stops).await;
     let result = result?;
     closed?;
@@ -56,9 +57,37 @@ pub(crate) async fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Runs on a temporary bucket if a conflict mode is asked for, or the workload needs one.
+async fn with_bucket(
+    args: &RunArgs,
+    plan: &Plan,
+    workload: &Arc<Workload>,
+    nodes: &mut Nodes,
+    stops: &mut Stops,
+) -> anyhow::Result<RunResult> {
+    let is_atomic = workload.mix.has(Kind::Cas) || workload.mix.has(Kind::Incr);
+    let implied = is_atomic && args.ask.bucket == "default" && nodes.admins().is_some();
+    let Some(mode) = args
+        .conflict
+        .as_deref()
+        .or(implied.then_some("linearizable"))
+    else {
+        return with_nodes(args, &args.ask, plan, workload, nodes, stops).await;
+    };
+    let buckets = Buckets::of_mode(nodes, mode).await?;
+    let ask = AskArgs {
+        bucket: buckets.all[0].name.clone(),
+        ..args.ask.clone()
+    };
+    let result = with_nodes(args, &ask, plan, workload, nodes, stops).await;
+    buckets.close(nodes).await.and(result)
+}
+
 async fn with_nodes(
     args: &RunArgs,
-    (plan, workload): (&Plan, &Arc<Workload>),
+    ask: &AskArgs,
+    plan: &Plan,
+    workload: &Arc<Workload>,
     nodes: &mut Nodes,
     stops: &mut Stops,
 ) -> anyhow::Result<RunResult> {
@@ -72,7 +101,7 @@ async fn with_nodes(
             .into());
         }
     };
-    let target = target(&args.target, &args.ask, &args.drive, || nodes.addresses())?;
+    let target = target(&args.target, ask, &args.drive, || nodes.addresses())?;
     target.probe(args.drive.allow_remote).await?;
     let loaded = if args.workload.no_load {
         None

@@ -9,14 +9,15 @@ use torc_loadtest::address::Address;
 use torc_loadtest::drive::{self, Plan};
 use torc_loadtest::pace::Pace;
 use torc_loadtest::report::{
-    Combination, Outage, PhaseResult, RunResult, SWEEP_COLUMNS, SweepResult, WorkloadView,
+    Combination, MODES_WORKLOAD, ModeResult, Outage, PhaseResult, RunResult, SWEEP_COLUMNS,
+    SweepResult, WorkloadView, modes_table,
 };
 use torc_loadtest::staleness::{self, Staleness, StalenessPlan};
 use torc_loadtest::target::{Target, TargetKind, TargetSpec};
-use torc_loadtest::workload::Workload;
+use torc_loadtest::workload::{Choice, Workload};
 
 use super::args::{AskArgs, SweepArgs};
-use super::buckets::Buckets;
+use super::buckets::{Buckets, CONFLICT_MODES};
 use super::nodes::Nodes;
 use super::run::{load, measure, target, with_trouble};
 use super::watch::{End, eprint_line, watch};
@@ -64,6 +65,13 @@ pub(crate) async fn run(args: &SweepArgs) -> anyhow::Result<ExitCode> {
             for line in result.verdict() {
                 output::line(line)?;
             }
+            if !result.modes.is_empty() {
+                let (columns, rows) = modes_table(&result.modes);
+                output::line(format!(
+                    "\n{MODES_WORKLOAD}\n{}",
+                    output::table(&columns, rows)
+                ))?;
+            }
         }
     }
     let kept = result
@@ -84,9 +92,51 @@ impl Bed<'_> {
         let buckets = Buckets::open(&self.nodes, &self.args.bucket, &self.args.n).await?;
         let result = self.all(&buckets.all).await;
         let closed = buckets.close(&self.nodes).await;
-        let result = result?;
+        let mut result = result?;
         closed?;
+        if !self.args.no_modes && self.nodes.admins().is_some() {
+            self.modes(&mut result).await?;
+        }
         Ok(result)
+    }
+
+    async fn modes(&mut self, result: &mut SweepResult) -> anyhow::Result<()> {
+        for conflict in CONFLICT_MODES {
+            if result.stopped {
+                break;
+            }
+            match Buckets::of_mode(&self.nodes, conflict).await {
+                Ok(buckets) => {
+                    let measured = self.mode(conflict, &buckets.all[0].name).await;
+                    match buckets.close(&self.nodes).await.and(measured)? {
+                        Some(run) => result.modes.push(ModeResult { conflict, run }),
+                        None => result.stopped = true,
+                    }
+                }
+                // A cluster whose upgrade is not finalized has only `lww`.
+                Err(error) => eprint_line(&format!("{conflict}: skipped: {error:#}")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Measures one conflict mode; `None` if it was interrupted.
+    async fn mode(&mut self, conflict: &str, bucket: &str) -> anyhow::Result<Option<PhaseResult>> {
+        let mix = if conflict == "linearizable" {
+            "get=1,cas=1"
+        } else {
+            "get=1,rmw=1"
+        };
+        let workload = Arc::new(Workload {
+            mix: mix.parse()?,
+            choice: Choice::Uniform,
+            ..(*self.workload).clone()
+        });
+        let target = self.target(bucket, None)?;
+        load(&self.plan, &target, &workload, &mut self.stops).await?;
+        let measured = measure(conflict, &self.plan, &target, &workload, &mut self.stops).await?;
+        let stopped = RunResult::of((&target, &workload, &self.plan), None, &measured).stopped;
+        Ok((!stopped).then(|| PhaseResult::of(&measured)))
     }
 
     async fn all(&mut self, buckets: &[RingBucket]) -> anyhow::Result<SweepResult> {
@@ -97,6 +147,7 @@ impl Bed<'_> {
             pace: self.plan.pace,
             probed_keys: self.args.probed_keys,
             combinations: Vec::new(),
+            modes: Vec::new(),
             stopped: false,
         };
         for bucket in buckets {

@@ -82,6 +82,10 @@ Try, from a second terminal:
   curl -i '{one}/kv/default?prefix=fruit/'
   curl -i -X DELETE {two}/kv/default/today
 
+  # The bucket `atomic` is linearizable: a counter that loses no update, and a lock.
+  curl -i -X POST '{one}/kv/atomic/visits?incr=1'
+  {torc} lock -b atomic report{node_flag} -- printenv TORC_FENCING_TOKEN
+
   # The same with torc itself, and the cluster from above.
   {torc} get hello{node_flag}
   echo 'good evening' | {torc} put hello{node_flag}

@@ -22,6 +22,9 @@ pub struct Bucket {
     /// Its settings.
     #[serde(flatten)]
     pub settings: BucketView,
+    /// In a `linearizable` bucket, new revisions are above this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision_floor: Option<u64>,
 }
 
 /// A completed backup.
@@ -76,6 +79,9 @@ pub struct BucketRequest {
     /// Whether other nodes stand in for dead owners.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
+    /// Makes new revisions of a `linearizable` bucket exceed this. It is never lowered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision_floor: Option<u64>,
 }
 
 #[allow(clippy::option_option, reason = "`null` differs from an omitted field")]

@@ -1,6 +1,7 @@
 //! The HTTP API, the console and the peer port of running nodes.
 
 mod bad_input;
+mod cas;
 mod console;
 mod logs;
 mod older_clients;

@@ -1,6 +1,7 @@
 //! Crashes, partitions, full disks and power cuts, with checked histories.
 
 mod chaos;
+mod counters;
 mod disk_full;
 mod disk_space;
 mod failures;

@@ -133,6 +133,12 @@ fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
     }
     let page = fs::read_to_string(home.path().join("sweep.html")).expect("a page");
     assert!(page.contains("n=3 r=2 w=2") && page.contains("One node killed"));
+    let modes = result["modes"].as_array().expect("modes");
+    let linearizable = modes
+        .iter()
+        .find(|mode| mode["conflict"] == "linearizable")
+        .expect("a measurement");
+    assert!(number(linearizable, "/kinds/cas/operations") > 0.0 && page.contains("Conflict modes"));
 }
 
 #[test]

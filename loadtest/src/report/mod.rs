@@ -2,6 +2,7 @@
 
 mod availability;
 mod html;
+mod modes;
 mod plot;
 mod result;
 mod sweep;
@@ -9,6 +10,7 @@ mod table;
 
 pub use availability::Availability;
 pub use html::Page;
+pub use modes::{MODES_WORKLOAD, ModeResult, modes_table};
 pub use result::{Instrument, Latency, PhaseResult, Point, RunResult, Totals, WorkloadView};
 pub use sweep::{Combination, Outage, SWEEP_COLUMNS, SweepResult};
 pub use table::{RUN_COLUMNS, missing_line, number, run_rows};

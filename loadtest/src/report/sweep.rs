@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::html::{Page, loop_of};
+use super::modes::{MODES_WORKLOAD, ModeResult, modes_table};
 use super::plot::{Frame, Line};
 use super::result::{PhaseResult, RunResult, Totals, WorkloadView};
 use super::table::{millis, missing, number};
@@ -81,6 +82,8 @@ pub struct SweepResult {
     pub probed_keys: usize,
     /// All combinations.
     pub combinations: Vec<Combination>,
+    /// The conflict modes, where buckets could be created for them.
+    pub modes: Vec<ModeResult>,
     /// It was ended before its time.
     pub stopped: bool,
 }
@@ -174,6 +177,12 @@ impl SweepResult {
             self.connections,
             loop_of(self.pace)
         ));
+        if !self.modes.is_empty() {
+            let (columns, rows) = modes_table(&self.modes);
+            page.section("Conflict modes");
+            page.table(&columns, rows);
+            page.note(MODES_WORKLOAD);
+        }
         self.staleness_section(&mut page);
         self.latency_section(&mut page);
         self.outage_section(&mut page);
@@ -429,6 +438,7 @@ mod tests {
             pace: Pace::Closed,
             probed_keys: 1,
             combinations,
+            modes: Vec::new(),
             stopped: false,
         }
     }

@@ -52,7 +52,7 @@ pub(crate) fn missing((missing, reads): (u64, u64)) -> Option<String> {
     (missing > 0).then(|| format!("{of} of {all} reads found no record."))
 }
 
-fn cells(totals: &Totals) -> [String; 8] {
+pub(super) fn cells(totals: &Totals) -> [String; 8] {
     let latency = totals.latency_us;
     [
         number(totals.operations as f64),

@@ -17,6 +17,8 @@ pub(crate) struct Etcd {
     body: String,
     last: Vec<u8>,
     serializable: bool,
+    /// The revision of the key that was read last; 0 if it was missing.
+    revision: u64,
 }
 
 /// What of an answer matters.
@@ -31,6 +33,7 @@ struct Pair<'a> {
     /// Left out when it is empty.
     #[serde(default)]
     value: &'a str,
+    mod_revision: &'a str,
 }
 
 impl Etcd {
@@ -39,6 +42,7 @@ impl Etcd {
             http: Http::new(target.addresses.clone(), first, target.asking.deadline),
             body: String::new(),
             last: Vec::new(),
+            revision: 0,
             serializable: matches!(target.asking.r, Some(Quorum::One | Quorum::Count(1))),
         }
     }
@@ -78,6 +82,7 @@ impl Etcd {
             self.body.push_str("\"}");
         }
         let asked = Asked {
+            header: None,
             method: "POST",
             path: &[path],
             content_type: Some("application/json"),
@@ -92,14 +97,44 @@ impl Etcd {
         }
         let body = self.http.body(&answer.body);
         let range: Range<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
+        self.revision = 0;
         let Some(pair) = range.kvs.first() else {
             return Ok(Done::Missing);
         };
+        self.revision = pair.mod_revision.parse().map_err(|_| Failure::Malformed)?;
         self.last.clear();
         STANDARD
             .decode_vec(pair.value, &mut self.last)
             .map_err(|_| Failure::Malformed)?;
         Ok(Done::Value(&self.last))
+    }
+
+    /// Writes in a transaction, if the key is unchanged since the last read.
+    pub(super) async fn swap(&mut self, key: &str, value: &[u8]) -> Result<bool, Failure> {
+        #[derive(Deserialize)]
+        struct Transaction {
+            #[serde(default)]
+            succeeded: bool,
+        }
+        let key = STANDARD.encode(key);
+        let body = serde_json::json!({
+            "compare": [{"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": self.revision}],
+            "success": [{"request_put": {"key": key, "value": STANDARD.encode(value)}}],
+        }).to_string();
+        let asked = Asked {
+            method: "POST",
+            path: &["/v3/kv/txn"],
+            content_type: Some("application/json"),
+            header: None,
+            body: body.as_bytes(),
+        };
+        let answer = self.http.exchange(asked).await?;
+        if answer.status != 200 {
+            return Err(Failure::Status(answer.status));
+        }
+        let done: Transaction =
+            serde_json::from_slice(self.http.body(&answer.body)).map_err(|_| Failure::Malformed)?;
+        Ok(done.succeeded)
     }
 
     fn push(&mut self, before: &str, bytes: &[u8]) {

@@ -64,6 +64,8 @@ pub(crate) struct Asked<'a> {
     /// Path and query, in parts that are put together.
     pub(crate) path: &'a [&'a str],
     pub(crate) content_type: Option<&'static str>,
+    /// Name and value of one more header.
+    pub(crate) header: Option<(&'static str, &'a str)>,
     pub(crate) body: &'a [u8],
 }
 
@@ -94,6 +96,21 @@ impl Http {
     /// The bytes of a body.
     pub(crate) fn body(&self, range: &Range<usize>) -> &[u8] {
         &self.input[range.clone()]
+    }
+
+    /// Returns the status of the last response and one of its headers.
+    pub(crate) fn last_header(&self, name: &str) -> Option<(u16, String)> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut response = httparse::Response::new(&mut headers);
+        response.parse(&self.input[..self.filled]).ok()?;
+        let header = response
+            .headers
+            .iter()
+            .find(|header| header.name.eq_ignore_ascii_case(name))?;
+        Some((
+            response.code?,
+            String::from_utf8_lossy(header.value).into_owned(),
+        ))
     }
 
     /// One request and its answer, within the deadline.
@@ -143,6 +160,11 @@ impl Http {
         if let Some(content_type) = asked.content_type {
             out.extend_from_slice(b"\r\ncontent-type: ");
             out.extend_from_slice(content_type.as_bytes());
+        }
+        if let Some((name, value)) = asked.header {
+            for part in ["\r\n", name, ": ", value] {
+                out.extend_from_slice(part.as_bytes());
+            }
         }
         if !matches!(asked.method, "GET" | "DELETE") {
             out.extend_from_slice(b"\r\ncontent-length: ");
@@ -352,6 +374,7 @@ mod tests {
 
     async fn exchange(http: &mut Http) -> Result<(u16, Vec<u8>), Failure> {
         let asked = Asked {
+            header: None,
             method: "GET",
             path: &["/", "x"],
             content_type: None,

@@ -1,5 +1,6 @@
 //! What can be driven: torc over HTTP, torc through its own client, Redis, and etcd.
 
+mod atomic;
 mod etcd;
 mod http;
 mod redis;

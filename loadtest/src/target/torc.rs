@@ -6,7 +6,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::Deserialize;
 use torc_client::{
-    Cause, Client, ClientConfig, Error as ClientError, Quorum, ReadOptions, WriteOptions,
+    AtomicOptions, Cause, Client, ClientConfig, Condition, Error as ClientError, Quorum,
+    ReadOptions, WriteOptions,
 };
 
 use super::http::{Asked, Http};
@@ -52,6 +53,7 @@ impl Torc {
             Request::Scan { keys } => return self.scan(keys).await,
         };
         let asked = Asked {
+            header: None,
             method,
             path: &[&self.path, key, query],
             content_type: None,
@@ -59,7 +61,7 @@ impl Torc {
         };
         let answer = self.http.exchange(asked).await?;
         match answer.status {
-            200 => Ok(Done::Value(self.http.body(&answer.body))),
+            200 | 300 => Ok(Done::Value(self.http.body(&answer.body))),
             204 => Ok(Done::Written),
             404 if says(self.http.body(&answer.body), b"no-such-key") => Ok(Done::Missing),
             status => Err(Failure::Status(status)),
@@ -74,6 +76,7 @@ impl Torc {
             self.lines.push('\n');
         }
         let asked = Asked {
+            header: None,
             method: "POST",
             path: &[&self.batch],
             content_type: Some("application/x-ndjson"),
@@ -105,6 +108,52 @@ impl Torc {
             Ok(())
         } else {
             Err(Failure::Malformed)
+        }
+    }
+
+    pub(super) async fn replace(
+        &mut self,
+        key: &str,
+        value: &[u8],
+        conditional: bool,
+    ) -> Result<bool, Failure> {
+        let seen = self.http.last_header(if conditional {
+            "etag"
+        } else {
+            "x-torc-context"
+        });
+        let header = match (&seen, conditional) {
+            (Some((200, etag)), true) => Some(("if-match", etag.as_str())),
+            (_, true) => Some(("if-none-match", "*")),
+            (_, false) => seen
+                .as_ref()
+                .map(|(_, context)| ("x-torc-context", context.as_str())),
+        };
+        let asked = Asked {
+            method: "PUT",
+            path: &[&self.path, key, &self.write_query],
+            content_type: None,
+            header,
+            body: value,
+        };
+        match self.http.exchange(asked).await?.status {
+            204 => Ok(true),
+            412 => Ok(false),
+            status => Err(Failure::Status(status)),
+        }
+    }
+
+    pub(super) async fn increment(&mut self, key: &str) -> Result<(), Failure> {
+        let asked = Asked {
+            method: "POST",
+            path: &[&self.path, key, "?incr=1"],
+            content_type: None,
+            header: None,
+            body: &[],
+        };
+        match self.http.exchange(asked).await?.status {
+            200 => Ok(()),
+            status => Err(Failure::Status(status)),
         }
     }
 }
@@ -151,6 +200,8 @@ pub(crate) struct Routed {
     read: ReadOptions,
     write: WriteOptions,
     last: Bytes,
+    /// The ETag of the value that was read last.
+    etag: Option<String>,
 }
 
 impl Routed {
@@ -167,6 +218,7 @@ impl Routed {
                 ..WriteOptions::default()
             },
             last: Bytes::new(),
+            etag: None,
         }
     }
 
@@ -174,11 +226,13 @@ impl Routed {
         let (client, bucket) = (&self.client, self.bucket.as_str());
         match request {
             Request::Get { key } => {
+                self.etag = None;
                 let read = client.get(bucket, key.as_bytes(), &self.read).await;
                 let Some(value) = read.map_err(|error| failure(&error))?.value else {
                     return Ok(Done::Missing);
                 };
                 self.last = value.bytes;
+                self.etag = value.meta.etag;
                 Ok(Done::Value(&self.last))
             }
             Request::Put { key, value } => {
@@ -208,6 +262,30 @@ impl Routed {
                 Ok(Done::Value(&[]))
             }
         }
+    }
+
+    pub(super) async fn swap(&mut self, key: &str, value: &Bytes) -> Result<bool, Failure> {
+        let options = self
+            .etag
+            .take()
+            .map_or(Condition::Absent, Condition::Matches)
+            .into();
+        match self
+            .client
+            .put_if(&self.bucket, key.as_bytes(), value.clone(), &options)
+            .await
+        {
+            Err(error) if !error.is_condition_failed() => Err(failure(&error)),
+            result => Ok(result.is_ok()),
+        }
+    }
+
+    pub(super) async fn increment(&self, key: &str) -> Result<(), Failure> {
+        let added = self
+            .client
+            .incr(&self.bucket, key.as_bytes(), 1, &AtomicOptions::default())
+            .await;
+        added.map(|_| ()).map_err(|error| failure(&error))
     }
 }
 

@@ -43,16 +43,22 @@ pub enum Kind {
     Rmw,
     /// Delete a record.
     Delete,
+    /// Read a record and replace it by compare-and-set, repeated until that succeeds.
+    Cas,
+    /// Add 1 to a counter.
+    Incr,
 }
 
 /// All kinds, in the order of [`Kind`]'s numbers.
-pub const KINDS: [Kind; 6] = [
+pub const KINDS: [Kind; 8] = [
     Kind::Get,
     Kind::Put,
     Kind::Insert,
     Kind::Scan,
     Kind::Rmw,
     Kind::Delete,
+    Kind::Cas,
+    Kind::Incr,
 ];
 
 impl Kind {
@@ -66,12 +72,14 @@ impl Kind {
             Self::Scan => "scan",
             Self::Rmw => "rmw",
             Self::Delete => "delete",
+            Self::Cas => "cas",
+            Self::Incr => "incr",
         }
     }
 
     /// Whether it reads, and may find nothing.
     pub(crate) fn reads(self) -> bool {
-        matches!(self, Self::Get | Self::Scan | Self::Rmw)
+        matches!(self, Self::Get | Self::Scan | Self::Rmw | Self::Cas)
     }
 }
 
@@ -190,6 +198,26 @@ pub struct Workload {
 }
 
 impl Workload {
+    /// Returns `cas` or `incr` over uniformly chosen keys, or one of YCSB's workloads.
+    ///
+    /// # Errors
+    /// When there is none of that name.
+    pub fn named(name: &str, records: u64, value_size: ValueSize) -> Result<Self, Error> {
+        let Some(kind) = [Kind::Cas, Kind::Incr]
+            .into_iter()
+            .find(|kind| kind.name() == name)
+        else {
+            return Self::ycsb(name, records, value_size);
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            mix: Mix::of(&[(kind, 1)]),
+            choice: Choice::Uniform,
+            records,
+            value_size,
+        })
+    }
+
     /// One of YCSB's core workloads, `a` to `f`, as published.
     ///
     /// # Errors
@@ -207,7 +235,7 @@ impl Workload {
                 return Err(Error::UnknownName {
                     what: "workload",
                     given: letter.chars().take(100).collect(),
-                    known: "a, b, c, d, e, f",
+                    known: "a, b, c, d, e, f, cas, incr",
                 });
             }
         };

@@ -135,6 +135,10 @@ fn etcd() -> Server {
 
 /// Loads records, then does some of everything; answers what came of it.
 fn drive(spec: &str) -> RunResult {
+    drive_mix(spec, "get=5,put=4,insert=1,scan=1,rmw=2")
+}
+
+fn drive_mix(spec: &str, mix: &str) -> RunResult {
     let target = Target::new(&spec.parse().expect("a target"), Asking::default(), false)
         .expect("on this machine");
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -148,7 +152,7 @@ fn drive(spec: &str) -> RunResult {
     }
     let workload = Arc::new(Workload {
         name: "some of everything".to_owned(),
-        mix: "get=5,put=4,insert=1,scan=1,rmw=2".parse().expect("a mix"),
+        mix: mix.parse().expect("a mix"),
         choice: Choice::Uniform,
         records: 300,
         value_size: "100B-3KiB".parse().expect("a size"),
@@ -211,4 +215,10 @@ fn etcd_is_driven() {
     }
     let server = etcd();
     check(&drive(&format!("etcd={}", server.address)));
+    let atomic = drive_mix(&format!("etcd={}", server.address), "cas=1,incr=1");
+    assert_eq!(
+        (atomic.totals.operations, atomic.totals.errors),
+        (800, 0),
+        "{atomic:?}"
+    );
 }

@@ -176,7 +176,12 @@ pub(super) fn cluster(call: &Call<'_>) -> Reply {
 pub(super) fn buckets(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
     let view = call.view()?;
-    let buckets = view.config.buckets.iter().map(views::bucket).collect();
+    let buckets = view
+        .config
+        .buckets
+        .iter()
+        .map(|bucket| views::bucket(&view.config, bucket))
+        .collect();
     Ok(json_response(&api::Buckets { buckets }))
 }
 
@@ -193,7 +198,7 @@ pub(super) fn bucket(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let Some(bucket) = view.config.bucket(&name) else {
         return Err(Problem::no_bucket(&name));
     };
-    Ok(json_response(&views::bucket(bucket)))
+    Ok(json_response(&views::bucket(&view.config, bucket)))
 }
 
 /// The bucket's name in `/buckets/{bucket}`.

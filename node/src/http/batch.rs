@@ -22,6 +22,8 @@ use serde_json::{Value as Json, json};
 use torc_client::api::QuorumSetting;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, Value};
 use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX, Kind};
+use torc_protocol::register::{Outcome, revision};
+use torc_protocol::version::Digest;
 use torc_ring::auth::Role;
 use torc_ring::{Bucket, BucketId, Quorum};
 
@@ -31,6 +33,7 @@ use super::openapi::{Binary, params};
 use super::path::parse_bucket;
 use super::problem::{Access, Problem, Refused};
 use super::query::{self, KeyQuery};
+use super::registers::{self, WriteGuard};
 use super::{Call, keys, submit, tags};
 use crate::room::{self, Room};
 use crate::service::Handle;
@@ -61,6 +64,10 @@ struct Line<'a> {
     expires_ms: Option<u64>,
     r: Option<QuorumSetting>,
     w: Option<QuorumSetting>,
+    by: Option<i64>,
+    if_match: Option<String>,
+    if_none_match: Option<String>,
+    idempotency_key: Option<String>,
 }
 
 /// A text in the memory of its line, where it stands there as it is. (Inside an `Option` serde copies a bare `Cow`.)
@@ -73,6 +80,7 @@ enum Op {
     Put,
     Get,
     Delete,
+    Incr,
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -83,7 +91,7 @@ enum Encoding {
 
 /// Run many operations
 ///
-/// Up to 1,000 lines such as `{"op":"put","key":"k","value":"v"}`; `op` may also be `get` or `delete`. Not a
+/// Up to 1,000 lines such as `{"op":"put","key":"k","value":"v"}`; `op` may also be `get`, `delete` or `incr`. Not a
 /// transaction. Clients that cannot send NDJSON may label the same bytes `application/octet-stream`, and get that type back.
 #[utoipa::path(post, path = "/kv/{bucket}/_batch", tag = "keys",
     params(params::Deadline),
@@ -133,7 +141,9 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     if lines.len() > LINES_MAX {
         return Err(Problem::too_many_lines(lines.len(), LINES_MAX));
     }
+    let has_registers = call.handle().has_registers(bucket);
     let rules = Rules {
+        has_registers,
         n,
         value_bytes: limits.value_bytes,
     };
@@ -149,6 +159,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     };
     let planned = planned.into_iter().map(authorize).collect();
     let worker = Worker {
+        has_registers,
         handle: call.handle().clone(),
         room: call.facade.room.clone(),
         trace: call.trace.clone(),
@@ -183,6 +194,7 @@ type Planned = Result<(Bytes, ClientOp), Refused>;
 struct Rules {
     n: u8,
     value_bytes: usize,
+    has_registers: bool,
 }
 
 fn plan(text: &Bytes, rules: &Rules) -> Planned {
@@ -202,7 +214,28 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
         len if len > KEY_LEN_MAX => return Err(Problem::key_too_long(len)),
         _ => {}
     }
+    let guard = WriteGuard::parse(
+        line.if_match.as_deref(),
+        line.if_none_match.as_deref(),
+        line.idempotency_key.as_deref(),
+    )?;
+    if line.by.is_some() && line.op != Op::Incr {
+        return Err(Problem::bad_json("only an incr has \"by\""));
+    }
     let op = match (line.op, line.value) {
+        (Op::Incr, None) if line.expires_ms.is_some() => {
+            return Err(Problem::bad_json(
+                "an incr takes \"ttl\", not \"expires_ms\"",
+            ));
+        }
+        (Op::Incr, None) => {
+            registers::check_quorum(quorum("w", line.w, rules.n)?, rules.n)?;
+            let ttl = line.ttl.as_deref().map(query::ttl).transpose()?;
+            ClientOp::Update {
+                key: key.clone(),
+                update: Box::new(registers::increment(line.by.unwrap_or(1), ttl)),
+            }
+        }
         (Op::Get, None) => ClientOp::Get {
             key: key.clone(),
             r: quorum("r", line.r, rules.n)?,
@@ -237,11 +270,11 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
         }
         (Op::Delete, None) => write(key.clone(), None, quorum("w", line.w, rules.n)?),
         (Op::Put, None) => return Err(Problem::bad_json("a put needs a \"value\"")),
-        (Op::Get | Op::Delete, Some(_)) => {
+        (Op::Get | Op::Delete | Op::Incr, Some(_)) => {
             return Err(Problem::bad_json("only a put has a \"value\""));
         }
     };
-    Ok((key, op))
+    Ok((key, guard.protect_line(op, rules.has_registers, rules.n)?))
 }
 
 fn write(key: Bytes, value: Option<Value>, w: Option<Quorum>) -> ClientOp {
@@ -288,6 +321,7 @@ fn quorum(
 
 /// What every operation of a batch has in common.
 struct Worker {
+    has_registers: bool,
     handle: Handle,
     room: Room,
     trace: Bytes,
@@ -396,7 +430,7 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
     .await;
     let mut line = match reply {
         ClientReply::Stored { digest, superseded } => {
-            let mut line = json!({ "status": 204, "etag": tags::etag_text(&digest) });
+            let mut line = tagged(worker, json!({ "status": 204 }), digest);
             if superseded {
                 line["superseded"] = json!(true);
             }
@@ -409,7 +443,7 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
             if record.kind() == Kind::Siblings {
                 failed(&Problem::client(ClientError::Mode, access, Ok(())))
             } else {
-                let mut line = json!({ "status": 200, "etag": tags::etag_text(&record.digest()) });
+                let mut line = tagged(worker, json!({ "status": 200 }), record.digest());
                 line["content_type"] =
                     json!(std::str::from_utf8(record.content_type()).unwrap_or_default());
                 if let Some(expiry) = record.expiry() {
@@ -418,6 +452,14 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
                 return with_texts(line, &key, &record.value_bytes());
             }
         }
+        ClientReply::Updated(Outcome::Counted(digest, number)) => {
+            let line = tagged(worker, json!({ "status": 200 }), digest);
+            return with_texts(line, &key, number.to_string().as_bytes());
+        }
+        ClientReply::Updated(outcome @ Outcome::ConditionFailed(Some(digest))) => {
+            tagged(worker, failed(&Problem::not_applied(outcome)), digest)
+        }
+        ClientReply::Updated(outcome) => failed(&Problem::not_applied(outcome)),
         ClientReply::Found { .. } => failed(&Problem::no_key()),
         ClientReply::Failed(error) => {
             failed(&Problem::client(error, access, worker.handle.ready()))
@@ -427,6 +469,15 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
         | ClientReply::Prepared { .. } => failed(&Problem::internal()),
     };
     put_text(&mut line, "key", &key);
+    line
+}
+
+/// Adds the ETag and, in a `linearizable` bucket, the revision.
+fn tagged(worker: &Worker, mut line: Json, digest: Digest) -> Json {
+    line["etag"] = json!(tags::etag_text(&digest));
+    if worker.has_registers {
+        line["revision"] = json!(revision(digest));
+    }
     line
 }
 

@@ -188,6 +188,7 @@ async fn find(call: &Call<'_>, key: Bytes, may_be_cached: bool) -> Result<(Recor
         ClientReply::Stored { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -228,6 +229,7 @@ async fn write(
         ClientReply::Found { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }

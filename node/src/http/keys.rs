@@ -10,8 +10,9 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::Incoming;
 use torc_client::api;
-use torc_protocol::client::{ClientOp, ClientReply, Value};
+use torc_protocol::client::{ClientOp, ClientReply, Value, update_of};
 use torc_protocol::record::{CONTENT_TYPE_MAX, Kind, Record};
+use torc_protocol::register::revision;
 use torc_protocol::shard_io::View;
 use torc_protocol::version::{Digest, Version};
 use torc_ring::{Bucket, BucketId, ConflictMode, Quorum};
@@ -24,7 +25,7 @@ use super::query::{self, KeyQuery};
 use super::range::{self, Asked};
 use super::response::Reply;
 use super::tags::{self, Known, Scope, Tags, Texts};
-use super::{Call, writes};
+use super::{Call, registers, writes};
 
 const CONTEXT: HeaderName = HeaderName::from_static("x-torc-context");
 /// When the value's time is over, in milliseconds since 1970; not there for a value that stays.
@@ -60,11 +61,16 @@ impl Target {
         })
     }
 
-    fn scope<'a>(&'a self, call: &'a Call<'_>) -> Scope<'a> {
+    pub(super) fn has_registers(&self) -> bool {
+        self.conflict == ConflictMode::Linearizable
+    }
+
+    pub(super) fn scope<'a>(&'a self, call: &'a Call<'_>) -> Scope<'a> {
         Scope {
             codec: call.facade.contexts(&self.view),
             bucket: self.bucket,
             key: &self.key,
+            has_revisions: self.has_registers(),
         }
     }
 }
@@ -103,11 +109,13 @@ pub(super) async fn get(call: &Call<'_>) -> Reply {
 
 /// Delete a key
 #[utoipa::path(delete, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Write, params::WriteHeaders, params::Deadline),
+    params(params::Write, params::WriteHeaders, params::Conditions, params::Deadline),
     responses(
         (status = 204, description = "Deleted, whether or not it existed"),
         (status = 202, description = "Queued; `Location` names its status", body = api::QueuedWrite),
         (status = 404, description = "No such bucket"),
+        (status = 412, description = "The condition does not hold"),
+        (status = 422, description = "The idempotency key was used for a different request"),
         (status = 503, description = "No quorum in time; `outcome` says whether the write may still take effect"),
         (status = 507, description = "A disk is full"),
     ),
@@ -120,7 +128,7 @@ pub(super) async fn delete(call: &Call<'_>) -> Reply {
 }
 
 /// Parses the path and the `known` query parameters; also returns the time left for the request.
-async fn resolve(
+pub(super) async fn resolve(
     call: &Call<'_>,
     known: &'static [&'static str],
 ) -> Result<(Target, KeyQuery, Duration), Refused> {
@@ -141,6 +149,9 @@ async fn resolve(
             "w"
         };
         return Err(Problem::quorum_too_large(name, given, target.n));
+    }
+    if target.has_registers() {
+        registers::check_quorum(query.quorum, target.n)?;
     }
     Ok((target, query, time))
 }
@@ -192,6 +203,7 @@ async fn read(
         ClientReply::Stored { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -287,6 +299,9 @@ fn content_type(record: &Record) -> HeaderValue {
 
 fn stamp(headers: &mut HeaderMap, scope: &Scope<'_>, digest: &Digest) {
     headers.insert(ETAG, tags::etag_header(digest));
+    if scope.has_revisions {
+        headers.insert(registers::REVISION, revision(*digest).into());
+    }
     headers.insert(CONTEXT, scope.header(digest.version));
 }
 
@@ -310,7 +325,7 @@ fn gone(scope: &Scope<'_>, digest: &Digest) -> Response<Body> {
     )
 }
 
-fn stamped(
+pub(super) fn stamped(
     mut response: Response<Body>,
     status: StatusCode,
     scope: &Scope<'_>,
@@ -325,12 +340,14 @@ fn stamped(
 ///
 /// The response has `ETag`, `X-Torc-Context`, and `X-Torc-Superseded: true` if a newer version already existed.
 #[utoipa::path(put, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Write, params::Ttl, params::WriteHeaders, params::Deadline),
+    params(params::Write, params::Ttl, params::WriteHeaders, params::Conditions, params::Deadline),
     request_body(content = Binary, content_type = "application/octet-stream", description = "Any `Content-Type` is accepted and kept"),
     responses(
         (status = 204, description = "Stored"),
         (status = 202, description = "Queued; `Location` names its status", body = api::QueuedWrite),
         (status = 404, description = "No such bucket"),
+        (status = 412, description = "The condition does not hold"),
+        (status = 422, description = "The idempotency key was used for a different request"),
         (status = 413, description = "The value exceeds `limit` bytes"),
         (status = 503, description = "No quorum in time; `outcome` says whether the write may still take effect"),
         (status = 507, description = "A disk is full"),
@@ -378,6 +395,16 @@ async fn store(
     query: &KeyQuery,
     (time, context): (Duration, Option<Version>),
 ) -> Result<Response<Body>, Refused> {
+    if target.has_registers() {
+        return Box::pin(registers::write(
+            call,
+            target,
+            update_of(value),
+            query,
+            time,
+        ))
+        .await;
+    }
     if let Some(queue) = writes::wanted(call) {
         for (given, name) in [
             (query.fsync, "durability"),
@@ -423,6 +450,7 @@ async fn store(
         ClientReply::Found { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -436,6 +464,9 @@ fn context(call: &Call<'_>, target: &Target) -> Result<Option<Version>, Refused>
 
 /// A condition on a write is honest or refused: only consensus could keep it (protocol, section 2).
 fn refuse_conditions(call: &Call<'_>, target: &Target) -> Result<(), Refused> {
+    if target.has_registers() {
+        return Ok(());
+    }
     let heads = &call.heads;
     let given = [
         ("If-Match", heads.if_match),

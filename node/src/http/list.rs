@@ -20,6 +20,7 @@ use torc_client::Page;
 use torc_protocol::client::{ClientOp, ClientReply, ListedKey};
 use torc_protocol::message::Cursor;
 use torc_protocol::record::KEY_LEN_MAX;
+use torc_protocol::register::PROMISE_KEY;
 use torc_protocol::shard_io::View;
 use torc_protocol::wire::Blob;
 use torc_ring::{BucketId, PartitionId, Token};
@@ -409,6 +410,7 @@ async fn ask(
         ClientReply::Found { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Stored { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -434,7 +436,7 @@ fn parse_cursor(text: &[u8], bucket: BucketId, seed: u64) -> Option<Cursor> {
     let fits = *format == CURSOR_FORMAT
         && u32::from_be_bytes(*id) == bucket.0
         && key.len() <= KEY_LEN_MAX
-        && (key.is_empty() || token == Token::of(seed, bucket, key));
+        && (key.is_empty() || key == PROMISE_KEY || token == Token::of(seed, bucket, key));
     fits.then(|| Cursor {
         token,
         key: Blob(Bytes::copy_from_slice(key)),

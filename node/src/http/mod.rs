@@ -25,6 +25,7 @@ pub mod path;
 mod problem;
 mod query;
 mod range;
+mod registers;
 mod request;
 mod response;
 mod route;

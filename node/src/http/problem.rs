@@ -6,6 +6,7 @@
 mod access;
 mod operator;
 mod refusals;
+mod registers;
 mod storage;
 
 use std::borrow::Cow;

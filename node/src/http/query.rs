@@ -23,12 +23,15 @@ pub(super) struct KeyQuery {
     pub(super) deadline: Option<Duration>,
     pub(super) fsync: bool,
     pub(super) wait: Option<Duration>,
+    pub(super) incr: i64,
 }
 
 /// Parameters of `GET` and `HEAD`.
 pub(super) const READ: &[&str] = &["r", "deadline", "wait"];
 /// Parameters of `PUT`.
 pub(super) const PUT: &[&str] = &["w", "ttl", "sloppy", "deadline", "durability"];
+/// Parameters of `POST`.
+pub(super) const INCR: &[&str] = &["incr", "w", "ttl", "sloppy", "deadline", "durability"];
 /// Parameters of `DELETE`.
 pub(super) const DELETE: &[&str] = &["w", "sloppy", "deadline", "durability"];
 
@@ -46,6 +49,12 @@ impl KeyQuery {
             match name {
                 "r" | "w" => parsed.quorum = Some(quorum(name, value)?),
                 "ttl" => parsed.ttl = Some(ttl(value)?),
+                // The `+` of `incr=+1` arrives as a space.
+                "incr" => {
+                    parsed.incr = value.trim_start().parse().map_err(|_| {
+                        Problem::bad_parameter("incr", value, "a signed 64-bit integer")
+                    })?;
+                }
                 "sloppy" => parsed.sloppy = Some(boolean("sloppy", value)?),
                 "deadline" => parsed.deadline = Some(deadline(value)?),
                 "durability" if value == "fsync" => parsed.fsync = true,

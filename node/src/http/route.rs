@@ -179,10 +179,18 @@ impl Resource {
 
     /// Returns the value of the `Allow` header.
     pub(super) fn allow(&self) -> String {
-        let names = self.routes.iter().map(|route| match route.method.as_str() {
-            "GET" => "GET, HEAD",
-            other => other,
-        });
+        // A key takes `POST` only with `?incr`, which makes another URI.
+        let is_counter = |route: &Route| {
+            route.method == Method::POST && route.permission == Permission::Write(Subject::Key)
+        };
+        let names = self
+            .routes
+            .iter()
+            .filter(|route| !is_counter(route))
+            .map(|route| match route.method.as_str() {
+                "GET" => "GET, HEAD",
+                other => other,
+            });
         names.collect::<Vec<_>>().join(", ")
     }
 }

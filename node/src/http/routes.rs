@@ -10,8 +10,8 @@ use super::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Writ
 use super::route::Subject::{Handler, Key, Prefix};
 use super::route::{IntoReply, Route, routes};
 use super::{
-    admin, backup, batch, compat, console, health, keys, lifecycle, list, operate, storage, tokens,
-    writes,
+    admin, backup, batch, compat, console, health, keys, lifecycle, list, operate, registers,
+    storage, tokens, writes,
 };
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
@@ -19,6 +19,7 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Data, Read(Key) => keys::get(call).await;
         Data, Write(Key) => keys::put(call, body).await;
         Data, Write(Key) => keys::delete(call).await;
+        Data, Write(Key) => registers::incr(call).await;
         Data, Read(Prefix) => list::serve(call).await;
         Data, Read(Handler) => batch::serve(call, body).await;
         Data, Read(Handler) => writes::status(call).await;

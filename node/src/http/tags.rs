@@ -49,6 +49,7 @@ pub(super) struct Scope<'a> {
     pub(super) codec: &'a ContextKey,
     pub(super) bucket: BucketId,
     pub(super) key: &'a [u8],
+    pub(super) has_revisions: bool,
 }
 
 impl Scope<'_> {

@@ -46,6 +46,11 @@ const REASON_MAX: usize = 400;
 /// The queue, when there is one and the client prefers not to wait.
 pub(super) fn wanted<'a>(call: &'a Call<'_>) -> Option<&'a Arc<Queue>> {
     let queue = call.handle().side().queue.as_ref()?;
+    is_preferred(call).then_some(queue)
+}
+
+/// Returns whether the request has `Prefer: respond-async`.
+pub(super) fn is_preferred(call: &Call<'_>) -> bool {
     let preferences = call.parts.headers.get_all("prefer");
     let mut each = preferences
         .iter()
@@ -55,7 +60,6 @@ pub(super) fn wanted<'a>(call: &'a Call<'_>) -> Option<&'a Arc<Queue>> {
         let name = preference.split([';', '=']).next().unwrap_or_default();
         name.trim().eq_ignore_ascii_case(PREFERENCE)
     })
-    .then_some(queue)
 }
 
 /// Mints the write's version and puts it into the queue.
@@ -195,6 +199,7 @@ async fn get(call: &Call<'_>, bucket: BucketId, key: Bytes) -> Result<Option<Rec
         ClientReply::Stored { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -287,6 +292,7 @@ async fn store(call: &Call<'_>, write: Queued) -> Result<Response<Body>, Refused
         ClientReply::Found { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -325,6 +331,7 @@ async fn note(
         ClientReply::Found { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }

@@ -136,6 +136,14 @@ impl Scrape {
         for (op, times) in TIMED.iter().zip(&m.coordinator_seconds) {
             histogram(&mut seconds.encode_family(&[("op", *op)])?, times, MICROS)?;
         }
+        let steps = super::CONSENSUS_STEPS.into_iter().zip(&m.consensus);
+        let steps: Vec<_> = steps.map(|(step, count)| (step, count.value())).collect();
+        out.words(
+            "torc_consensus_steps",
+            "Reads, Paxos rounds and conflicts in linearizable buckets",
+            "step",
+            &steps,
+        )?;
         out.counter(
             "torc_hedged_reads",
             "Reads that asked one replica more because another was slow",

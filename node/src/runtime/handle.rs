@@ -227,6 +227,7 @@ impl RuntimeHandle {
             | ClientOp::Store { key, .. }
             | ClientOp::Get { key, .. }
             | ClientOp::Watch { key, .. }
+            | ClientOp::Update { key, .. }
             | ClientOp::Verify { key } => {
                 Token::of(config.seed, request.bucket, key).partition(config.partition_bits)
             }

@@ -9,6 +9,7 @@ pub(crate) mod join;
 mod load;
 pub(crate) mod outbox;
 mod published;
+mod registers;
 pub(crate) mod shard_task;
 pub(crate) mod switchboard;
 pub(crate) mod tokens;

@@ -50,6 +50,8 @@ impl Routing {
                     RequestKind::Write { key, .. }
                     | RequestKind::StandIn { key, .. }
                     | RequestKind::Read { key, .. }
+                    | RequestKind::Acceptor { key, .. }
+                    | RequestKind::Proposer { key, .. }
                     | RequestKind::Watch { key, .. } => key.token.partition(bits),
                     RequestKind::List { partition, .. } => *partition,
                 };

@@ -14,7 +14,7 @@ use torc_ring::{
     Quorum, RingChange,
 };
 
-use super::{Handle, plans, views};
+use super::{Handle, plans, registers, views};
 
 /// How often a bucket's settings are put together anew because the configuration has changed meanwhile.
 const TRIES_MAX: u32 = 8;
@@ -156,14 +156,11 @@ pub(crate) async fn put_bucket(
         .ttl
         .map(|ttl| ttl.map(|text| ttl_ms(&text)).transpose());
     let ttl = ttl.transpose()?;
-    if written
-        .conflict
-        .is_some_and(|mode| mode != ConflictMode::Lww)
-    {
+    if written.conflict == Some(ConflictMode::Siblings) {
         return Err(Failure::UnsupportedConflictMode);
     }
     let mut tries = 0;
-    let (bucket, created, reply) = loop {
+    let (config, bucket, created, reply) = loop {
         // The newest config, which this node may not apply yet: what is left out is to stay as the last change left it.
         let config = status(handle).await?.config;
         let before = config.bucket(&name).cloned();
@@ -175,6 +172,8 @@ pub(crate) async fn put_bucket(
         bucket.ttl_ms = ttl.unwrap_or(bucket.ttl_ms);
         bucket.read_repair = written.read_repair.unwrap_or(bucket.read_repair);
         bucket.sloppy = written.sloppy.unwrap_or(bucket.sloppy);
+        bucket.conflict = written.conflict.unwrap_or(bucket.conflict);
+        registers::check_settings(&config, &bucket, written.revision_floor)?;
         let change = BucketChange::Put {
             name: name.clone(),
             settings: BucketSettings::of(&bucket),
@@ -182,7 +181,7 @@ pub(crate) async fn put_bucket(
         };
         tries += 1;
         match decide(handle, AdminRequest::Bucket(change)).await {
-            Ok(reply) => break (bucket, created, reply),
+            Ok(reply) => break (config, bucket, created, reply),
             // Somebody else was quicker.
             Err(Failure::Refused {
                 error: AdminError::Moved { .. } | AdminError::Overtaken { .. },
@@ -191,7 +190,12 @@ pub(crate) async fn put_bucket(
             Err(refused) => return Err(refused),
         }
     };
-    let mut result = views::bucket(&bucket);
+    let mut result = views::bucket(&config, &bucket);
+    if let Some(floor) = written.revision_floor
+        && Some(floor) > result.revision_floor
+    {
+        result.revision_floor = Some(registers::raise_revision_floor(handle, &name, floor).await?);
+    }
     result.settings.config_version = Some(reply.config_version);
     if created {
         result.settings.id = None;

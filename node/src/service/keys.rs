@@ -29,6 +29,9 @@ impl Handle {
     /// Has the request done, and answers by its deadline. A full queue is answered with
     /// [`ClientError::Overloaded`] at once. Reads that may be, are answered by the cache.
     pub async fn submit(&self, request: ClientRequest) -> ClientReply {
+        if matches!(request.op, ClientOp::List { .. }) && self.has_registers(request.bucket) {
+            return Box::pin(self.list_registers(request)).await;
+        }
         match &self.side().cache {
             None => self.dispatch(request).await,
             // In a box, or requests without a cache would carry the room for it.

@@ -8,6 +8,7 @@ mod health;
 pub(crate) mod keys;
 pub(crate) mod plans;
 pub(crate) mod recovery;
+mod registers;
 pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod upgrade;

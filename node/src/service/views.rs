@@ -153,8 +153,10 @@ pub(crate) fn agreement(handle: &Handle) -> Agreement {
     }
 }
 
-pub(crate) fn bucket(bucket: &Bucket) -> api::Bucket {
+pub(crate) fn bucket(config: &Config, bucket: &Bucket) -> api::Bucket {
+    let has_revisions = bucket.conflict == torc_ring::ConflictMode::Linearizable;
     api::Bucket {
+        revision_floor: has_revisions.then(|| config.extensions.revision_floors.of(bucket.id)),
         settings: BucketView {
             name: bucket.name.clone(),
             id: Some(bucket.id.0),

@@ -584,6 +584,7 @@ impl Written {
             ClientOp::Prepare { .. }
             | ClientOp::Get { .. }
             | ClientOp::Watch { .. }
+            | ClientOp::Update { .. }
             | ClientOp::Verify { .. }
             | ClientOp::List { .. } => return None,
         };

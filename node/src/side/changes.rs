@@ -17,6 +17,7 @@ use lapin::BasicProperties;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use torc_protocol::changes::{self, Change, Duty, Lane};
+use torc_protocol::client::ClientError;
 use torc_protocol::context::etag;
 use torc_protocol::hlc::SHARDS_MAX;
 use torc_protocol::shard_io::View;
@@ -70,6 +71,10 @@ pub async fn tell(
                     debug!(%error, "changes are told later");
                     tokio::time::sleep(PAUSE).await;
                 }
+                Err(TellError::Consensus(error)) => {
+                    debug!(%error, "failed to read a register for the change feed; retrying");
+                    tokio::time::sleep(PAUSE).await;
+                }
                 Err(TellError::Storage) => tokio::time::sleep(PAUSE * 10).await,
             }
         }
@@ -93,6 +98,7 @@ struct Teller {
 
 enum TellError {
     Publish(PublishError),
+    Consensus(ClientError),
     Storage,
 }
 
@@ -145,6 +151,11 @@ impl Teller {
             }
             done.push(number);
         }
+        let tell = self
+            .handle
+            .chosen_changes(tell)
+            .await
+            .map_err(TellError::Consensus)?;
         self.publish(&view, &tell).await?;
         self.handle.metrics().on_change("told", tell.len() as u64);
         self.remove(lane, &done)?;
@@ -241,9 +252,15 @@ fn event_of(view: &View, change: &Change) -> Option<Event> {
     if change.expiry > 0 {
         told["expires_us"] = json!(change.expiry);
     }
+    let mut id = etag.trim_matches('"').to_owned();
+    if bucket.conflict == torc_ring::ConflictMode::Linearizable {
+        told["revision"] = json!(torc_protocol::register::revision(change.digest));
+        // Revisions, and so ETags, are unique only within a key.
+        id = format!("{id}-{:016x}", change.key.token.0);
+    }
     Some(Event {
         routing: routing_key(&bucket.name, &change.key.key),
-        id: etag.trim_matches('"').to_owned(),
+        id,
         seconds: change.digest.version.hlc.micros() / 1_000_000,
         body: told.to_string().into_bytes(),
     })

@@ -117,7 +117,11 @@ impl Cluster {
             } => {
                 is_still(Some(version), &latest)?;
                 latest.extensions.check_change(&extensions)?;
-                let next = latest.with_extensions(*extensions);
+                let mut next = latest.with_extensions(*extensions);
+                if next.extensions.revision_floors != latest.extensions.revision_floors {
+                    // Fences off proposers that still use the old floors.
+                    next.ring_version.0 = next.version.0;
+                }
                 self.commit_wish(id, (latest, next), now)
             }
             AdminRequest::Finalize { supported } => {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use torc_ring::{BucketId, NodeId, PartitionId, Quorum};
 
+use crate::conflict::register::{Action, Expiry, Outcome, Update};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Parts, Record};
 use crate::types::time::Mono;
@@ -97,6 +98,14 @@ pub enum ClientOp {
         /// At most this many, 1..=10,000.
         limit: usize,
     },
+    /// Update a key of a `linearizable` bucket. A put or delete that takes effect is answered by
+    /// [`ClientReply::Stored`], any other outcome by [`ClientReply::Updated`].
+    Update {
+        /// 1..=1024 bytes.
+        key: Bytes,
+        /// The update.
+        update: Box<Update>,
+    },
 }
 
 /// A value to be stored.
@@ -140,6 +149,24 @@ pub fn record_of(version: Version, value: Option<&Value>, bucket_ttl_ms: Option<
     })
 }
 
+/// Returns the unconditional update that stores a value, or deletes the key where there is none.
+#[must_use]
+pub fn update_of(value: Option<Value>) -> Update {
+    let Some(value) = value else {
+        return Update::new(Action::Delete);
+    };
+    Update {
+        expiry: value
+            .expires_ms
+            .map(Expiry::At)
+            .or(value.ttl_ms.map(Expiry::After))
+            .unwrap_or(Expiry::Default),
+        value: value.bytes,
+        content_type: value.content_type,
+        ..Update::new(Action::Put)
+    }
+}
+
 /// What a client is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientReply {
@@ -176,6 +203,8 @@ pub enum ClientReply {
     },
     /// No.
     Failed(ClientError),
+    /// The outcome of an increment, or of an update that changed nothing.
+    Updated(Outcome),
 }
 
 /// What one owner holds of a key.
@@ -244,7 +273,7 @@ pub enum ClientError {
         n: u8,
     },
     /// The bucket's conflict mode is not served yet.
-    #[error("the bucket's conflict mode is not supported by this version")]
+    #[error("the bucket's conflict mode does not support this operation")]
     Mode,
     /// No such bucket (any more).
     #[error("no such bucket")]

@@ -283,6 +283,11 @@ pub enum Event {
         /// Why it was sent.
         purpose: WritePurpose,
     },
+    /// A step of the consensus on a register.
+    Consensus {
+        /// `fast_read`, `slow_read`, `prepare`, `accept`, `confirm`, `conflict`, `failover`.
+        step: &'static str,
+    },
 }
 
 #[cfg(test)]

@@ -19,13 +19,16 @@ mod latency;
 mod list;
 mod op;
 mod plan;
+mod proposer;
 mod put;
+mod register;
 mod start;
 mod verify;
 mod watch;
 
 pub(crate) use self::caller::Caller;
 pub(crate) use self::latency::Latencies;
+pub(crate) use self::proposer::Proposer;
 
 /// Borrowed for one call by the coordinator. It reaches stored records only through replica requests.
 pub(crate) struct OpCx<'a> {
@@ -51,6 +54,7 @@ pub(crate) struct Coordinator {
     lingering: VecDeque<OpId>,
     lingering_max: usize,
     parked: VecDeque<Parked>,
+    open_updates: register::OpenUpdates,
     /// Unanswered requests other than watches.
     open: usize,
     /// Unanswered watches.
@@ -119,6 +123,11 @@ impl Coordinator {
                 outcome = result.map(|result| (get.destination, result));
                 step
             }
+            Op::Register(op) => {
+                let (step, result) = op.on_reply(cx, from, reply.kind);
+                outcome = result.map(|result| (op.destination, result));
+                step
+            }
             Op::List(list) => list.on_reply(cx, from, reply.floor, reply.kind),
             Op::Verify(verify) => verify.on_reply(cx, from, reply.floor, reply.kind),
             Op::Watch(watch) => {
@@ -149,6 +158,11 @@ impl Coordinator {
             Op::Get(get) => {
                 let (step, result) = get.on_timer(cx);
                 outcome = result.map(|result| (get.destination, result));
+                step
+            }
+            Op::Register(op) => {
+                let (step, result) = op.on_timer(cx);
+                outcome = result.map(|result| (op.destination, result));
                 step
             }
             Op::List(list) => list.on_timer(cx),
@@ -206,6 +220,11 @@ impl Coordinator {
                 let owners = cx.all_owners(&bucket, &verify.key);
                 if let Some(Op::Verify(verify)) = self.ops.get_mut(&id) {
                     verify.restart(cx, ring, owners);
+                }
+            }
+            Some(Op::Register(_)) => {
+                if let Some(Op::Register(op)) = self.ops.get_mut(&id) {
+                    op.restart(cx);
                 }
             }
             Some(Op::Watch(_)) => self.register_watch(cx, id),
@@ -271,6 +290,9 @@ impl Coordinator {
             return;
         };
         op.disarm(cx);
+        if let Op::Register(op) = &op {
+            self.open_updates.close(op);
+        }
         if let Op::Put(put) = op {
             let missed = put.missed();
             for target in missed {
@@ -304,6 +326,11 @@ impl Coordinator {
             return;
         };
         op.disarm(cx);
+        if let Op::Register(op) = &mut op {
+            self.open_updates.close(op);
+            op.fail(cx);
+            return;
+        }
         if let Op::Put(put) = &mut op {
             put.abandon(cx);
             return;

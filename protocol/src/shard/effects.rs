@@ -32,6 +32,8 @@ pub(crate) enum Owner {
     Repair,
     Gc,
     Coordinator,
+    Acceptor,
+    Proposer,
 }
 
 impl Owner {
@@ -43,6 +45,8 @@ impl Owner {
         Self::Repair,
         Self::Gc,
         Self::Coordinator,
+        Self::Acceptor,
+        Self::Proposer,
     ];
 
     /// Returns the owner of a read or commit id.

@@ -35,6 +35,17 @@ pub(crate) struct LocalCx<'a> {
 impl LocalCx<'_> {
     /// Commits a batch. Every record is written here, which keeps the version bounds and the change feed complete.
     pub(crate) fn commit(&mut self, owner: Owner, mut writes: Vec<Write>, sync: Sync) -> CommitId {
+        feed::append_entries(self.topo, self.now.wall, &mut writes);
+        self.commit_without_feed(owner, writes, sync)
+    }
+
+    /// Commits records that change nothing for clients.
+    pub(crate) fn commit_without_feed(
+        &mut self,
+        owner: Owner,
+        mut writes: Vec<Write>,
+        sync: Sync,
+    ) -> CommitId {
         let mut greatest = Hlc(0);
         for write in &mut writes {
             if let Write::Merge {
@@ -55,7 +66,7 @@ impl LocalCx<'_> {
             let value = Bytes::copy_from_slice(&bound.0.to_be_bytes());
             writes.push(Write::StatePut { key, value });
         }
-        feed::append_entries(self.topo, self.now.wall, &mut writes);
+
         self.fx.emit(Output::Commit(id, Batch { writes, sync }));
         id
     }

@@ -36,7 +36,9 @@ impl Shard {
         {
             self.fx.emit(Output::NewerConfig(from, config));
         }
-        if !self.hints.on_reply(cx!(self), reply.op, from, &reply.kind) {
+        if self.proposer.awaits(reply.op) {
+            self.proposer.on_reply(op!(self), from, reply);
+        } else if !self.hints.on_reply(cx!(self), reply.op, from, &reply.kind) {
             self.coordinator.on_reply(op!(self), from, reply);
         }
     }
@@ -50,6 +52,8 @@ impl Shard {
             RequestKind::Write { key, .. }
             | RequestKind::StandIn { key, .. }
             | RequestKind::Read { key, .. }
+            | RequestKind::Acceptor { key, .. }
+            | RequestKind::Proposer { key, .. }
             | RequestKind::Watch { key, .. } => key.key.len(),
             RequestKind::List { .. } => 1,
         };
@@ -62,6 +66,8 @@ impl Shard {
         };
         if let RequestKind::StandIn { .. } = request.kind {
             self.on_stand_in(from, request);
+        } else if let RequestKind::Proposer { .. } = request.kind {
+            self.proposer.on_request(op!(self), from, request);
         } else {
             self.replica.on_request(local!(self), from, request);
         }

@@ -28,6 +28,7 @@ use crate::wire::message::{
     WritePurpose,
 };
 
+mod acceptor;
 pub(crate) mod early;
 mod mutants;
 
@@ -43,6 +44,7 @@ pub(crate) struct Replica {
     commits: BTreeMap<CommitId, Commit>,
     watches: BTreeMap<RecordKey, Vec<Watch>>,
     watch_count: usize,
+    pub(super) acceptor: acceptor::Acceptor,
     /// What a deliberate bug answers too early.
     mutant: mutants::Uncommitted,
 }
@@ -112,6 +114,7 @@ impl Replica {
             commits: BTreeMap::new(),
             watches: BTreeMap::new(),
             watch_count: 0,
+            acceptor: acceptor::Acceptor::default(),
             mutant: mutants::Uncommitted::default(),
         }
     }
@@ -195,8 +198,13 @@ impl Replica {
                 };
                 self.look(cx, from, Why::List, (bucket, partition), query);
             }
-            // The shard hands these to its hints; none comes here.
-            RequestKind::StandIn { .. } => refuse(cx, &from, name, Refusal::NotOwner),
+            RequestKind::Acceptor { key, request } => {
+                self.acceptor.on_request(cx, from, key, request)
+            }
+            // The shard hands these to its hints and its proposer; none comes here.
+            RequestKind::StandIn { .. } | RequestKind::Proposer { .. } => {
+                refuse(cx, &from, name, Refusal::NotOwner)
+            }
         }
     }
 
@@ -298,7 +306,7 @@ impl Replica {
                 let found = cx.alive(tree, found);
                 let kind = if digest_only {
                     ReplyKind::Digest {
-                        digest: found.as_ref().map(Record::digest),
+                        digest: found.as_ref().and_then(Record::client_digest),
                     }
                 } else {
                     ReplyKind::Full { record: found }
@@ -343,8 +351,9 @@ impl Replica {
             }
             (Ok(Found::Record(found)), Why::Watch { key, known }) => {
                 let found = cx.alive(tree, found);
-                if found.as_ref().map(Record::digest) != known {
-                    self.fire(cx, &key, found.as_ref().map(Record::digest));
+                let digest = found.as_ref().and_then(Record::client_digest);
+                if digest != known {
+                    self.fire(cx, &key, digest);
                 }
             }
             (Ok(Found::List { entries, reached }), Why::List) => {
@@ -410,11 +419,13 @@ impl Replica {
     /// Whether a write accepted under a ring version below this one is still on its way to disk.
     pub(crate) fn has_commits_below(&self, ring: RingVersion) -> bool {
         self.commits.values().any(|commit| commit.from.ring < ring)
+            || self.acceptor.has_commits_below(ring)
     }
 
     /// Whether any write is on its way to disk or about to be.
     pub(crate) fn has_writes(&self) -> bool {
         !self.commits.is_empty()
+            || self.acceptor.has_writes()
             || self
                 .reads
                 .values()
@@ -515,6 +526,8 @@ fn name_of(kind: &RequestKind) -> &'static str {
         } => "digest",
         RequestKind::List { .. } => "list",
         RequestKind::Watch { .. } => "watch",
+        RequestKind::Acceptor { request, .. } => acceptor::name_of(request),
+        RequestKind::Proposer { .. } => "write",
     }
 }
 
@@ -534,6 +547,8 @@ fn admit(cx: &mut LocalCx<'_>, from: &From, kind: &RequestKind) -> Result<(), Re
     let (bucket, partition) = match kind {
         RequestKind::Write { key, .. }
         | RequestKind::Read { key, .. }
+        | RequestKind::Acceptor { key, .. }
+        | RequestKind::Proposer { key, .. }
         | RequestKind::Watch { key, .. } => {
             (key.bucket, key.token.partition(view.config.partition_bits))
         }

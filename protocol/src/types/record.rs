@@ -22,6 +22,8 @@ use crate::types::hlc::Hlc;
 use crate::types::siblings;
 use crate::types::version::{Digest, Version};
 
+mod register;
+
 /// Bytes before content type and value.
 pub const HEADER_LEN: usize = 36;
 /// Greatest length of a content type, in bytes.
@@ -35,6 +37,7 @@ pub(crate) const FORMAT: u8 = 1;
 pub(crate) const KIND_VALUE: u8 = 1;
 pub(crate) const KIND_TOMBSTONE: u8 = 2;
 pub(crate) const KIND_SIBLINGS: u8 = 3;
+pub(crate) const KIND_REGISTER: u8 = 4;
 const VERSION: std::ops::Range<usize> = 2..18;
 pub(crate) const DIGEST: std::ops::Range<usize> = 2..26;
 
@@ -51,6 +54,8 @@ pub enum Kind {
     Tombstone,
     /// Concurrent values.
     Siblings,
+    /// The accepted state of a consensus register.
+    Register,
 }
 
 /// Why bytes are no record.
@@ -177,6 +182,7 @@ impl Record {
         match self.0[1] {
             KIND_VALUE => Kind::Value,
             KIND_TOMBSTONE => Kind::Tombstone,
+            KIND_REGISTER => Kind::Register,
             _ => Kind::Siblings,
         }
     }
@@ -208,7 +214,7 @@ impl Record {
     pub fn content_type(&self) -> &[u8] {
         match self.kind() {
             Kind::Value => &self.0[HEADER_LEN..value_range(&self.0).start],
-            Kind::Tombstone | Kind::Siblings => &[],
+            Kind::Tombstone | Kind::Siblings | Kind::Register => &[],
         }
     }
 
@@ -217,7 +223,7 @@ impl Record {
     pub fn value_bytes(&self) -> Bytes {
         match self.kind() {
             Kind::Value => self.0.slice(value_range(&self.0)),
-            Kind::Tombstone | Kind::Siblings => Bytes::new(),
+            Kind::Tombstone | Kind::Siblings | Kind::Register => Bytes::new(),
         }
     }
 
@@ -265,7 +271,7 @@ pub(crate) fn value_range(bytes: &[u8]) -> std::ops::Range<usize> {
 
 pub(crate) fn expiry(bytes: &[u8]) -> Option<u64> {
     match (bytes[1], u64_at(bytes, 26)) {
-        (KIND_SIBLINGS, _) | (_, 0) => None,
+        (KIND_SIBLINGS | KIND_REGISTER, _) | (_, 0) => None,
         (_, at) => Some(at),
     }
 }
@@ -290,7 +296,12 @@ pub(crate) fn check(bytes: &[u8]) -> Result<(), RecordError> {
         return Err(RecordError::Truncated { len: bytes.len() });
     }
     let (format, kind) = (bytes[0], bytes[1]);
-    if format != FORMAT || !matches!(kind, KIND_VALUE | KIND_TOMBSTONE | KIND_SIBLINGS) {
+    if format != FORMAT
+        || !matches!(
+            kind,
+            KIND_VALUE | KIND_TOMBSTONE | KIND_SIBLINGS | KIND_REGISTER
+        )
+    {
         return Err(RecordError::Unknown { format, kind });
     }
     if content_hash(bytes) != u64_at(bytes, 18) {
@@ -298,6 +309,9 @@ pub(crate) fn check(bytes: &[u8]) -> Result<(), RecordError> {
     }
     if kind == KIND_SIBLINGS {
         return siblings::check(bytes);
+    }
+    if kind == KIND_REGISTER {
+        return register::check(bytes);
     }
     let content_type = usize::from(u16::from_be_bytes([bytes[34], bytes[35]]));
     let tombstone_is_bare =

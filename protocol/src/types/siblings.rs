@@ -168,7 +168,7 @@ impl Siblings {
     pub fn read(record: &Record) -> Result<Self, RecordError> {
         match record.kind() {
             Kind::Siblings => decode(record.as_bytes()),
-            Kind::Value | Kind::Tombstone => Err(RecordError::Incompatible),
+            Kind::Value | Kind::Tombstone | Kind::Register => Err(RecordError::Incompatible),
         }
     }
 

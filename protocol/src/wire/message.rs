@@ -13,6 +13,7 @@ use crate::types::version::{Digest, Version};
 use crate::wire::Blob;
 use crate::wire::cluster::ClusterMessage;
 use crate::wire::floor::FloorMessage;
+use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
 use crate::wire::sync::SyncMessage;
 
 /// Identity of one exchange, unique for its sender across restarts: the shard's index in the top
@@ -175,6 +176,20 @@ pub enum RequestKind {
         /// The state that the watcher knows.
         known: Option<Digest>,
     },
+    /// A request to an acceptor of a consensus register.
+    Acceptor {
+        /// The key.
+        key: RecordKey,
+        /// The request.
+        request: AcceptorRequest,
+    },
+    /// A request to the proposer of a consensus register.
+    Proposer {
+        /// The key.
+        key: RecordKey,
+        /// The request.
+        request: ProposerRequest,
+    },
 }
 
 /// A place in a bucket's order of keys.
@@ -230,6 +245,8 @@ pub enum ReplyKind {
     Changed,
     /// No.
     Refused(Refusal),
+    /// A reply about a consensus register.
+    Register(RegisterReply),
 }
 
 /// One page of a replica's keys.

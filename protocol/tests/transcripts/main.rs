@@ -17,6 +17,7 @@ mod joint;
 mod nodes;
 mod queued;
 mod recovery;
+mod registers;
 mod ring_changes;
 mod shard;
 mod transfer;

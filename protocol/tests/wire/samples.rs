@@ -576,6 +576,88 @@ fn syncs() -> Vec<(&'static str, PeerBody)> {
     ]
 }
 
+fn registers() -> Vec<(&'static str, PeerBody)> {
+    use torc_protocol::register::{
+        AcceptorRequest as A, Action, Outcome, ProposerRequest as P, RegisterReply as R,
+        RoundContext, State, Tags, Update, UpdateId,
+    };
+
+    let (ballot, clock) = (version(), version().hlc);
+    let id = UpdateId {
+        version: version(),
+        oldest_open: Hlc(1),
+    };
+    let mut update = Update::new(Action::Increment(-2));
+    update.condition.if_none_match = Some(Tags::OneOf(vec![digest()]));
+    update.idempotency_key = Some(9);
+    let mut state = State::absent(Hlc(0));
+    state.apply(
+        id,
+        &update,
+        &RoundContext {
+            wall: 5,
+            hlc: clock,
+            skew_max: 0,
+            revision_floor: 6,
+            default_ttl_ms: Some(7),
+        },
+    );
+    let record = state.to_record(ballot);
+    let acceptor = |inner| {
+        request(RequestKind::Acceptor {
+            key: key(),
+            request: inner,
+        })
+    };
+    let proposer = |inner| {
+        request(RequestKind::Proposer {
+            key: key(),
+            request: inner,
+        })
+    };
+    let replied = |inner| reply(ReplyKind::Register(inner));
+    vec![
+        ("acceptor read", acceptor(A::Read { with_value: true })),
+        (
+            "acceptor prepare",
+            acceptor(A::Prepare {
+                ballot,
+                for_deletion: true,
+                clock,
+            }),
+        ),
+        ("acceptor accept", acceptor(A::Accept { record, clock })),
+        ("acceptor confirm", acceptor(A::Confirm(ballot))),
+        ("proposer read", proposer(P::Read)),
+        ("proposer update", proposer(P::Update(id, Box::new(update)))),
+        ("proposer probe", proposer(P::Probe)),
+        (
+            "register vote",
+            replied(R::Vote {
+                ballot: Some(ballot),
+                with_value: false,
+                value: None,
+            }),
+        ),
+        ("register promised", replied(R::Promised(None))),
+        ("register accepted", replied(R::Accepted)),
+        ("register rejected", replied(R::Rejected(ballot))),
+        ("register value", replied(R::Value(Some(value())))),
+        (
+            "register outcome",
+            replied(R::Outcome(Some(Outcome::TooManyKeys))),
+        ),
+        ("register in progress", replied(R::InProgress(true))),
+        (
+            "register no quorum",
+            replied(R::NoQuorum {
+                received: 1,
+                disk_full: true,
+            }),
+        ),
+    ]
+}
+
 /// One of every kind of message.
 pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
     let cluster = cluster()
@@ -586,7 +668,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(replies())
         .chain(cluster)
         .chain(syncs())
-        .chain(floors());
+        .chain(floors())
+        .chain(registers());
     bodies
         .map(|(name, body)| {
             (

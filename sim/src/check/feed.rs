@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use torc_protocol::changes::{Change, Lane};
+use torc_protocol::register::is_promise;
 use torc_protocol::shard_io::View;
 use torc_protocol::store::{StateKey, Write};
 use torc_ring::NodeId;
@@ -34,7 +35,10 @@ pub fn batch(view: &View, node: NodeId, writes: &[Write]) -> Result<(), Violatio
             .owners_of(view.bucket(key.bucket)?, partition)
             .current;
         let rank = owners.iter().position(|&owner| owner == node)?;
-        Some((rank == 0, Some((key.clone(), record.digest()))))
+        let digest = record
+            .client_digest()
+            .filter(|_| !is_promise(key, record))?;
+        Some((rank == 0, Some((key.clone(), digest))))
     });
     let found = writes.iter().filter_map(entry).map(|(lane, bytes)| {
         let change = Change::parse(bytes).map(|change| (change.key, change.digest));

@@ -11,6 +11,7 @@ pub mod feed;
 pub mod floors;
 pub mod mint;
 pub mod order;
+pub mod register;
 pub mod rounds;
 pub mod trees;
 

@@ -239,6 +239,8 @@ fn partition_of(request: &Request, bits: u8) -> u16 {
         RequestKind::Write { key, .. }
         | RequestKind::StandIn { key, .. }
         | RequestKind::Read { key, .. }
+        | RequestKind::Acceptor { key, .. }
+        | RequestKind::Proposer { key, .. }
         | RequestKind::Watch { key, .. } => key.token.partition(bits).0,
         RequestKind::List { partition, .. } => partition.0,
     }

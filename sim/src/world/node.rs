@@ -260,6 +260,10 @@ impl World {
         let bucket = &mut config.buckets[0];
         (bucket.n, bucket.r, bucket.w) = (self.plan.n, self.plan.r, self.plan.w);
         bucket.read_repair = self.plan.repair;
+        bucket.conflict = self.plan.conflict;
+        if self.has_registers() {
+            config.cluster_version = torc_ring::ClusterVersion::LATEST;
+        }
         let value = wire::encode_config(&config).expect("a small config");
         for node in &mut self.nodes[..first] {
             node.disk.plant(Write::StatePut {
@@ -420,6 +424,7 @@ impl World {
         } else {
             this.disk.crash(rng);
         }
+        self.lose_votes(node);
         self.down(node);
     }
 

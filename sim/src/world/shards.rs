@@ -165,7 +165,9 @@ impl World {
     /// Checks a batch's change feed entries and removes them: the outbox and its publisher are not simulated.
     fn take_feed_entries(&mut self, at: Place, writes: &mut Vec<Write>) {
         let node = self.nodes[at.node].member.id;
-        if let Some(placed) = self.slot(at).and_then(|slot| slot.placed.as_ref()) {
+        if !self.keeps_register_value(at.node, writes)
+            && let Some(placed) = self.slot(at).and_then(|slot| slot.placed.as_ref())
+        {
             let complete = feed::batch(&placed.view, node, writes);
             self.check(complete);
         }
@@ -238,6 +240,8 @@ impl World {
             Event::HintsDropped { .. } => "rare: hint dropped",
             Event::Synced { .. } => "rare: repaired by comparison",
             Event::SyncFailed { .. } => "rare: comparison failed",
+            Event::Consensus { step: "conflict" } => "rare: proposers in conflict",
+            Event::Consensus { step: "slow_read" } => "rare: read by consensus",
             Event::Hedged => "rare: hedged read",
             Event::ReadRepair { .. } => "rare: read repair",
             Event::VersionCollision { .. } => "rare: version collision",

@@ -4,6 +4,7 @@ mod calm;
 mod disasters;
 mod minimise;
 mod mutants;
+mod registers;
 mod regressions;
 mod swarm;
 

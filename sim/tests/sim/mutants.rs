@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use torc_protocol::mutant::Mutant;
-use torc_sim::mutants::broken;
+use torc_sim::mutants::{broken, first_seed};
 use torc_sim::{Plan, run};
 
 /// Seeds within which the last one has to be found, and half of them.
@@ -52,7 +52,9 @@ fn find(mutant: Mutant, known: Option<u64>) -> Result<Found, String> {
     {
         return Ok(Found { seed, searched: 0 });
     }
-    let plans = (0..).map(plan).filter(|plan| may_show(mutant, plan));
+    let plans = (first_seed(mutant)..)
+        .map(plan)
+        .filter(|plan| may_show(mutant, plan));
     for (plan, searched) in plans.zip(1..=SEEDS_MAX) {
         if let Some((_, violation)) = run(&plan, false).violation {
             let seed = plan.seed;

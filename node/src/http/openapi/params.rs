@@ -86,3 +86,22 @@ pub(in crate::http) struct NamedKey {
     #[param(min_length = 1, max_length = 1024)]
     key: String,
 }
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(in crate::http) struct Conditions {
+    /// In a `linearizable` bucket: write only if the key has this `ETag`, or any value for `*`.
+    #[param(rename = "If-Match", nullable = false)]
+    if_match: Option<String>,
+    /// In a `linearizable` bucket: `*` writes only if the key has no value.
+    #[param(rename = "If-None-Match", nullable = false)]
+    if_none_match: Option<String>,
+    /// In a `linearizable` bucket: a unique name, which makes the write safe to repeat for 60 s.
+    #[param(
+        rename = "Idempotency-Key",
+        nullable = false,
+        min_length = 1,
+        max_length = 255
+    )]
+    idempotency_key: Option<String>,
+}

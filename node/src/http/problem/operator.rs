@@ -128,7 +128,7 @@ impl Problem {
 
     /// A bucket of a mode that is not there yet.
     pub(in crate::http) fn conflict_mode_to_come() -> Refused {
-        let detail = "buckets of this version resolve conflicts by `lww` only";
+        let detail = "buckets of this version resolve conflicts by `lww` or `linearizable` only";
         Self::bad("conflict-mode", "Conflict mode not supported", detail).boxed()
     }
 }

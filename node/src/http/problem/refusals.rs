@@ -167,7 +167,7 @@ impl Problem {
         let detail = format!(
             "`{header}` on a write cannot be honoured in a bucket with conflict mode `{mode}`: nodes accept writes \
              without asking each other, so another one may pass the same condition; X-Torc-Context orders a write \
-             after what it has seen"
+             after what it has seen, and a `linearizable` bucket supports conditions"
         );
         Self::bad("condition", "Condition cannot be honoured", detail)
             .with("conflict", mode)

@@ -63,6 +63,8 @@ async fn the_document_and_the_routes_are_equal() {
                     continue;
                 }
                 let mut client = open(&facade, side).await;
+                let is_counter = method == "POST" && route.template == "/kv/{bucket}/{key}";
+                let target = target.clone() + if is_counter { "?incr=1" } else { "" };
                 let answer = client.ask(method, &target, &[], b"").await;
                 if answer.status != 405 {
                     served.insert((route.template.as_str(), method.to_owned()));

@@ -41,7 +41,12 @@ impl Caller {
         });
         // While partitions move, new owners lack values: a transfer that gave way to such reads would have more of them.
         let is_measure = !(self.mended && cx.topo.is_moving());
-        if is_measure && matches!(self.op, "put" | "delete" | "get" | "store" | "prepare") {
+        if is_measure
+            && matches!(
+                self.op,
+                "put" | "delete" | "get" | "store" | "prepare" | "update"
+            )
+        {
             match outcome {
                 "ok" => cx.fx.notify(Notice::ClientLatency(micros)),
                 "quorum" | "overloaded" => cx.fx.notify(Notice::ClientLatency(u64::MAX)),
@@ -66,6 +71,7 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
         },
         ClientReply::Stored { .. }
         | ClientReply::Prepared { .. }
+        | ClientReply::Updated(_)
         | ClientReply::Found { .. }
         | ClientReply::Verified { .. }
         | ClientReply::Listed { .. } => "ok",

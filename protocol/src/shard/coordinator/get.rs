@@ -234,7 +234,10 @@ impl Get {
                 }
             }
             ReplyKind::Refused(refusal) => self.on_refused(cx, from, refusal),
-            ReplyKind::StoodIn | ReplyKind::Listed(_) | ReplyKind::Changed => {}
+            ReplyKind::StoodIn
+            | ReplyKind::Listed(_)
+            | ReplyKind::Register(_)
+            | ReplyKind::Changed => {}
         }
         self.settle(cx)
     }

@@ -81,6 +81,16 @@ impl Latencies {
         }
     }
 
+    /// Marks `node` as silent until its next reply, without changing its latency.
+    pub(crate) fn mark_silent(&mut self, node: NodeId) {
+        if !self.peers.contains_key(&node) {
+            self.observe(node, UNKNOWN);
+        }
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.in_vain = IN_VAIN;
+        }
+    }
+
     /// Whether `node` has answered anything yet.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
         self.heard.contains(&node)

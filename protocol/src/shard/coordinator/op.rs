@@ -5,6 +5,7 @@ use torc_ring::{BucketId, RingVersion};
 use crate::shard::coordinator::get::Get;
 use crate::shard::coordinator::list::List;
 use crate::shard::coordinator::put::Put;
+use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::coordinator::{Caller, OpCx};
@@ -17,6 +18,7 @@ pub(super) enum Op {
     List(Box<List>),
     Watch(Box<Watch>),
     Verify(Box<Verify>),
+    Register(Box<RegisterOp>),
 }
 
 impl Op {
@@ -27,6 +29,7 @@ impl Op {
             Self::List(list) => list.ask.ring,
             Self::Watch(watch) => watch.ask.ring,
             Self::Verify(verify) => verify.ask.ring,
+            Self::Register(op) => op.ask.ring,
         }
     }
 
@@ -37,6 +40,7 @@ impl Op {
             Self::List(list) => list.what.bucket,
             Self::Watch(watch) => watch.key.bucket,
             Self::Verify(verify) => verify.key.bucket,
+            Self::Register(op) => op.key.bucket,
         }
     }
 
@@ -47,6 +51,7 @@ impl Op {
             Self::List(list) => list.caller.request.is_some(),
             Self::Watch(watch) => watch.caller.request.is_some(),
             Self::Verify(verify) => verify.caller.request.is_some(),
+            Self::Register(op) => op.caller.request.is_some(),
         }
     }
 
@@ -57,6 +62,7 @@ impl Op {
             Self::List(list) => (&list.ask, &mut list.caller),
             Self::Watch(watch) => (&watch.ask, &mut watch.caller),
             Self::Verify(verify) => (&verify.ask, &mut verify.caller),
+            Self::Register(op) => (&op.ask, &mut op.caller),
         }
     }
 
@@ -67,6 +73,7 @@ impl Op {
             Self::List(list) => list.disarm(cx),
             Self::Watch(watch) => watch.disarm(cx),
             Self::Verify(verify) => verify.disarm(cx),
+            Self::Register(op) => op.disarm(cx),
         }
     }
 }

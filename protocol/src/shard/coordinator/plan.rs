@@ -7,6 +7,7 @@ use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, Token};
 
 use crate::io::client::ClientError;
 use crate::shard::coordinator::put::PutChoice;
+use crate::shard::coordinator::register::has_registers;
 use crate::shard::coordinator::{OpCx, get, put};
 use crate::types::quorum::Need;
 use crate::wire::message::RecordKey;
@@ -116,7 +117,12 @@ impl OpCx<'_> {
     }
 
     pub(super) fn list_plan(&self, bucket: &Bucket, partition: PartitionId) -> (Vec<NodeId>, Need) {
-        let required = |n| bucket.r.required(n);
+        let r = if has_registers(bucket) {
+            Quorum::Quorum
+        } else {
+            bucket.r
+        };
+        let required = |n| r.required(n);
         let need = self.topo.need_to_read(bucket, partition, required);
         (self.best_first(&need), need)
     }

@@ -186,6 +186,7 @@ impl Put {
             ReplyKind::Full { .. }
             | ReplyKind::Digest { .. }
             | ReplyKind::Listed(_)
+            | ReplyKind::Register(_)
             | ReplyKind::Changed => {}
         }
         self.settle(cx)

@@ -1,10 +1,12 @@
 //! A client's request begins: can it be served, whom does it concern, under which version.
 
+use bytes::Bytes;
 use torc_ring::{Bucket, Quorum};
 
 use crate::conflict;
+use crate::conflict::register::Update;
 use crate::io::client::{
-    ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value, record_of,
+    ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value, record_of, update_of,
 };
 use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
@@ -12,6 +14,7 @@ use crate::shard::coordinator::get::{For, Get, Outcome};
 use crate::shard::coordinator::list::{List, What};
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::put::{Put, PutChoice};
+use crate::shard::coordinator::register::{OpenUpdates, RegisterOp, has_registers};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::{Watch, Wish};
 use crate::shard::coordinator::{Caller, Coordinator, OpCx, Parked};
@@ -46,7 +49,13 @@ impl Coordinator {
             mended: false,
         };
         let op_id = cx.fx.new_op();
-        match cx.start(cx.ask(op_id, &request), caller, bucket, &request.op) {
+        match cx.start(
+            cx.ask(op_id, &request),
+            caller,
+            bucket,
+            &request.op,
+            &mut self.open_updates,
+        ) {
             Ok(Some(op)) => self.insert(cx, op_id, op),
             Ok(None) => {}
             Err(NotStarted::Park) => {
@@ -99,7 +108,10 @@ impl Coordinator {
         let quorum = match &request.op {
             ClientOp::Put { w, .. } | ClientOp::Store { w, .. } => *w,
             ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } => *r,
-            ClientOp::List { .. } | ClientOp::Prepare { .. } | ClientOp::Verify { .. } => None,
+            ClientOp::List { .. }
+            | ClientOp::Prepare { .. }
+            | ClientOp::Update { .. }
+            | ClientOp::Verify { .. } => None,
         };
         if let Some(Quorum::Count(given)) = quorum
             && given > bucket.n
@@ -107,7 +119,11 @@ impl Coordinator {
             return Err(ClientError::QuorumTooLarge { given, n: bucket.n });
         }
         let mints = match &request.op {
-            ClientOp::Put { .. } | ClientOp::Prepare { .. } => true,
+            ClientOp::Prepare { .. } | ClientOp::Store { .. } if has_registers(bucket) => {
+                return Err(ClientError::Mode);
+            }
+            ClientOp::Update { .. } if !has_registers(bucket) => return Err(ClientError::Mode),
+            ClientOp::Update { .. } | ClientOp::Put { .. } | ClientOp::Prepare { .. } => true,
             ClientOp::Store { record, .. } if !conflict::accepts(bucket.conflict, record) => {
                 return Err(ClientError::Mode);
             }
@@ -199,6 +215,7 @@ fn name_of(op: &ClientOp) -> &'static str {
         ClientOp::Put { value: None, .. } => "delete",
         ClientOp::Prepare { .. } => "prepare",
         ClientOp::Store { .. } => "store",
+        ClientOp::Update { .. } => "update",
         ClientOp::Get { .. } => "get",
         ClientOp::Watch { .. } => "watch",
         ClientOp::Verify { .. } => "verify",
@@ -227,8 +244,16 @@ impl OpCx<'_> {
         mut caller: Caller,
         bucket: &Bucket,
         op: &ClientOp,
+        open: &mut OpenUpdates,
     ) -> Result<Option<Op>, NotStarted> {
         Ok(Some(match op {
+            ClientOp::Update { key, update } => {
+                self.start_update(ask, caller, bucket, key, update.clone(), open)?
+            }
+            ClientOp::Put { key, value, .. } if has_registers(bucket) => {
+                let update = Box::new(update_of(value.clone()));
+                self.start_update(ask, caller, bucket, key, update, open)?
+            }
             ClientOp::Put {
                 key,
                 value,
@@ -295,6 +320,22 @@ impl OpCx<'_> {
         }))
     }
 
+    fn start_update(
+        &mut self,
+        ask: Ask,
+        caller: Caller,
+        bucket: &Bucket,
+        key: &Bytes,
+        update: Box<Update>,
+        open: &mut OpenUpdates,
+    ) -> Result<Op, NotStarted> {
+        let key = self.record_key(bucket.id, key.clone());
+        let version = self.mint(bucket, caller.started, None, None)?.version();
+        Ok(Op::Register(RegisterOp::update(
+            self, ask, caller, key, update, version, open,
+        )?))
+    }
+
     fn start_put(
         &mut self,
         ask: Ask,
@@ -319,6 +360,9 @@ impl OpCx<'_> {
         bucket: &Bucket,
         r: Option<Quorum>,
     ) -> Result<Op, ClientError> {
+        if has_registers(bucket) {
+            return RegisterOp::read(self, ask, caller, key, destination).map(Op::Register);
+        }
         let plan = self.get_plan(bucket, &key, r);
         self.check_available(&plan.need, 0)?;
         let get = Get::start(self, ask, caller, key, destination, plan, r);

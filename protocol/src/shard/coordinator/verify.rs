@@ -88,6 +88,7 @@ impl Verify {
             | ReplyKind::Written { .. }
             | ReplyKind::StoodIn
             | ReplyKind::Listed(_)
+            | ReplyKind::Register(_)
             | ReplyKind::Changed => return Step::Wait,
         };
         if self.owners.contains(&from) {

@@ -130,7 +130,7 @@ impl Watch {
     fn pass_by_absence(&mut self, cx: &mut OpCx<'_>, outcome: &Outcome) {
         let now_micros = cx.fx.clock.peek(cx.now.wall).micros();
         if let (None, Ok(Some(record))) = (self.known, outcome)
-            && !record.is_visible(now_micros)
+            && !record.is_visible(cx.expiry_time(&self.key, Some(record), now_micros))
         {
             self.known = Some(record.digest());
             self.renew_at = cx.now.mono;
@@ -141,7 +141,10 @@ impl Watch {
     pub(crate) fn finish(&mut self, cx: &mut OpCx<'_>) -> Step {
         let now_micros = cx.fx.clock.peek(cx.now.wall).micros();
         let reply = match self.last.take() {
-            Some(Ok(record)) => ClientReply::Found { record, now_micros },
+            Some(Ok(record)) => ClientReply::Found {
+                now_micros: cx.expiry_time(&self.key, record.as_ref(), now_micros),
+                record,
+            },
             Some(Err(error)) => ClientReply::Failed(error),
             None => ClientReply::Failed(crate::io::client::ClientError::Quorum {
                 required: 1,

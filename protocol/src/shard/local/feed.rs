@@ -4,6 +4,7 @@ use crate::io::changes;
 use crate::io::store::{StateKey, Write};
 use crate::shard::topology::Topology;
 use crate::types::time::Wall;
+use crate::wire::register::is_promise;
 
 /// Appends an entry for each record in `writes` of which this node is a current owner.
 pub(super) fn append_entries(topo: &Topology, now: Wall, writes: &mut Vec<Write>) {
@@ -13,10 +14,12 @@ pub(super) fn append_entries(topo: &Topology, now: Wall, writes: &mut Vec<Write>
     for index in 0..writes.len() {
         if let Write::Merge { key, record, .. } = &writes[index]
             && let Some(lane) = changes::lane(view, topo.node(), key)
+            && !is_promise(key, record)
+            && let Some(record) = record.client_view()
         {
             writes.push(Write::StatePut {
                 key: StateKey::Change(lane, changes::UNNUMBERED),
-                value: changes::Change::of(key, record, now.0).encode(),
+                value: changes::Change::of(key, &record, now.0).encode(),
             });
         }
     }

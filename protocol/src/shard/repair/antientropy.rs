@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::{Bucket, BucketId, NodeId, PartitionId, RingVersion};
 
-use crate::conflict;
 use crate::io::shard::Event;
 use crate::shard::budget::Budget;
 use crate::shard::local::LocalCx;
@@ -437,10 +436,7 @@ fn shared_buckets(cx: &LocalCx<'_>, (partition, peer): PairId) -> Vec<BucketId> 
     };
     let shared = view.config.buckets.iter().filter(|bucket| {
         let owners = view.ring.owners_of(bucket, partition);
-        conflict::is_merged(bucket.conflict)
-            && owners.target.is_none()
-            && owners.contains(cx.topo.node())
-            && owners.contains(peer)
+        owners.target.is_none() && owners.contains(cx.topo.node()) && owners.contains(peer)
     });
     shared.map(|bucket| bucket.id).collect()
 }

@@ -399,8 +399,6 @@ impl Asker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conflict::is_merged;
-    use torc_ring::ConflictMode;
 
     use std::collections::BTreeSet;
 
@@ -553,6 +551,5 @@ mod tests {
         let fit = (SYNC_BYTES_MAX as u64).div_ceil(1_024 + 48);
         assert_eq!(page(fit), (fit, None));
         assert_eq!(page(fit + 1), (fit, Some(fit)));
-        assert!(is_merged(ConflictMode::Lww) && !is_merged(ConflictMode::Linearizable));
     }
 }

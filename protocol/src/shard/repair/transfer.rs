@@ -22,7 +22,6 @@ use std::sync::Arc;
 
 use torc_ring::{BucketId, Config, NodeId, Owners, PartitionId, RingVersion};
 
-use crate::conflict;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Sync};
 use crate::mutant::Mutant;
@@ -102,7 +101,7 @@ impl Coverage {
                 let owners = view.ring.owners_of(bucket, partition);
                 let gains = owners.target.is_some_and(|target| target.contains(&node));
                 let lacks = recovers && owners.current.contains(&node);
-                if !(gains || lacks) || !conflict::is_merged(bucket.conflict) {
+                if !(gains || lacks) {
                     continue;
                 }
 

@@ -10,6 +10,7 @@ use torc_ring::{NodeId, RingVersion};
 
 use crate::types::time::Mono;
 use crate::wire::message::{OpId, Request, RequestKind};
+use crate::wire::register::ProposerRequest;
 
 const COUNT_MAX: usize = 4_096;
 const BYTES_MAX: usize = 16 << 20;
@@ -31,7 +32,12 @@ impl Early {
         (from, request): (NodeId, Request),
     ) -> Option<Request> {
         let waits = match &request.kind {
-            RequestKind::Watch { .. } => false,
+            // A probe has the id of the request that it asks about, and would take its place.
+            RequestKind::Watch { .. }
+            | RequestKind::Proposer {
+                request: ProposerRequest::Probe,
+                ..
+            } => false,
             RequestKind::Write { .. } if request.ring == ring => !serves,
             _ => request.ring > ring,
         };
@@ -79,6 +85,8 @@ impl Early {
 fn weight(request: &Request) -> usize {
     match &request.kind {
         RequestKind::Write { record, .. } | RequestKind::StandIn { record, .. } => record.len(),
+        RequestKind::Acceptor { request, .. } => request.weight(),
+        RequestKind::Proposer { request, .. } => request.weight(),
         RequestKind::Read { .. } | RequestKind::Watch { .. } | RequestKind::List { .. } => 0,
     }
 }

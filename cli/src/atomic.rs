@@ -1,0 +1,95 @@
+//! `torc incr`, and the flags of conditional writes.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+use torc_client::{AtomicOptions, Committed, Condition, Text, WriteOptions};
+
+use crate::args::{DataArgs, Output, time};
+use crate::output;
+
+/// Flags of writes to a linearizable bucket.
+#[derive(Debug, Args)]
+pub(crate) struct AtomicArgs {
+    /// Write only if the key has this ETag, or any value for `*` (linearizable buckets)
+    #[arg(long, value_name = "ETAG")]
+    if_match: Option<String>,
+    /// Write only if the key does not exist (linearizable buckets)
+    #[arg(long, conflicts_with = "if_match")]
+    if_absent: bool,
+    /// A unique name for this write, which makes it safe to repeat for 60 s (linearizable buckets)
+    #[arg(long, value_name = "NAME")]
+    idempotency_key: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct IncrArgs {
+    /// The counter's key, in a linearizable bucket
+    key: OsString,
+    /// The number to add
+    #[arg(default_value_t = 1, allow_negative_numbers = true)]
+    by: i64,
+    /// Set the counter to expire after this time [default: keep its expiry]
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    atomic: AtomicArgs,
+    /// Output format; json adds the ETag and the revision
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+impl AtomicArgs {
+    /// Returns whether any of the flags was given.
+    pub(crate) fn is_set(&self) -> bool {
+        self.if_match.is_some() || self.if_absent || self.idempotency_key.is_some()
+    }
+
+    pub(crate) fn options(&self, write: WriteOptions) -> AtomicOptions {
+        let condition = match self.if_match.as_deref() {
+            Some("*") => Condition::Exists,
+            Some(etag) => Condition::Matches(etag.to_owned()),
+            None if self.if_absent => Condition::Absent,
+            None => Condition::Always,
+        };
+        AtomicOptions {
+            write,
+            condition,
+            idempotency_key: self.idempotency_key.clone(),
+        }
+    }
+}
+
+pub(crate) async fn incr(args: IncrArgs) -> anyhow::Result<ExitCode> {
+    let client = crate::keys::client(&args.data)?;
+    let options = args.atomic.options(WriteOptions {
+        ttl: args.ttl,
+        ..WriteOptions::default()
+    });
+    let (number, committed) = client
+        .incr(&args.data.bucket, args.key.as_bytes(), args.by, &options)
+        .await?;
+    match args.output {
+        Output::Text => output::line(number.to_string())?,
+        Output::Json => {
+            let mut result = to_json(&args.key, &committed);
+            result["value"] = number.into();
+            output::json(&result)?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn to_json(key: &OsStr, committed: &Committed) -> serde_json::Value {
+    json!({
+        "key": Text::of(key.as_bytes()).text,
+        "etag": committed.etag.trim_matches('"'),
+        "revision": committed.revision,
+    })
+}

@@ -1,0 +1,272 @@
+//! Compare-and-set and counters, for buckets with `conflict: linearizable`.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
+use http::{HeaderName, Method};
+
+use crate::call::{Operation, Repeat};
+use crate::client::{Client, Read, Value, found, header_value, read};
+use crate::error::{Error, Outcome};
+use crate::options::{ReadOptions, WriteOptions};
+use crate::transport::Answer;
+
+const REVISION: &str = "x-torc-revision";
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Total time for retries: half the window in which nodes remember an idempotency key.
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// The precondition of a write.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// None.
+    #[default]
+    Always,
+    /// The key's value has this entity tag, with or without its quotes.
+    Matches(String),
+    /// The key has a value.
+    Exists,
+    /// The key has no value.
+    Absent,
+}
+
+/// Options of a write to a `linearizable` bucket.
+#[derive(Clone, Debug, Default)]
+pub struct AtomicOptions {
+    /// TTL, content type and deadline.
+    pub write: WriteOptions,
+    /// The precondition.
+    pub condition: Condition,
+    /// A unique name for this write. With it the client retries after an unknown outcome, for up to
+    /// 30 s, and the write takes effect at most once. The deadline then applies to each attempt.
+    pub idempotency_key: Option<String>,
+}
+
+/// An acknowledged write to a `linearizable` bucket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Committed {
+    /// The new entity tag, with its quotes.
+    pub etag: String,
+    /// The new revision, which strictly increases for each key.
+    pub revision: u64,
+}
+
+impl Condition {
+    /// Returns the condition that a key still has the value that was read.
+    #[must_use]
+    pub fn unchanged(value: Option<&Value>) -> Self {
+        value.map_or(Self::Absent, |value| {
+            Self::Matches(value.meta.etag.clone().unwrap_or_default())
+        })
+    }
+}
+
+impl From<Condition> for AtomicOptions {
+    fn from(condition: Condition) -> Self {
+        Self {
+            condition,
+            ..Self::default()
+        }
+    }
+}
+
+impl Error {
+    /// Returns whether a write's precondition did not hold. Nothing was written then.
+    #[must_use]
+    pub fn is_condition_failed(&self) -> bool {
+        self.problem().is_some_and(|problem| problem.status == 412)
+    }
+}
+
+impl Client {
+    /// Reads a key and, in a `linearizable` bucket, its revision.
+    ///
+    /// # Errors
+    /// Like [`Client::get`].
+    pub async fn get_with_revision(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        options: &ReadOptions,
+    ) -> Result<(Read, Option<u64>), Error> {
+        let operation = self.read_operation(Method::GET, bucket, key, options);
+        let answer = self.run(&operation, Some((bucket, key))).await?;
+        let revision = revision(&answer);
+        Ok((read(answer)?, revision))
+    }
+
+    /// Stores a value if the condition holds.
+    ///
+    /// # Errors
+    /// See [`Error::is_condition_failed`] and [`Error::outcome`].
+    pub async fn put_if(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        value: impl Into<Bytes>,
+        options: &AtomicOptions,
+    ) -> Result<Committed, Error> {
+        let operation =
+            self.write_operation(Method::PUT, bucket, key, value.into(), &options.write)?;
+        committed(&self.run_atomic(operation, bucket, key, options).await?)
+    }
+
+    /// Deletes a key if the condition holds.
+    ///
+    /// # Errors
+    /// Like [`Client::put_if`].
+    pub async fn delete_if(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        options: &AtomicOptions,
+    ) -> Result<Committed, Error> {
+        let operation =
+            self.write_operation(Method::DELETE, bucket, key, Bytes::new(), &options.write)?;
+        committed(&self.run_atomic(operation, bucket, key, options).await?)
+    }
+
+    /// Adds `by` to a counter and returns the new number. An absent key counts as 0.
+    ///
+    /// # Errors
+    /// Like [`Client::put_if`]; status 409 if the value is not a number or the sum overflows.
+    pub async fn incr(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        by: i64,
+        options: &AtomicOptions,
+    ) -> Result<(i64, Committed), Error> {
+        let mut operation =
+            self.write_operation(Method::POST, bucket, key, Bytes::new(), &options.write)?;
+        operation.query.push("incr", by.to_string());
+        let answer = self.run_atomic(operation, bucket, key, options).await?;
+        Ok((answer.json("a number")?, committed(&answer)?))
+    }
+
+    /// Replaces a key's value with what `change` makes of it. When another writer gets in between, it
+    /// reads again and calls `change` again, for up to 30 s. If `change` returns `None`, nothing is
+    /// written and the result is `None`. TTL and content type are those of `options`.
+    ///
+    /// # Errors
+    /// Like [`Client::put_if`]. A write with an unknown outcome is not retried.
+    pub async fn update<V: Into<Bytes>>(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        options: &WriteOptions,
+        mut change: impl FnMut(Option<&Value>) -> Option<V>,
+    ) -> Result<Option<Committed>, Error> {
+        let reading = ReadOptions {
+            r: None,
+            deadline: options.deadline,
+        };
+        let mut writing = AtomicOptions {
+            write: options.clone(),
+            ..AtomicOptions::default()
+        };
+        let mut backoff = Backoff::new();
+        loop {
+            let current = self.get(bucket, key, &reading).await?.value;
+            let Some(next) = change(current.as_ref()) else {
+                return Ok(None);
+            };
+            writing.condition = Condition::unchanged(current.as_ref());
+            match self.put_if(bucket, key, next, &writing).await {
+                Err(error) if error.is_condition_failed() && backoff.elapsed() < RETRY_MAX => {
+                    backoff.sleep().await
+                }
+                result => return result.map(Some),
+            }
+        }
+    }
+
+    async fn run_atomic(
+        &self,
+        mut operation: Operation,
+        bucket: &str,
+        key: &[u8],
+        options: &AtomicOptions,
+    ) -> Result<Answer, Error> {
+        // `retry_unknown` would count twice, or report a failed condition for the write's own success.
+        operation.repeat = Repeat::IfNotWritten;
+        let headers = &mut operation.call.headers;
+        match &options.condition {
+            Condition::Always => None,
+            Condition::Matches(tag) => headers.insert(
+                IF_MATCH,
+                header_value(&format!("\"{}\"", tag.trim_matches('"')))?,
+            ),
+            Condition::Exists => headers.insert(IF_MATCH, header_value("*")?),
+            Condition::Absent => headers.insert(IF_NONE_MATCH, header_value("*")?),
+        };
+        if let Some(name) = &options.idempotency_key {
+            headers.insert(IDEMPOTENCY_KEY, header_value(name)?);
+        }
+        let attempt = || async { found(self.run(&operation, Some((bucket, key))).await?) };
+        let mut backoff = Backoff::new();
+        let unknown = match attempt().await {
+            Err(error)
+                if options.idempotency_key.is_some() && error.outcome() == Outcome::Unknown =>
+            {
+                error
+            }
+            result => return result,
+        };
+        let retries = RETRY_MAX.saturating_sub(backoff.elapsed());
+        let decided = tokio::time::timeout(retries, async {
+            loop {
+                backoff.sleep().await;
+                match attempt().await {
+                    // Only a recorded outcome says anything about the first attempt.
+                    Err(error)
+                        if !error
+                            .problem()
+                            .is_some_and(|p| matches!(p.status, 409 | 412 | 422)) => {}
+                    result => return result,
+                }
+            }
+        });
+        decided.await.unwrap_or(Err(unknown))
+    }
+}
+
+/// Randomized exponential backoff.
+pub(crate) struct Backoff {
+    began: Instant,
+    ceiling: Duration,
+}
+
+impl Backoff {
+    pub(crate) fn new() -> Self {
+        Self {
+            began: Instant::now(),
+            ceiling: Duration::from_millis(4),
+        }
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    pub(crate) async fn sleep(&mut self) {
+        tokio::time::sleep(self.ceiling.mul_f64(rand::random())).await;
+        self.ceiling = (self.ceiling * 2).min(Duration::from_millis(250));
+    }
+}
+
+fn revision(answer: &Answer) -> Option<u64> {
+    answer.header(REVISION)?.parse().ok()
+}
+
+fn committed(answer: &Answer) -> Result<Committed, Error> {
+    match (answer.header(ETAG.as_str()), revision(answer)) {
+        (Some(etag), Some(revision)) => Ok(Committed { etag, revision }),
+        _ => Err(Error::Malformed {
+            node: answer.node.clone(),
+            what: "the revision of a key in a `linearizable` bucket",
+        }),
+    }
+}

@@ -1,0 +1,290 @@
+//! The state that a register's acceptors agree on, and how updates change it.
+//!
+//! Invariant: an update takes effect at most once in any chain of states, however often it is applied.
+//! Either its outcome is recorded, or it is too old to be applied at all. Failures are recorded too: a
+//! late duplicate must not succeed after its client was told that it failed.
+
+use torc_ring::NodeId;
+
+use super::{Action, Expiry, Outcome, Update, UpdateId, revision};
+use crate::types::hlc::Hlc;
+use crate::types::record::{Kind, Parts, Record};
+use crate::types::time::SECOND;
+use crate::types::version::{Digest, Version};
+
+/// Minimum time for which an idempotency key is remembered, in microseconds.
+pub const IDEMPOTENCY_WINDOW: u64 = 60 * SECOND;
+/// Maximum number of idempotency keys in one register.
+pub const IDEMPOTENCY_KEYS_MAX: usize = 4_096;
+/// Maximum number of outcomes kept for internal retries.
+pub(super) const RECEIPTS_MAX: usize = 1_024;
+/// Maximum size of a decoded [`Ledger`], in bytes.
+const LEDGER_BYTES_MAX: usize = 1 << 20;
+
+/// A register's value and the outcomes of its recent updates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct State {
+    /// A value or a tombstone, whose timestamp is its revision.
+    current: Option<Record>,
+    ledger: Ledger,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+struct Ledger {
+    /// Updates up to this timestamp may have been applied and forgotten.
+    horizon: Hlc,
+    receipts: Vec<Receipt>,
+    keyed: Vec<KeyedReceipt>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+struct Receipt {
+    id: UpdateId,
+    outcome: Outcome,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+struct KeyedReceipt {
+    key: u64,
+    fingerprint: u32,
+    /// End of the idempotency window, in microseconds since 1970.
+    until: u64,
+    outcome: Outcome,
+}
+
+/// The proposer's clocks and settings during one round.
+#[derive(Clone, Copy, Debug)]
+pub struct RoundContext {
+    /// Physical time in microseconds since 1970, for expiry.
+    pub wall: u64,
+    /// The hybrid clock.
+    pub hlc: Hlc,
+    /// Maximum difference between two trusted clocks, in microseconds.
+    pub skew_max: u64,
+    /// New revisions are above this. It is at least the round's ballot, and so the partition's floor.
+    pub revision_floor: u64,
+    /// The bucket's TTL in milliseconds.
+    pub default_ttl_ms: Option<u64>,
+}
+
+fn format() -> impl bincode::config::Config {
+    bincode::config::standard().with_limit::<LEDGER_BYTES_MAX>()
+}
+
+pub(super) fn encode(value: &impl bincode::Encode) -> Vec<u8> {
+    bincode::encode_to_vec(value, format()).expect("plain data encodes into memory")
+}
+
+impl State {
+    /// Returns the state of a key without a record, in a partition that was collected up to `floor`.
+    #[must_use]
+    pub fn absent(floor: Hlc) -> Self {
+        let ledger = Ledger {
+            horizon: floor,
+            ..Ledger::default()
+        };
+        Self {
+            current: None,
+            ledger,
+        }
+    }
+
+    /// Decodes a register's record; `None` if it is something else.
+    #[must_use]
+    pub fn decode(record: &Record) -> Option<Self> {
+        let bytes = record.register_ledger()?;
+        let (ledger, used) = bincode::decode_from_slice(bytes, format()).ok()?;
+        let current = record.client_view();
+        (used == bytes.len()).then_some(Self { current, ledger })
+    }
+
+    /// Encodes the state as the proposal of `ballot`.
+    #[must_use]
+    pub fn to_record(&self, ballot: Version) -> Record {
+        let ledger = encode(&self.ledger);
+        Record::register(ballot, self.dead_at(), self.current.as_ref(), &ledger)
+    }
+
+    /// Returns the lowest floor at which [`State::absent`] can replace this state.
+    fn dead_at(&self) -> Option<Hlc> {
+        let mut at = self.ledger.horizon;
+        if let Some(record) = &self.current {
+            let next_revision = Hlc::from_micros(revision(record.digest()) + 1);
+            at = at.max(record.dead_at()?).max(next_revision);
+        }
+        let ids = self
+            .ledger
+            .receipts
+            .iter()
+            .map(|receipt| receipt.id.version.hlc);
+        let windows = self
+            .ledger
+            .keyed
+            .iter()
+            .map(|receipt| Hlc::from_micros(receipt.until));
+        Some(ids.chain(windows).fold(at, Hlc::max))
+    }
+
+    /// Returns the value or tombstone.
+    #[must_use]
+    pub fn current(&self) -> Option<&Record> {
+        self.current.as_ref()
+    }
+
+    fn value(&self) -> Option<&Record> {
+        self.current().filter(|record| record.kind() == Kind::Value)
+    }
+
+    /// Returns whether the state holds a value that has expired at `wall`.
+    #[must_use]
+    pub fn has_expired(&self, wall: u64) -> bool {
+        self.value().is_some_and(|value| !value.is_visible(wall))
+    }
+
+    /// Deletes an expired value and drops old outcomes. Every proposal begins with this.
+    pub fn expire(&mut self, context: &RoundContext) {
+        if self.has_expired(context.wall) {
+            self.current = Some(Record::tombstone(self.next_version(context)));
+        }
+        let everywhere_past = context.hlc.micros().saturating_sub(context.skew_max);
+        let ledger = &mut self.ledger;
+        ledger
+            .keyed
+            .retain(|receipt| receipt.until >= everywhere_past);
+        ledger.forget(Hlc::from_micros(
+            everywhere_past.saturating_sub(IDEMPOTENCY_WINDOW),
+        ));
+    }
+
+    /// Applies an update, or returns the outcome that it already had. `None` means that it is too old
+    /// to tell, and changes nothing.
+    pub fn apply(
+        &mut self,
+        id: UpdateId,
+        update: &Update,
+        context: &RoundContext,
+    ) -> Option<Outcome> {
+        let Version { hlc, node } = id.version;
+        let receipts = &mut self.ledger.receipts;
+        if let Some(receipt) = receipts.iter().find(|r| r.id.version == id.version) {
+            return Some(receipt.outcome);
+        }
+        let same_coordinator = |r: &Receipt| r.id.version.node == node;
+        let abandoned = receipts
+            .iter()
+            .any(|r| same_coordinator(r) && r.id.oldest_open > hlc);
+        if abandoned || hlc <= self.ledger.horizon {
+            return None;
+        }
+        receipts.retain(|r| !same_coordinator(r) || r.id.version.hlc >= id.oldest_open);
+
+        let outcome = self.apply_keyed(update, context);
+        let receipts = &mut self.ledger.receipts;
+        receipts.push(Receipt { id, outcome });
+        if receipts.len() > RECEIPTS_MAX {
+            let oldest = receipts.iter().map(|r| r.id.version.hlc).min();
+            self.ledger.forget(oldest.unwrap_or(hlc));
+        }
+        Some(outcome)
+    }
+
+    /// Applies an update unless its idempotency key is known.
+    pub(crate) fn apply_keyed(&mut self, update: &Update, context: &RoundContext) -> Outcome {
+        let Some(key) = update.idempotency_key else {
+            return self.execute(update, context);
+        };
+        let fingerprint = update.fingerprint();
+        match self.ledger.keyed.iter().find(|receipt| receipt.key == key) {
+            Some(receipt) if receipt.fingerprint == fingerprint => receipt.outcome,
+            Some(_) => Outcome::KeyReused,
+            None if self.ledger.keyed.len() >= IDEMPOTENCY_KEYS_MAX => Outcome::TooManyKeys,
+            None => {
+                let outcome = self.execute(update, context);
+                let until = context.hlc.micros() + IDEMPOTENCY_WINDOW;
+                self.ledger.keyed.push(KeyedReceipt {
+                    key,
+                    fingerprint,
+                    until,
+                    outcome,
+                });
+                outcome
+            }
+        }
+    }
+
+    fn execute(&mut self, update: &Update, context: &RoundContext) -> Outcome {
+        let digest = self.value().map(Record::digest);
+        if !update.condition.holds(digest) {
+            return Outcome::ConditionFailed(digest);
+        }
+        let version = self.next_version(context);
+        let expiry = self.expiry_after(update, context);
+        let value = |content_type: &[u8], value: &[u8]| {
+            Record::value(Parts {
+                version,
+                expiry,
+                content_type,
+                value,
+            })
+        };
+        match update.action {
+            Action::Put => Outcome::Written(self.set(value(&update.content_type, &update.value))),
+            Action::Delete => Outcome::Written(self.set(Record::tombstone(version))),
+            Action::Increment(delta) => {
+                let Some(number) = self.value().map_or(Some(0), parse_number) else {
+                    return Outcome::NotANumber;
+                };
+                let Some(sum) = number.checked_add(delta) else {
+                    return Outcome::Overflow;
+                };
+                let content_type = self
+                    .value()
+                    .map_or(&b"text/plain"[..], Record::content_type);
+                let record = value(content_type, sum.to_string().as_bytes());
+                Outcome::Counted(self.set(record), sum)
+            }
+        }
+    }
+
+    fn set(&mut self, record: Record) -> Digest {
+        self.current.insert(record).digest()
+    }
+
+    fn expiry_after(&self, update: &Update, context: &RoundContext) -> Option<u64> {
+        let after = |ms: u64| context.wall.saturating_add(ms.saturating_mul(1_000));
+        match (update.expiry, update.action, self.value()) {
+            (Expiry::After(ms), ..) => Some(after(ms)),
+            (Expiry::At(ms), ..) => (ms > 0).then(|| ms.saturating_mul(1_000)),
+            (Expiry::Default, Action::Increment(_), Some(counter)) => counter.expiry(),
+            (Expiry::Default, ..) => context.default_ttl_ms.map(after),
+        }
+    }
+
+    fn next_version(&self, context: &RoundContext) -> Version {
+        let last = self.current().map_or(0, |record| revision(record.digest()));
+        let next = (last.max(context.revision_floor) + 1).max(context.hlc.micros());
+        Version {
+            hlc: Hlc::from_micros(next),
+            node: NodeId(0),
+        }
+    }
+}
+
+impl Ledger {
+    /// Drops the receipts up to `upto`, and raises the horizon over them.
+    fn forget(&mut self, upto: Hlc) {
+        self.receipts.retain(|receipt| {
+            let hlc = receipt.id.version.hlc;
+            if hlc <= upto {
+                self.horizon = self.horizon.max(hlc);
+            }
+            hlc > upto
+        });
+    }
+}
+
+/// Surrounding whitespace is allowed, since `echo 5` ends with a newline.
+fn parse_number(record: &Record) -> Option<i64> {
+    let bytes = record.value_bytes();
+    std::str::from_utf8(bytes.trim_ascii()).ok()?.parse().ok()
+}

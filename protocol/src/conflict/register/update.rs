@@ -1,0 +1,140 @@
+//! Updates of a register and their outcomes.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use crate::types::hlc::Hlc;
+use crate::types::version::{Digest, Version};
+
+/// A write to a key of a `linearizable` bucket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Update {
+    /// The kind of write.
+    pub action: Action,
+    /// The value of an [`Action::Put`].
+    pub value: Bytes,
+    /// The content type of an [`Action::Put`].
+    pub content_type: Bytes,
+    /// When the new value expires.
+    pub expiry: Expiry,
+    /// The precondition.
+    pub condition: Condition,
+    /// The client's idempotency key, hashed by [`Update::hash_key`].
+    pub idempotency_key: Option<u64>,
+}
+
+/// The kind of an [`Update`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub enum Action {
+    /// Stores a value.
+    Put,
+    /// Deletes the key.
+    Delete,
+    /// Adds to a signed 64-bit decimal value; an absent key counts as 0.
+    Increment(i64),
+}
+
+/// When a written value expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub enum Expiry {
+    /// After the bucket's TTL. An increment of an existing key keeps its expiry.
+    Default,
+    /// After this many milliseconds.
+    After(u64),
+    /// At this time, in milliseconds since 1970; 0 for never.
+    At(u64),
+}
+
+/// A precondition with the meaning of RFC 9110, section 13.1. The default always holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct Condition {
+    /// The key must have one of these values.
+    pub if_match: Option<Tags>,
+    /// The key must have none of these values.
+    pub if_none_match: Option<Tags>,
+}
+
+/// A set of values, named by their entity tags.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub enum Tags {
+    /// Every value.
+    Any,
+    /// The values with these digests.
+    OneOf(Vec<Digest>),
+}
+
+/// The identity that a coordinator gives an update before forwarding it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct UpdateId {
+    /// The coordinator and a timestamp that it minted.
+    pub version: Version,
+    /// The coordinator waits for no earlier update of this key, so their outcomes can be dropped.
+    pub oldest_open: Hlc,
+}
+
+/// The result of an update. Anything but the first two means that the value did not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub enum Outcome {
+    /// The value or tombstone with this digest was written.
+    Written(Digest),
+    /// The counter has this digest and number now.
+    Counted(Digest, i64),
+    /// The condition did not hold for the value with this digest, or for an absent key.
+    ConditionFailed(Option<Digest>),
+    /// The value is not a signed 64-bit decimal number.
+    NotANumber,
+    /// The sum does not fit in 64 bits.
+    Overflow,
+    /// The idempotency key was used for a different request.
+    KeyReused,
+    /// The register cannot record another idempotency key yet.
+    TooManyKeys,
+}
+
+impl Update {
+    /// Returns an unconditional update with an empty value.
+    #[must_use]
+    pub fn new(action: Action) -> Self {
+        Self {
+            action,
+            value: Bytes::new(),
+            content_type: Bytes::new(),
+            expiry: Expiry::Default,
+            condition: Condition::default(),
+            idempotency_key: None,
+        }
+    }
+
+    /// Hashes an idempotency key.
+    #[must_use]
+    pub fn hash_key(key: &[u8]) -> u64 {
+        xxh3_64(key)
+    }
+
+    /// Hashes the request, to detect an idempotency key that is reused for another one.
+    pub(super) fn fingerprint(&self) -> u32 {
+        let head = (
+            self.action,
+            self.expiry,
+            &self.condition,
+            &self.content_type[..],
+        );
+        let mut hasher = Xxh3::new();
+        hasher.update(&super::state::encode(&head));
+        hasher.update(&self.value);
+        hasher.digest() as u32
+    }
+}
+
+impl Condition {
+    /// Returns whether the condition holds for the value with this digest, or for an absent key.
+    #[must_use]
+    pub fn holds(&self, current: Option<Digest>) -> bool {
+        let matches = |tags: &Tags| match tags {
+            Tags::Any => current.is_some(),
+            Tags::OneOf(digests) => current.is_some_and(|digest| digests.contains(&digest)),
+        };
+        self.if_match.as_ref().is_none_or(matches)
+            && !self.if_none_match.as_ref().is_some_and(matches)
+    }
+}

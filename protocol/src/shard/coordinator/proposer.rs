@@ -1,0 +1,148 @@
+//! The Paxos proposer of consensus registers: queues each key's requests and decides them in batches.
+//!
+//! Any node may propose for any key. Coordinators prefer the same owner only to avoid conflicts, and so
+//! that it can reuse its last ballot and skip the prepare phase. Nothing here survives a ring version.
+
+use std::collections::BTreeMap;
+
+use torc_ring::{ConflictMode, NodeId};
+
+use self::cache::BallotCache;
+use self::proposal::{Proposal, Waiter};
+use crate::mutant::Mutant;
+use crate::shard::coordinator::OpCx;
+use crate::shard::settings::ShardSettings;
+use crate::wire::message::{OpId, RecordKey, Refusal, Reply, ReplyKind, Request, RequestKind};
+use crate::wire::register::{ProposerRequest, RegisterReply};
+
+mod cache;
+mod mutants;
+mod proposal;
+
+/// Maximum size of all waiting requests, in bytes.
+const QUEUED_BYTES_MAX: usize = 128 << 20;
+
+/// The proposer of all registers in a shard.
+#[derive(Debug)]
+pub(crate) struct Proposer {
+    /// By the operation id of their current phase.
+    proposals: BTreeMap<OpId, Box<Proposal>>,
+    by_key: BTreeMap<RecordKey, OpId>,
+    queued_bytes: usize,
+    cache: BallotCache,
+}
+
+impl Proposer {
+    pub(crate) fn new(settings: &ShardSettings) -> Self {
+        Self {
+            proposals: BTreeMap::new(),
+            by_key: BTreeMap::new(),
+            queued_bytes: 0,
+            cache: BallotCache::new(settings.count),
+        }
+    }
+
+    /// Takes a request that a coordinator has forwarded.
+    pub(crate) fn on_request(&mut self, cx: &mut OpCx<'_>, node: NodeId, request: Request) {
+        let Request {
+            op,
+            ring,
+            remaining_us,
+            trace,
+            kind: RequestKind::Proposer { key, request },
+        } = request
+        else {
+            return;
+        };
+        let bucket = cx
+            .topo
+            .view
+            .as_ref()
+            .and_then(|view| view.bucket(key.bucket));
+        let is_known = bucket.is_some_and(|bucket| bucket.conflict == ConflictMode::Linearizable);
+        let current = self.by_key.get(&key).copied();
+        let in_progress = current
+            .and_then(|id| self.proposals.get(&id))
+            .is_some_and(|proposal| proposal.serves(node, op));
+        let reply = if ring != cx.topo.ring_version() || !cx.topo.serving || !is_known {
+            ReplyKind::Refused(outdated(cx))
+        } else if in_progress || request == ProposerRequest::Probe {
+            ReplyKind::Register(RegisterReply::InProgress(in_progress))
+        } else if !cx.topo.clock_fit {
+            ReplyKind::Refused(Refusal::ClockDrift)
+        } else if self.queued_bytes >= QUEUED_BYTES_MAX {
+            ReplyKind::Refused(Refusal::Overloaded)
+        } else {
+            let waiter = Waiter::new(node, op, cx.now.mono.plus(remaining_us.into()), request);
+            let running = current.and_then(|id| self.take(id));
+            let mut proposal = running.unwrap_or_else(|| {
+                Box::new(Proposal::new(cx, &key, trace.0, self.cache.take(&key)))
+            });
+            proposal.enqueue(cx, waiter);
+            return self.put_back(proposal);
+        };
+        cx.fx.answer(node, op, ring, reply);
+    }
+
+    /// Returns whether replies to this operation belong here.
+    pub(crate) fn awaits(&self, op: OpId) -> bool {
+        self.proposals.contains_key(&op)
+    }
+
+    pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {
+        if let Some(mut proposal) = self.take(reply.op) {
+            proposal.on_reply(cx, from, reply);
+            self.put_back(proposal);
+        }
+    }
+
+    pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>, op: OpId) {
+        if let Some(mut proposal) = self.take(op) {
+            proposal.on_timer(cx);
+            self.put_back(proposal);
+        }
+    }
+
+    /// Drops all work and ballots. Coordinators forward their requests again under the new ring version.
+    pub(crate) fn on_new_ring(&mut self, cx: &mut OpCx<'_>) {
+        let refusal = ReplyKind::Refused(outdated(cx));
+        for mut proposal in std::mem::take(&mut self.proposals).into_values() {
+            proposal.abort(cx, &refusal);
+        }
+        self.by_key.clear();
+        self.queued_bytes = 0;
+        if !cx.topo.has(Mutant::BallotSurvivesConfig) {
+            self.cache.clear();
+        }
+    }
+
+    fn take(&mut self, op: OpId) -> Option<Box<Proposal>> {
+        let proposal = self.proposals.remove(&op)?;
+        self.queued_bytes -= proposal.queued_bytes();
+        Some(proposal)
+    }
+
+    fn put_back(&mut self, mut proposal: Box<Proposal>) {
+        let key = proposal.key().clone();
+        if let Some(op) = proposal.current_op() {
+            self.queued_bytes += proposal.queued_bytes();
+            self.by_key.insert(key, op);
+            self.proposals.insert(op, proposal);
+        } else {
+            self.by_key.remove(&key);
+            if let Some(chosen) = proposal.take_chosen() {
+                self.cache.insert(&key, chosen);
+            }
+        }
+    }
+}
+
+fn outdated(cx: &OpCx<'_>) -> Refusal {
+    let config = cx
+        .topo
+        .view
+        .as_ref()
+        .map(|view| view.config.version)
+        .unwrap_or_default();
+    Refusal::RingVersion { config }
+}

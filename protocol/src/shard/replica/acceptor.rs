@@ -1,0 +1,329 @@
+//! The Paxos acceptor of consensus registers.
+//!
+//! Invariant: the requests for one key are served in batches, one at a time: load the register and the
+//! promise, decide, fsync, reply. No reply therefore rests on a vote that is not durable.
+
+use std::collections::BTreeMap;
+
+use torc_ring::{NodeId, RingVersion};
+
+use super::{From, accept_at, admit_write, refusal_of, refuse, stale};
+use crate::conflict::register;
+use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
+use crate::mutant::Mutant;
+use crate::shard::effects::Owner;
+use crate::shard::local::{LocalCx, trees};
+use crate::types::hlc::Hlc;
+use crate::types::record::{Kind, Record};
+use crate::types::version::{Digest, Version};
+use crate::wire::message::{RecordKey, Refusal, ReplyKind, WritePurpose};
+use crate::wire::register::{AcceptorRequest, RegisterReply, promise_key};
+
+/// Maximum size of all queued requests in bytes, and what each counts besides its payload.
+const QUEUED_BYTES_MAX: usize = 128 << 20;
+const REQUEST_BYTES: usize = 4 << 10;
+
+/// The acceptor of all registers in a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Acceptor {
+    /// The next batch of each key that has a load or a commit in flight.
+    queues: BTreeMap<RecordKey, Vec<(From, AcceptorRequest)>>,
+    queued_bytes: usize,
+    loads: BTreeMap<ReadId, Load>,
+    commits: BTreeMap<CommitId, Batch>,
+}
+
+#[derive(Debug)]
+struct Load {
+    key: RecordKey,
+    ring: RingVersion,
+    floor: Hlc,
+    /// The register is read first, then the promise.
+    reads_promise: bool,
+    register: Option<Record>,
+}
+
+/// A key's state while a batch is decided and committed.
+#[derive(Debug)]
+struct Batch {
+    key: RecordKey,
+    ring: RingVersion,
+    register: Option<Record>,
+    /// The highest ballot that was promised or accepted.
+    promised: Option<Version>,
+    new_register: bool,
+    new_promise: Option<Record>,
+    /// The floor at which the state was read.
+    floor: Hlc,
+    /// Replies that wait for the commit.
+    replies: Vec<(From, &'static str, RegisterReply)>,
+}
+
+pub(super) fn name_of(request: &AcceptorRequest) -> &'static str {
+    match request {
+        AcceptorRequest::Read { with_value: true } => "read",
+        AcceptorRequest::Read { .. } | AcceptorRequest::Confirm(_) => "digest",
+        AcceptorRequest::Prepare { .. } => "promise",
+        AcceptorRequest::Accept { .. } => "accept",
+    }
+}
+
+impl Acceptor {
+    pub(super) fn on_request(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: From,
+        key: RecordKey,
+        request: AcceptorRequest,
+    ) {
+        if self.queued_bytes >= QUEUED_BYTES_MAX {
+            return refuse(cx, &from, name_of(&request), Refusal::Overloaded);
+        }
+        self.queued_bytes += REQUEST_BYTES + request.weight();
+        if let Some(queue) = self.queues.get_mut(&key) {
+            queue.push((from, request));
+        } else {
+            self.queues.insert(key.clone(), vec![(from, request)]);
+            self.load(cx, key);
+        }
+    }
+
+    fn load(&mut self, cx: &mut LocalCx<'_>, key: RecordKey) {
+        let id = cx.fx.read(Owner::Acceptor, Query::Record(key.clone()));
+        let (ring, floor) = (
+            cx.topo.ring_version(),
+            cx.floors.floor(cx.topo.tree_of(&key)),
+        );
+        self.loads.insert(
+            id,
+            Load {
+                key,
+                ring,
+                floor,
+                reads_promise: false,
+                register: None,
+            },
+        );
+    }
+
+    pub(crate) fn on_read(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        id: ReadId,
+        result: Result<Found, StoreError>,
+    ) {
+        let Some(mut load) = self.loads.remove(&id) else {
+            return;
+        };
+        let tree = cx.topo.tree_of(&load.key);
+        if load.ring != cx.topo.ring_version() || load.floor != cx.floors.floor(tree) {
+            return self.load(cx, load.key);
+        }
+        let Ok(Found::Record(found)) = result else {
+            for (from, request) in self.take_queue(&load.key) {
+                refuse(cx, &from, name_of(&request), Refusal::Storage);
+            }
+            return;
+        };
+        let found = cx.alive(tree, found);
+        if load.reads_promise {
+            self.serve(cx, load, found.as_ref().map(Record::version));
+        } else {
+            (load.reads_promise, load.register) = (true, found);
+            let id = cx
+                .fx
+                .read(Owner::Acceptor, Query::Record(promise_key(&load.key)));
+            self.loads.insert(id, load);
+        }
+    }
+
+    fn take_queue(&mut self, key: &RecordKey) -> Vec<(From, AcceptorRequest)> {
+        let queue = self.queues.remove(key).unwrap_or_default();
+        self.queued_bytes -= queue
+            .iter()
+            .map(|(_, request)| REQUEST_BYTES + request.weight())
+            .sum::<usize>();
+        queue
+    }
+
+    fn serve(&mut self, cx: &mut LocalCx<'_>, load: Load, promise: Option<Version>) {
+        let Load {
+            key,
+            ring,
+            floor,
+            register,
+            ..
+        } = load;
+        let tree = cx.topo.tree_of(&key);
+        let mut queue = self.take_queue(&key);
+        // Reads go first, so that they see only what is durable.
+        queue.sort_by_key(|(_, request)| !matches!(request, AcceptorRequest::Read { .. }));
+        let before = register.as_ref().and_then(Record::client_digest);
+        let promised = promise.max(register.as_ref().map(Record::version));
+        let mut batch = Batch {
+            key,
+            ring,
+            register,
+            promised,
+            new_register: false,
+            new_promise: None,
+            floor,
+            replies: Vec::new(),
+        };
+        for (from, request) in queue {
+            let name = name_of(&request);
+            let writes = matches!(
+                request,
+                AcceptorRequest::Prepare { .. } | AcceptorRequest::Accept { .. }
+            );
+            let decided = if from.ring == ring {
+                batch.decide(cx, request)
+            } else {
+                Err(stale(cx))
+            };
+            match decided {
+                Ok(reply) if writes && (batch.new_register || batch.new_promise.is_some()) => {
+                    batch.replies.push((from, name, reply))
+                }
+                Ok(reply) => accept_at(cx, &from, tree, name, ReplyKind::Register(reply)),
+                Err(refusal) => refuse(cx, &from, name, refusal),
+            }
+        }
+        if batch.replies.is_empty() {
+            return;
+        }
+        let mut writes = Vec::new();
+        for (key, record) in batch.records() {
+            cx.floors.touch(tree, &key, record);
+            writes.push(Write::merge(key, record.clone()));
+        }
+        let id = if batch.client_digest() == before {
+            cx.commit_without_feed(Owner::Acceptor, writes, Sync::Fsync)
+        } else {
+            cx.commit(Owner::Acceptor, writes, Sync::Fsync)
+        };
+        self.queues.insert(batch.key.clone(), Vec::new());
+        self.commits.insert(id, batch);
+    }
+
+    /// Sends the replies of a batch. Returns the key and digest of a newly accepted value, for watches.
+    pub(crate) fn on_committed(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        id: CommitId,
+        result: Result<(), StoreError>,
+    ) -> Option<(RecordKey, Option<Digest>)> {
+        let mut batch = self.commits.remove(&id)?;
+        for (key, record) in batch.records() {
+            trees::wrote(cx, &key);
+            if result == Err(StoreError::Full) {
+                cx.note_full(cx.topo.tree_of(&key), record.version().hlc);
+            }
+        }
+        for (from, name, reply) in batch.replies.drain(..) {
+            match result {
+                Ok(()) => super::did(cx, &from, batch.floor, name, ReplyKind::Register(reply)),
+                Err(error) => refuse(cx, &from, name, refusal_of(error)),
+            }
+        }
+        if self.queues.get(&batch.key).is_some_and(Vec::is_empty) {
+            self.queues.remove(&batch.key);
+        } else {
+            self.load(cx, batch.key.clone());
+        }
+        let digest = batch.client_digest();
+        (result.is_ok() && batch.new_register).then_some((batch.key, digest))
+    }
+
+    pub(super) fn has_commits_below(&self, ring: RingVersion) -> bool {
+        self.commits.values().any(|batch| batch.ring < ring)
+    }
+
+    pub(super) fn has_writes(&self) -> bool {
+        !self.commits.is_empty()
+    }
+}
+
+impl Batch {
+    fn client_digest(&self) -> Option<Digest> {
+        self.register.as_ref().and_then(Record::client_digest)
+    }
+
+    /// Returns the records to be written.
+    fn records(&self) -> impl Iterator<Item = (RecordKey, &Record)> {
+        let register = self
+            .register
+            .iter()
+            .filter(|_| self.new_register)
+            .map(|record| (self.key.clone(), record));
+        register.chain(
+            self.new_promise
+                .iter()
+                .map(|record| (promise_key(&self.key), record)),
+        )
+    }
+
+    fn decide(
+        &mut self,
+        cx: &LocalCx<'_>,
+        request: AcceptorRequest,
+    ) -> Result<RegisterReply, Refusal> {
+        let tree = cx.topo.tree_of(&self.key);
+        // Closing a partition promises all ballots up to the close, so their records can be collected.
+        let closed = Version {
+            hlc: cx.floors.mark(tree).close,
+            node: NodeId(u64::MAX),
+        };
+        let highest = self
+            .promised
+            .map_or(closed, |promised| promised.max(closed));
+        // A ballot may be ahead of every clock, so it is the proposer's time that must be admissible.
+        let admit = |hlc| {
+            admit_write(
+                cx,
+                tree,
+                &Record::tombstone(Version { hlc, ..closed }),
+                WritePurpose::Client,
+                Hlc(0),
+            )
+        };
+        Ok(match request {
+            AcceptorRequest::Read { with_value } => {
+                let ballot = self.register.as_ref().map(Record::version);
+                if self.promised > ballot && !cx.topo.has(Mutant::RepairedStateVotes) {
+                    return Ok(RegisterReply::Rejected(highest));
+                }
+                let value = self
+                    .register
+                    .as_ref()
+                    .filter(|_| with_value)
+                    .and_then(Record::client_view);
+                RegisterReply::Vote {
+                    ballot,
+                    with_value,
+                    value,
+                }
+            }
+            AcceptorRequest::Confirm(ballot) if ballot >= highest => RegisterReply::Accepted,
+            AcceptorRequest::Prepare {
+                ballot,
+                for_deletion,
+                clock,
+            } if ballot > highest => {
+                admit(clock)?;
+                self.promised = Some(ballot);
+                self.new_promise = Some(register::promise(ballot, for_deletion));
+                RegisterReply::Promised(self.register.clone())
+            }
+            AcceptorRequest::Accept { record, clock }
+                if record.version() >= highest && record.kind() == Kind::Register =>
+            {
+                admit(clock)?;
+                self.promised = Some(record.version());
+                (self.register, self.new_register, self.new_promise) = (Some(record), true, None);
+                RegisterReply::Accepted
+            }
+            _ => RegisterReply::Rejected(highest),
+        })
+    }
+}

@@ -1,0 +1,225 @@
+//! Consensus registers: round trips, failover, copied states, expiry and collection.
+
+use bytes::Bytes;
+use torc_protocol::client::{ClientError, ClientOp, ClientReply};
+use torc_protocol::register::{Action, Expiry, Outcome, Tags, Update, revision};
+use torc_protocol::shard_io::{Event, View};
+use torc_protocol::time::{MS, SECOND};
+use torc_ring::{ClusterVersion, ConflictMode, NodeId, PartitionId};
+
+use crate::nodes::{Cluster, delete, get, put, stored};
+
+/// Returns a cluster with one partition, and its owners in order of preference.
+fn cluster() -> (Cluster, [NodeId; 3]) {
+    let mut cluster = Cluster::build(3, 0, |_, settings| {
+        settings.floor_interval = 4 * SECOND;
+        settings.floor_margin = 5 * SECOND;
+    });
+    let mut config = cluster
+        .view(NodeId(1))
+        .config
+        .finalized(ClusterVersion::LATEST);
+    config.buckets[0].conflict = ConflictMode::Linearizable;
+    let view = View::new(config);
+    for node in cluster.ids() {
+        cluster.apply_view(node, &view);
+    }
+    cluster.settle();
+    (
+        cluster,
+        view.ring
+            .owners(3, PartitionId(0))
+            .try_into()
+            .expect("three owners"),
+    )
+}
+
+fn update(key: &'static str, action: Action, edit: fn(&mut Update)) -> ClientOp {
+    let mut update = Box::new(Update::new(action));
+    edit(&mut update);
+    ClientOp::Update {
+        key: key.into(),
+        update,
+    }
+}
+
+fn incr() -> ClientOp {
+    update("k", Action::Increment(1), |_| {})
+}
+
+fn run(cluster: &mut Cluster, node: NodeId, op: ClientOp) -> Option<ClientReply> {
+    let request = cluster.client(node, op);
+    cluster.advance(250 * MS);
+    cluster.reply(request)
+}
+
+fn read(cluster: &mut Cluster, node: NodeId) -> Option<Bytes> {
+    let request = cluster.client(node, get(b"k"));
+    cluster.advance(SECOND);
+    cluster.found(request)
+}
+
+fn steps(cluster: &Cluster, node: NodeId, step: &'static str) -> usize {
+    cluster
+        .events(node)
+        .iter()
+        .filter(|event| **event == Event::Consensus { step })
+        .count()
+}
+
+#[test]
+fn a_read_of_an_agreed_register_takes_one_round_trip_and_writes_nothing() {
+    let (mut cluster, owners) = cluster();
+    cluster.write(owners[0], b"k", b"v");
+    owners.into_iter().for_each(|node| cluster.raise_ring(node));
+    cluster.settle();
+    cluster.hold_commits(&owners);
+    for (key, value) in [(b"k", Some("v".into())), (b"x", None)] {
+        let before = cluster.sent;
+        let request = cluster.client(owners[2], get(key));
+        cluster.settle();
+        assert_eq!((cluster.found(request), cluster.sent - before), (value, 2));
+    }
+    assert_eq!(owners.map(|node| cluster.waiting_commits(node)), [0; 3]);
+}
+
+#[test]
+fn waiting_updates_share_a_round_and_later_rounds_skip_the_prepare_phase() {
+    let (mut cluster, owners) = cluster();
+    run(&mut cluster, owners[1], incr());
+    for at in 0..30 {
+        cluster.client(owners[at % 3], incr());
+    }
+    cluster.settle();
+    assert_eq!(read(&mut cluster, owners[2]), Some("31".into()));
+    assert_eq!(
+        owners.map(|node| steps(&cluster, node, "prepare")),
+        [1, 0, 0]
+    );
+    assert_eq!(
+        owners.map(|node| steps(&cluster, node, "accept")),
+        [3, 0, 0]
+    );
+}
+
+#[test]
+fn a_rival_finishes_a_half_accepted_update_and_reports_its_success() {
+    let (mut cluster, [first, second, third]) = cluster();
+    run(&mut cluster, first, delete(b"k"));
+    cluster.cut(first, second);
+    cluster.hold_commits(&[first]);
+    let create = update("k", Action::Increment(1), |update| {
+        update.condition.if_none_match = Some(Tags::Any)
+    });
+    let request = cluster.client(third, create);
+    cluster.settle();
+    assert_eq!(cluster.reply(request), None);
+    assert_ne!(cluster.stored(third, b"k"), cluster.stored(second, b"k"));
+
+    cluster.isolate(first);
+    cluster.advance(150 * MS);
+    assert!(matches!(
+        cluster.reply(request),
+        Some(ClientReply::Updated(Outcome::Counted(_, 1)))
+    ));
+    assert_eq!(read(&mut cluster, second), Some("1".into()));
+}
+
+#[test]
+fn a_state_that_repair_copied_past_a_promise_is_not_read_as_chosen() {
+    let (mut cluster, [first, second, third]) = cluster();
+    cluster.write(first, b"k", b"old");
+    cluster.isolate(first);
+    cluster.client(first, put(b"k", b"lower"));
+    cluster.advance(3 * SECOND);
+
+    // The second owner promises a higher ballot, and only the third accepts it.
+    run(&mut cluster, third, put(b"other", b""));
+    cluster.believe_dead(third, &[first]);
+    cluster.hold_commits(&[second]);
+    cluster.client(third, put(b"k", b"higher"));
+    cluster.settle();
+    while cluster.stored(third, b"k") == cluster.stored(second, b"k") {
+        cluster.commit(second, Ok(())).expect("the promise");
+        cluster.settle();
+    }
+    cluster.isolate(third);
+    cluster.restart(second);
+    cluster.advance(3 * SECOND);
+    let lower = cluster.stored(first, b"k").expect("accepted by one");
+    cluster.plant_behind_the_back(second, b"k", lower);
+
+    cluster.heal();
+    cluster.isolate(third);
+    assert_eq!(read(&mut cluster, second), Some("lower".into()));
+    cluster.heal();
+    cluster.isolate(first);
+    assert_eq!(read(&mut cluster, third), Some("lower".into()));
+}
+
+#[test]
+fn an_expired_value_stays_gone_when_the_clocks_go_back() {
+    let (mut cluster, [first, second, third]) = cluster();
+    run(
+        &mut cluster,
+        first,
+        update("k", Action::Increment(1), |update| {
+            update.expiry = Expiry::After(1_000)
+        }),
+    );
+    assert_eq!(read(&mut cluster, second), Some("1".into()));
+    assert_eq!(read(&mut cluster, second), None);
+    cluster.now.wall.0 -= 5 * SECOND;
+    assert_eq!(read(&mut cluster, third), None);
+}
+
+#[test]
+fn a_write_refused_by_full_disks_leaves_the_key_readable() {
+    let (mut cluster, owners) = cluster();
+    cluster.write(owners[0], b"k", b"v");
+    owners
+        .into_iter()
+        .for_each(|node| cluster.fill_disk(node, true));
+    let refused = run(&mut cluster, owners[1], put(b"k", b"w"));
+    assert!(matches!(
+        refused,
+        Some(ClientReply::Failed(ClientError::DiskFull { .. }))
+    ));
+    assert_eq!(read(&mut cluster, owners[2]), Some("v".into()));
+}
+
+#[test]
+fn deleted_registers_and_stray_promises_leave_the_disk_and_revisions_keep_rising() {
+    let (mut cluster, owners @ [first, second, _]) = cluster();
+    cluster.write(first, b"k", b"v");
+    let deleted = stored(run(&mut cluster, second, delete(b"k"))).expect("deleted");
+    run(
+        &mut cluster,
+        second,
+        update("expires", Action::Put, |update| {
+            update.expiry = Expiry::After(1)
+        }),
+    );
+    let failed = run(
+        &mut cluster,
+        second,
+        update("absent", Action::Put, |update| {
+            update.condition.if_match = Some(Tags::Any)
+        }),
+    );
+    assert_eq!(
+        failed,
+        Some(ClientReply::Updated(Outcome::ConditionFailed(None)))
+    );
+    cluster.isolate(first);
+    cluster.client(first, put(b"only promised", b"v"));
+    cluster.advance(3 * SECOND);
+    assert_eq!(owners.map(|node| cluster.records(node).len()), [7, 6, 6]);
+
+    cluster.heal();
+    cluster.repair();
+    cluster.advance(60 * SECOND);
+    assert_eq!(owners.map(|node| cluster.records(node).len()), [0; 3]);
+    let recreated = stored(run(&mut cluster, second, put(b"k", b"w"))).expect("written");
+    assert!(revision(recreated) > revision(deleted).max(cluster.mark(first).floor.micros()));
+}

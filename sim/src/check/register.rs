@@ -1,0 +1,384 @@
+//! I4: the history of a register is linearizable, and each update takes effect at most once.
+//!
+//! Revisions name the order of a key's states, so no search is needed. Each response claims something
+//! about that order, and the claims must agree with each other and with real time. A state that no
+//! client saw may lie anywhere, if a request with an unknown outcome can explain it.
+
+use std::collections::BTreeMap;
+
+use torc_protocol::register::{Action, Outcome, Tags, Update, revision};
+use torc_protocol::version::Digest;
+
+use super::{Invariant, Violation};
+
+/// Each put writes its index in the history, plus one, times this. Increments add 1.
+pub const STRIDE: i64 = 1_000_000;
+
+/// One request, with all its retries under one idempotency key.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// When it was first sent, on a clock that ticks with every call and response.
+    pub begun: u64,
+    /// When its response arrived; `u64::MAX` without one.
+    pub ended: u64,
+    /// `None` for a read.
+    pub update: Option<Update>,
+    /// What the client learned.
+    pub response: Response,
+}
+
+/// What a client learned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// Nothing.
+    Unknown,
+    /// The request certainly had no effect.
+    Refused,
+    /// A read found this number.
+    Value(Digest, i64),
+    /// A read found no value.
+    Absent,
+    /// An update had this outcome.
+    Outcome(Outcome),
+}
+
+/// Everything that clients did with one key.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    /// In the order in which they began.
+    pub calls: Vec<Call>,
+    /// The revisions of values with a TTL, and when the fastest clock first allowed each to expire.
+    pub expired: BTreeMap<u64, u64>,
+}
+
+/// A state that some client saw.
+#[derive(Clone, Copy, Debug)]
+struct Seen {
+    digest: Digest,
+    deleted: bool,
+    number: Option<i64>,
+    /// The earliest end and the latest beginning of the calls that saw it.
+    first_end: u64,
+    last_begin: u64,
+}
+
+type States = BTreeMap<u64, Seen>;
+
+fn ensure(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(what()) }
+}
+
+/// Returns the number that the put at this index writes.
+#[must_use]
+pub fn number_of_put(index: usize) -> i64 {
+    i64::try_from(index + 1).expect("a short history") * STRIDE
+}
+
+impl Call {
+    fn action(&self) -> Option<Action> {
+        self.update.as_ref().map(|update| update.action)
+    }
+
+    fn written(&self) -> Option<Digest> {
+        match self.response {
+            Response::Outcome(Outcome::Written(digest) | Outcome::Counted(digest, _)) => {
+                Some(digest)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the value or tombstone that the response names.
+    #[must_use]
+    pub fn seen(&self) -> Option<Digest> {
+        match self.response {
+            Response::Value(digest, _) => Some(digest),
+            Response::Outcome(Outcome::ConditionFailed(digest)) => digest,
+            _ => self.written(),
+        }
+    }
+}
+
+impl History {
+    /// Checks the whole history.
+    ///
+    /// # Errors
+    /// Describes the first contradiction.
+    pub fn check(&self, key: u64) -> Result<(), Violation> {
+        let checked = self.states().and_then(|states| {
+            check_real_time(&states)?;
+            self.calls
+                .iter()
+                .try_for_each(|call| self.check_call(call, &states))?;
+            self.check_numbers(&states)
+        });
+        checked.map_err(|what| Violation::new(Invariant::Order, format!("register {key}: {what}")))
+    }
+
+    fn states(&self) -> Result<States, String> {
+        let mut states = States::new();
+        let mut writers = BTreeMap::new();
+        for (index, call) in self.calls.iter().enumerate() {
+            let Some(digest) = call.seen() else { continue };
+            let at = revision(digest);
+            let seen = states.entry(at).or_insert(Seen {
+                digest,
+                deleted: false,
+                number: None,
+                first_end: u64::MAX,
+                last_begin: 0,
+            });
+            seen.first_end = seen.first_end.min(call.ended);
+            seen.last_begin = seen.last_begin.max(call.begun);
+            let number = match (call.response, call.action()) {
+                (
+                    Response::Value(_, number) | Response::Outcome(Outcome::Counted(_, number)),
+                    _,
+                ) => Some(number),
+                (Response::Outcome(Outcome::Written(_)), Some(Action::Put)) => {
+                    Some(number_of_put(index))
+                }
+                _ => seen.number,
+            };
+            let agrees = seen.digest == digest && (seen.number.is_none() || seen.number == number);
+            ensure(agrees, || format!("revision {at} has two values"))?;
+            seen.number = number;
+            if call.written().is_some() {
+                seen.deleted = call.action() == Some(Action::Delete);
+                ensure(writers.insert(at, index).is_none(), || {
+                    format!("two updates wrote revision {at}")
+                })?;
+                ensure(call.begun < seen.first_end, || {
+                    format!("revision {at} was seen before it was written")
+                })?;
+            }
+        }
+        Ok(states)
+    }
+
+    fn check_call(&self, call: &Call, states: &States) -> Result<(), String> {
+        let condition = call
+            .update
+            .as_ref()
+            .map(|update| update.condition.clone())
+            .unwrap_or_default();
+        if let Response::Outcome(Outcome::ConditionFailed(current)) = call.response {
+            ensure(!condition.holds(current), || {
+                format!("the condition of {call:?} held")
+            })?;
+        }
+        if let Some(digest) = call.written() {
+            return self.check_predecessor(call, revision(digest), states);
+        }
+        if !matches!(
+            call.response,
+            Response::Absent | Response::Outcome(Outcome::ConditionFailed(None))
+        ) {
+            return Ok(());
+        }
+        // The gap lies after all that was seen earlier, and before every value that was seen later.
+        let Some((&after, _)) = states.iter().rfind(|(_, seen)| seen.first_end < call.begun) else {
+            return Ok(());
+        };
+        let later = states
+            .range(after..)
+            .find(|(_, seen)| !seen.deleted && seen.last_begin > call.ended);
+        let before = later.map_or(u64::MAX, |(&at, _)| at);
+        ensure(
+            self.may_be_absent(after..before, call.ended, states),
+            || format!("{call:?} found no value between revisions {after} and {before}"),
+        )
+    }
+
+    /// Checks that the state before revision `at` satisfied the condition of the call that wrote it.
+    fn check_predecessor(&self, call: &Call, at: u64, states: &States) -> Result<(), String> {
+        let Some(update) = &call.update else {
+            return Ok(());
+        };
+        let previous = states.range(..at).next_back();
+        let holds =
+            match (&update.condition.if_match, &update.condition.if_none_match) {
+                (Some(Tags::OneOf(digests)), _) => previous
+                    .is_some_and(|(_, seen)| !seen.deleted && digests.contains(&seen.digest)),
+                (_, Some(Tags::Any)) => previous
+                    .is_none_or(|(&after, _)| self.may_be_absent(after..at, call.ended, states)),
+                _ => true,
+            };
+        ensure(holds, || format!("{call:?} took effect after {previous:?}"))
+    }
+
+    /// Returns whether a deletion or an expiry within `revisions` may have happened by the time `by`.
+    fn may_be_absent(&self, revisions: std::ops::Range<u64>, by: u64, states: &States) -> bool {
+        !revisions.is_empty()
+            && (states
+                .range(revisions.clone())
+                .any(|(_, seen)| seen.deleted)
+                || self.expired.range(revisions).any(|(_, &since)| since <= by)
+                || self.unknown(Action::Delete, by) > 0)
+    }
+
+    fn unknown(&self, action: Action, by: u64) -> i64 {
+        let begun = self.calls.iter().take_while(|call| call.begun < by);
+        begun
+            .map(|call| {
+                i64::from(call.response == Response::Unknown && call.action() == Some(action))
+            })
+            .sum()
+    }
+
+    /// Checks that every number follows from the one before, and that none needs more increments than
+    /// were acknowledged or have an unknown outcome.
+    fn check_numbers(&self, states: &States) -> Result<(), String> {
+        let writers: BTreeMap<u64, &Call> = self
+            .calls
+            .iter()
+            .filter_map(|call| Some((revision(call.written()?), call)))
+            .collect();
+        let mut puts_seen = vec![false; self.calls.len()];
+        let (mut last_at, mut last, mut unexplained) = (0, 0, 0);
+        for (&at, seen) in states {
+            let Some(number) = seen.number else { continue };
+            let start = number - number % STRIDE;
+            let continues = start == last - last % STRIDE && number > last;
+            let writer = writers.get(&at).and_then(|call| call.action());
+            if let Ok(index) = usize::try_from(number / STRIDE - 1)
+                && !continues
+            {
+                let put = self
+                    .calls
+                    .get(index)
+                    .filter(|call| call.action() == Some(Action::Put));
+                let put = put.ok_or_else(|| format!("nobody wrote {number}"))?;
+                let effective =
+                    put.response == Response::Unknown || put.written() == Some(seen.digest);
+                let repeated = std::mem::replace(&mut puts_seen[index], true);
+                ensure(effective && !repeated, || {
+                    format!("{number} follows {last} at revision {at}, from {put:?}")
+                })?;
+                if number == start {
+                    self.check_predecessor(put, at, states)?;
+                }
+            } else if !continues {
+                ensure(
+                    self.may_be_absent(last_at..at, seen.first_end, states),
+                    || format!("the counter falls from {last} to {number} at revision {at}"),
+                )?;
+            }
+            let added = number - if continues { last } else { start };
+            unexplained += added - i64::from(writer == Some(Action::Increment(1)));
+            let unknown = self.unknown(Action::Increment(1), seen.first_end);
+            ensure(unexplained <= unknown, || {
+                format!(
+                    "{number} at revision {at} needs {unexplained} unacknowledged increments, and {unknown} are in doubt"
+                )
+            })?;
+            (last_at, last) = (at, number);
+        }
+        Ok(())
+    }
+}
+
+/// Checks that no call saw an older state than one that had ended before it began.
+fn check_real_time(states: &States) -> Result<(), String> {
+    let mut newer = (u64::MAX, 0);
+    for (&at, seen) in states.iter().rev() {
+        ensure(seen.last_begin < newer.0, || {
+            format!("revision {at} was seen after revision {}", newer.1)
+        })?;
+        newer = newer.min((seen.first_end, at));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use torc_protocol::hlc::Hlc;
+    use torc_protocol::version::Version;
+    use torc_ring::NodeId;
+
+    use super::*;
+
+    type Step = (Option<Update>, Response);
+
+    fn digest(revision: u64) -> Digest {
+        Digest {
+            version: Version {
+                hlc: Hlc::from_micros(revision),
+                node: NodeId(0),
+            },
+            hash: 0,
+        }
+    }
+
+    fn incr(revision: u64, number: i64) -> Step {
+        (
+            Some(Update::new(Action::Increment(1))),
+            Response::Outcome(Outcome::Counted(digest(revision), number)),
+        )
+    }
+
+    fn swap(expected: u64, outcome: Outcome) -> Step {
+        let mut update = Update::new(Action::Put);
+        update.condition.if_match = Some(Tags::OneOf(vec![digest(expected)]));
+        (Some(update), Response::Outcome(outcome))
+    }
+
+    fn read(revision: u64, number: i64) -> Step {
+        (None, Response::Value(digest(revision), number))
+    }
+
+    fn unknown(action: Action) -> Step {
+        (Some(Update::new(action)), Response::Unknown)
+    }
+
+    /// Checks calls that follow each other, after a first increment.
+    fn passes(steps: &[Step]) -> bool {
+        let steps = [incr(1, 1)].into_iter().chain(steps.iter().cloned());
+        let calls = steps.zip(1..).map(|((update, response), at)| Call {
+            begun: 2 * at,
+            ended: 2 * at + 1,
+            update,
+            response,
+        });
+        History {
+            calls: calls.collect(),
+            ..History::default()
+        }
+        .check(0)
+        .is_ok()
+    }
+
+    #[test]
+    fn unknown_outcomes_explain_gaps() {
+        assert!(passes(&[unknown(Action::Increment(1)), incr(3, 3)]));
+        assert!(passes(&[
+            unknown(Action::Delete),
+            (None, Response::Absent),
+            incr(3, 1)
+        ]));
+        assert!(passes(&[unknown(Action::Put), read(2, number_of_put(1))]));
+    }
+
+    #[test]
+    fn each_kind_of_anomaly_is_reported() {
+        let won = |revision| swap(1, Outcome::Written(digest(revision)));
+        let lost = swap(1, Outcome::ConditionFailed(Some(digest(2))));
+        assert!(!passes(&[incr(2, 1)]), "lost update");
+        assert!(!passes(&[incr(2, 3)]), "applied twice");
+        assert!(!passes(&[incr(2, 2), read(1, 1)]), "stale read");
+        assert!(!passes(&[won(2), won(3)]), "two winners");
+        assert!(
+            !passes(&[lost, read(2, number_of_put(1))]),
+            "412 for its own success"
+        );
+        assert!(!passes(&[(None, Response::Absent)]), "lost value");
+        assert!(
+            !passes(&[
+                unknown(Action::Delete),
+                (None, Response::Absent),
+                read(1, 1)
+            ]),
+            "resurrection"
+        );
+    }
+}

@@ -1,0 +1,271 @@
+//! Clients of a `linearizable` bucket: compare-and-set, counters, and retries under idempotency keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
+use torc_protocol::message::RecordKey;
+use torc_protocol::mutant::Mutant;
+use torc_protocol::record::{Kind, Record};
+use torc_protocol::register::{
+    Action, Expiry, IDEMPOTENCY_WINDOW, Outcome, Tags, Update, is_promise, revision,
+};
+use torc_protocol::store::Write;
+use torc_protocol::version::Digest;
+use torc_ring::ConflictMode;
+
+use super::What;
+use crate::check::register::{Call, History, Response, number_of_put};
+use crate::check::{Invariant, Violation};
+use crate::world::{World, number_of_bytes};
+
+/// The histories of all registers.
+#[derive(Debug, Default)]
+pub(super) struct Registers {
+    histories: BTreeMap<u64, History>,
+    tick: u64,
+    /// By client: its last update with an idempotency key, and when that was first sent.
+    retryable: BTreeMap<usize, (Attempt, u64)>,
+    /// Expiry, key and revision of proposed values that no clock allows to expire yet.
+    expiring: BTreeSet<(u64, u64, u64)>,
+    /// The values that each node has had a change feed entry for, or took before it was an owner.
+    stored: BTreeSet<(usize, Option<Digest>)>,
+    /// Each node's records a few requests ago, for a deliberate bug.
+    earlier: Vec<BTreeMap<RecordKey, Record>>,
+}
+
+/// A request, by its place in a history.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Attempt {
+    pub(super) key: u64,
+    index: usize,
+    is_retry: bool,
+}
+
+impl World {
+    pub(crate) fn has_registers(&self) -> bool {
+        self.plan.conflict == ConflictMode::Linearizable
+    }
+
+    fn history(&mut self, key: u64) -> &mut History {
+        self.clients.registers.histories.entry(key).or_default()
+    }
+
+    fn next_tick(&mut self) -> u64 {
+        self.clients.registers.tick += 1;
+        self.clients.registers.tick
+    }
+
+    /// Sends a client's next request.
+    pub(super) fn register_turn(&mut self, client: usize, node: usize) {
+        if self.plan.mutant == Some(Mutant::TruncatedWalTrusted)
+            && self.clients.issued.is_multiple_of(16)
+        {
+            self.clients.registers.earlier = self
+                .nodes
+                .iter()
+                .map(|node| node.disk.visible.records.clone())
+                .collect();
+        }
+        if let Some(&(attempt, since)) = self.clients.registers.retryable.get(&client)
+            && self.now < since + IDEMPOTENCY_WINDOW / 4
+            && self.history(attempt.key).calls[attempt.index].response == Response::Unknown
+            // When a majority of the clocks jumps, so does the window.
+            && (self.plan.faults.jumps == 0 || self.plan.nodes > 2)
+        {
+            self.count("rare: retry under an idempotency key");
+            self.send_attempt(
+                Some(client),
+                node,
+                Attempt {
+                    is_retry: true,
+                    ..attempt
+                },
+            );
+            return;
+        }
+        let key = self.rng.below(self.plan.keys);
+        let [reads, writes, deletes, ..] = self.plan.mix;
+        let action = match self.rng.below(reads + writes + deletes) {
+            drawn if drawn < reads => None,
+            drawn if drawn < reads + deletes => Some(Action::Delete),
+            _ => Some(self.rng.pick(&[Action::Put, Action::Increment(1)])),
+        };
+        let update = action.map(|action| self.draw_update(key, action));
+        self.call_register(Some(client), node, key, update);
+    }
+
+    fn draw_update(&mut self, key: u64, action: Action) -> Update {
+        let mut update = Update::new(action);
+        let calls = &self.history(key).calls;
+        let (index, known) = (calls.len(), calls.iter().rev().find_map(Call::seen));
+        if action == Action::Put {
+            update.value = number_of_put(index).to_string().into();
+        }
+        match (action, self.rng.below(6)) {
+            (Action::Increment(_), _) | (_, 0) => {}
+            (Action::Put, 1) => update.condition.if_none_match = Some(Tags::Any),
+            _ => update.condition.if_match = Some(Tags::OneOf(known.into_iter().collect())),
+        }
+        if self.plan.ttl && self.rng.chance(300) {
+            update.expiry = Expiry::After(self.rng.pick(&[1, 20, 300, 3_000]));
+        }
+        // Idempotency keys delay collection, so half of the registers never see one.
+        if key % 2 == 1 && self.rng.chance(700) {
+            update.idempotency_key = Some(index as u64);
+        }
+        update
+    }
+
+    /// Records and sends a read or an update.
+    pub(super) fn call_register(
+        &mut self,
+        client: Option<usize>,
+        node: usize,
+        key: u64,
+        update: Option<Update>,
+    ) -> RequestId {
+        let index = self.history(key).calls.len();
+        let attempt = Attempt {
+            key,
+            index,
+            is_retry: false,
+        };
+        if let (
+            Some(client),
+            Some(Update {
+                idempotency_key: Some(_),
+                ..
+            }),
+        ) = (client, &update)
+        {
+            self.clients
+                .registers
+                .retryable
+                .insert(client, (attempt, self.now));
+        }
+        let begun = self.next_tick();
+        self.history(key).calls.push(Call {
+            begun,
+            ended: u64::MAX,
+            update,
+            response: Response::Unknown,
+        });
+        self.send_attempt(client, node, attempt)
+    }
+
+    fn send_attempt(&mut self, client: Option<usize>, node: usize, attempt: Attempt) -> RequestId {
+        let key = self.record_key(attempt.key).key;
+        let watches = client.is_some() && self.rng.chance(100 * self.plan.mix[3]);
+        let calls = &self.history(attempt.key).calls;
+        let op = match calls[attempt.index].update.clone() {
+            Some(update) => ClientOp::Update {
+                key,
+                update: Box::new(update),
+            },
+            None if watches => ClientOp::Watch {
+                key,
+                r: None,
+                known: calls.iter().rev().find_map(Call::seen),
+            },
+            None => ClientOp::Get { key, r: None },
+        };
+        self.ask((client, node), op, What::Register(attempt))
+    }
+
+    pub(super) fn on_register_reply(&mut self, attempt: Attempt, reply: &ClientReply) {
+        let response = match reply {
+            ClientReply::Found { record, now_micros } => match record {
+                Some(record) if record.is_visible(*now_micros) => {
+                    let number = String::from_utf8_lossy(&record.value_bytes()).parse();
+                    Response::Value(record.digest(), number.expect("clients write only numbers"))
+                }
+                _ => Response::Absent,
+            },
+            ClientReply::Stored { digest, .. } => Response::Outcome(Outcome::Written(*digest)),
+            ClientReply::Updated(
+                outcome @ (Outcome::Counted(..) | Outcome::ConditionFailed(_)),
+            ) => Response::Outcome(*outcome),
+            ClientReply::Failed(
+                ClientError::Quorum {
+                    maybe_applied: true,
+                    ..
+                }
+                | ClientError::DiskFull {
+                    maybe_applied: true,
+                    ..
+                },
+            ) => return,
+            ClientReply::Failed(_) if attempt.is_retry => return,
+            ClientReply::Failed(_) => Response::Refused,
+            _ => {
+                return self.fail(Violation::new(
+                    Invariant::Genuine,
+                    format!("{attempt:?} was answered with {reply:?}"),
+                ));
+            }
+        };
+        let ended = self.next_tick();
+        let call = &mut self.history(attempt.key).calls[attempt.index];
+        (call.ended, call.response) = (ended, response);
+
+        let fastest = crate::world::EPOCH + self.now + self.ahead_max;
+        let fastest = fastest + self.now / 1_000 * self.plan.faults.drift_ppm / 1_000;
+        while let Some(&(expiry, key, revision)) = self.clients.registers.expiring.first()
+            && expiry <= fastest
+        {
+            self.clients.registers.expiring.pop_first();
+            self.history(key).expired.entry(revision).or_insert(ended);
+        }
+    }
+
+    /// Notes the expiry of a proposed value.
+    pub(super) fn saw_register(&mut self, key: &RecordKey, record: &Record) {
+        if let Some(value) = record.client_view()
+            && let Some(expiry) = value.expiry()
+        {
+            let entry = (expiry, number_of_bytes(&key.key), revision(value.digest()));
+            self.clients.registers.expiring.insert(entry);
+        }
+    }
+
+    /// Returns whether a batch only rewrites registers with values that the node has stored before, so
+    /// that it needs no change feed entry.
+    pub(crate) fn keeps_register_value(&mut self, node: usize, writes: &[Write]) -> bool {
+        let mut unchanged = self.has_registers();
+        for write in writes {
+            if let Write::Merge { record, .. } = write
+                && record.kind() == Kind::Register
+            {
+                unchanged &= !self
+                    .clients
+                    .registers
+                    .stored
+                    .insert((node, record.client_digest()));
+            }
+        }
+        unchanged
+    }
+
+    /// Applies the deliberate bugs by which a disk loses synced votes in a crash.
+    pub(crate) fn lose_votes(&mut self, node: usize) {
+        let records = &mut self.nodes[node].disk.visible.records;
+        if self.plan.mutant == Some(Mutant::PromiseLost) {
+            records.retain(|key, record| !is_promise(key, record));
+        } else if let Some(earlier) = self.clients.registers.earlier.get(node) {
+            *records = records
+                .keys()
+                .filter_map(|key| Some((key.clone(), earlier.get(key)?.clone())))
+                .collect();
+        }
+    }
+
+    /// Checks the histories so far.
+    pub(crate) fn check_registers(&mut self) {
+        let mut histories = self.clients.registers.histories.iter();
+        let checked = histories.try_for_each(|(&key, history)| history.check(key));
+        // A forced recovery may roll writes back.
+        if self.goes_on() && !self.plan.majority_lost {
+            self.check(checked);
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Worlds with a `linearizable` bucket.
+
+mod aside {
+    use torc_sim::Plan;
+    use torc_sim::plan::LINEARIZABLE_SEEDS;
+    use torc_sim::swarm::swarm;
+
+    #[test]
+    fn histories_are_linearizable_under_all_faults() {
+        let first = LINEARIZABLE_SEEDS.start;
+        let seeds = first..first + if crate::is_long() { 2_000 } else { 60 };
+        let summary = swarm(
+            seeds,
+            |seed| Plan::draw(seed, 500),
+            (crate::threads(), 1),
+            |_, _, _| {},
+        );
+        assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+        for path in [
+            "op: register ok",
+            "rare: proposers in conflict",
+            "rare: read by consensus",
+            "rare: retry under an idempotency key",
+            "rare: everything collected",
+        ] {
+            assert!(
+                summary.counts.contains_key(path),
+                "no world reached `{path}`"
+            );
+        }
+    }
+}

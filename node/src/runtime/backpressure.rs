@@ -182,6 +182,7 @@ mod tests {
             bytes: vec![0; len].into(),
             content_type: Bytes::new(),
             ttl_ms: None,
+            expires_ms: None,
         };
         ClientOp::Put {
             key: "k".into(),

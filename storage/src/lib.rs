@@ -36,6 +36,7 @@ mod reclaim;
 mod rocks;
 mod schema;
 mod space;
+mod stall;
 mod syncer;
 #[cfg(test)]
 mod testing;

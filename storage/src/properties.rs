@@ -59,9 +59,11 @@ impl Properties {
         Self {
             memtable_bytes: sum(names::SIZE_ALL_MEM_TABLES),
             compaction_debt_bytes: sum(names::ESTIMATE_PENDING_COMPACTION_BYTES),
-            stalled: of_family(names::IS_WRITE_STOPPED, RECORDS) > 0
+            stalled: inner.stall.waiting.load(Ordering::Relaxed)
+                || of_family(names::IS_WRITE_STOPPED, RECORDS) > 0
                 || of_family(names::ACTUAL_DELAYED_WRITE_RATE, RECORDS) > 0,
-            stall_us: inner.rocks.get_ticker_count(Ticker::StallMicros),
+            stall_us: inner.rocks.get_ticker_count(Ticker::StallMicros)
+                + inner.stall.waited_micros.load(Ordering::Relaxed),
             block_cache_hits: inner.rocks.get_ticker_count(Ticker::BlockCacheHit),
             block_cache_misses: inner.rocks.get_ticker_count(Ticker::BlockCacheMiss),
             block_cache_bytes: inner.cache.get_usage() as u64,

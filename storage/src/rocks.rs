@@ -30,6 +30,7 @@ use crate::recent::Recent;
 use crate::reclaim::{Compaction, Reclaimer};
 use crate::schema::{self, FAMILIES, HINTS, RECORDS, States};
 use crate::space::{Room, Space};
+use crate::stall::Stall;
 use crate::tune::{self, TABLES_SLOW};
 use crate::usage::Usage;
 use crate::writer::Writer;
@@ -76,6 +77,7 @@ pub(crate) struct Inner {
     pub(crate) pace: Pace,
     pub(crate) mark: Mark,
     pub(crate) space: Space,
+    pub(crate) stall: Stall,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) options: Options,
     /// Set by a [`Fatal`] that did not end the process: nothing is written any more.
@@ -160,6 +162,7 @@ impl Store {
             from_memory,
             anywhere: ReadOptions::default(),
             pace: Pace::new(),
+            stall: Stall::default(),
             reclaimer: Reclaimer::default(),
             mark,
             space: Space::new(options.path.clone(), options.reserve),
@@ -599,6 +602,7 @@ impl Inner {
     ) -> Result<(), StoreError> {
         written.map_err(|failure| self.judge(FatalStep::Commit, failure))?;
         self.space.note_written(bytes);
+        self.stall.unchecked.fetch_add(bytes, Ordering::Relaxed);
         // Whoever writes holds the committer's desk: nothing has been written since.
         let sequence = self.db.latest_sequence_number();
         self.advance(if sync {

@@ -84,6 +84,8 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     // Writes are slowed down, and never stopped for good: see `backlog`.
     rocks.set_level_zero_slowdown_writes_trigger(TABLES_SLOW as i32);
     rocks.set_level_zero_stop_writes_trigger(i32::MAX);
+    rocks.set_hard_pending_compaction_bytes_limit(0);
+    rocks.set_max_write_buffer_number(crate::stall::ROCKSDB_MEMTABLES_MAX);
     match name {
         RECORDS => {
             rocks.set_write_buffer_size(staggered(options.write_buffer).max(SMALL_BUFFER));

@@ -113,6 +113,7 @@ impl Backend for Writer {
             outcomes.extend(group.iter().map(|_| Err(StoreError::Failed)));
             return;
         }
+        inner.wait_for_memtable();
         let room = inner.room();
         if room.is_none() {
             outcomes.extend(group.iter().map(|_| Err(StoreError::Full)));
@@ -168,7 +169,7 @@ impl Backend for Writer {
         outcomes: &mut Vec<Result<(), StoreError>>,
     ) -> bool {
         let inner = &self.inner;
-        if inner.space.room() != Room::All {
+        if inner.space.room() != Room::All || inner.memtables_are_full() {
             return false;
         }
         let batch = self.batch(group, |_| true);

@@ -235,6 +235,28 @@ fn a_disk_without_a_free_byte_refuses_writes_serves_reads_and_recovers() {
     check(&store, 0..next);
 }
 
+#[test]
+fn a_flush_that_fails_while_a_write_waits_for_it_does_not_hang() {
+    let test = "a_flush_that_fails_while_a_write_waits_for_it_does_not_hang";
+    let Some(place) = small_disk(test, 128) else {
+        return;
+    };
+    let (store, _) = Store::open(options(&place, 0)).unwrap();
+    let mut commits = Commits::of(&store);
+    // Each write fills a memtable. Reused WAL files need no space, so a flush is the first to fail.
+    let large = value(1, &rng::Rng::new(1).bytes(2 << 20));
+    let write = || vec![merge(&key(2, 0, b"k"), &large)];
+    for _ in 0..8 {
+        commits.write(write()).unwrap();
+    }
+    let ballast = fill(&place, 12 << 20, "ballast");
+    let fresh = |token| vec![merge(&key(2, token, b"k"), &large)];
+    assert!((1..100).any(|token| commits.write(fresh(token)).is_err()));
+    fs::remove_file(ballast).unwrap();
+    write_when_there_is_room(&mut commits, 0);
+    check(&store, 0..1);
+}
+
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {

@@ -1,0 +1,65 @@
+//! Makes the committer wait for flushes outside RocksDB.
+//!
+//! A write that RocksDB stops for lack of a memtable keeps its place at the head of the write queue (`DelayWrite` in
+//! db_impl_write.cc). If the flush then runs out of disk space, error recovery needs that queue, and the two wait for
+//! each other forever. So RocksDB's own limit is set out of reach, and the real one is enforced here.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant};
+
+use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES};
+
+use crate::rocks::Inner;
+use crate::schema::FAMILIES;
+
+/// Writes wait while a column family has this many full memtables.
+const FULL_MEMTABLES_MAX: u64 = 2;
+/// The limit that RocksDB is given.
+pub(crate) const ROCKSDB_MEMTABLES_MAX: i32 = 16;
+/// Bytes written between two checks, which take RocksDB's mutex.
+const CHECK_EVERY: u64 = 128 << 10;
+
+#[derive(Default)]
+pub(crate) struct Stall {
+    /// Bytes written since the memtables last had room.
+    pub(crate) unchecked: AtomicU64,
+    pub(crate) waiting: AtomicBool,
+    pub(crate) waited_micros: AtomicU64,
+}
+
+impl Inner {
+    pub(crate) fn memtables_are_full(&self) -> bool {
+        if self.stall.unchecked.load(Relaxed) < CHECK_EVERY {
+            return false;
+        }
+        let full = FAMILIES.iter().any(|name| {
+            let count = self
+                .db
+                .property_int_value_cf(self.family(name), NUM_IMMUTABLE_MEM_TABLE);
+            matches!(count, Ok(Some(FULL_MEMTABLES_MAX..)))
+        });
+        if !full {
+            self.stall.unchecked.store(0, Relaxed);
+        }
+        full
+    }
+
+    /// Blocks until a memtable is free or flushing has failed. The next write then reports that failure.
+    pub(crate) fn wait_for_memtable(&self) {
+        let any = |name| matches!(self.db.property_int_value(name), Ok(Some(1..)));
+        while self.memtables_are_full() {
+            self.stall.waiting.store(true, Relaxed);
+            let started = Instant::now();
+            std::thread::sleep(Duration::from_millis(1));
+            self.stall
+                .waited_micros
+                .fetch_add(started.elapsed().as_micros() as u64, Relaxed);
+            let failed = any(BACKGROUND_ERRORS) || self.space.has_refused();
+            if failed && !any(NUM_RUNNING_FLUSHES) {
+                break;
+            }
+        }
+        self.stall.waiting.store(false, Relaxed);
+    }
+}

@@ -87,6 +87,7 @@ impl Backpressure {
                 (key.len() + value.as_ref().map_or(0, |v| v.bytes.len()), *w)
             }
             ClientOp::Store { key, record, w } => (key.len() + record.len(), *w),
+            ClientOp::Update { key, update } => (key.len() + update.value.len(), None),
             _ => return Ok(None),
         };
         let quorum = match w {

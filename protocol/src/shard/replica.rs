@@ -42,6 +42,8 @@ pub(crate) const LIST_MAX: u32 = 10_000;
 pub(crate) struct Replica {
     reads: BTreeMap<ReadId, Read>,
     commits: BTreeMap<CommitId, Commit>,
+    /// The latest open commit of each request, to recognize retransmissions.
+    committing: BTreeMap<(NodeId, OpId), CommitId>,
     watches: BTreeMap<RecordKey, Vec<Watch>>,
     watch_count: usize,
     pub(super) acceptor: acceptor::Acceptor,
@@ -112,6 +114,7 @@ impl Replica {
         Self {
             reads: BTreeMap::new(),
             commits: BTreeMap::new(),
+            committing: BTreeMap::new(),
             watches: BTreeMap::new(),
             watch_count: 0,
             acceptor: acceptor::Acceptor::default(),
@@ -260,12 +263,26 @@ impl Replica {
     }
 
     fn commit(&mut self, cx: &mut LocalCx<'_>, commit: Commit, record: Record, fsync: bool) {
+        // The open commit will respond. Writing every retransmission would multiply the load on a slow disk.
+        let request = (commit.from.node, commit.from.op);
+        let open = self
+            .committing
+            .get(&request)
+            .and_then(|id| self.commits.get(id));
+        if open.is_some_and(|open| {
+            open.from.ring == commit.from.ring
+                && open.digest == commit.digest
+                && open.key == commit.key
+        }) {
+            return;
+        }
         let fsync = fsync && !cx.topo.has(Mutant::FsyncUnheard);
         let sync = if fsync { Sync::Fsync } else { Sync::Policy };
         self.mutant.before_commit(cx, &commit, &record);
         let key = commit.key.clone();
         cx.floors.touch(cx.topo.tree_of(&key), &key, &record);
         let id = cx.commit(Owner::Replica, vec![Write::merge(key, record)], sync);
+        self.committing.insert(request, id);
         self.commits.insert(id, commit);
     }
 
@@ -388,6 +405,7 @@ impl Replica {
         let Some(commit) = self.commits.remove(&id) else {
             return;
         };
+        self.committing.remove(&(commit.from.node, commit.from.op));
         trees::wrote(cx, &commit.key);
         self.mutant.after_commit(&commit.key);
         let name = purpose_name(commit.purpose);

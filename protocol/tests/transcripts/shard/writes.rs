@@ -4,7 +4,7 @@ use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
 use torc_protocol::hlc::Hlc;
 use torc_protocol::record::{Parts, Record};
-use torc_protocol::store::{StoreError, Sync};
+use torc_protocol::store::{StoreError, Sync, Write};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::version::Version;
 use torc_ring::{NodeId, Quorum};
@@ -40,6 +40,21 @@ fn a_write_is_acknowledged_only_after_enough_commits() {
     cluster.settle();
     assert_eq!(cluster.value(B, KEY).as_deref(), Some(&b"v"[..]));
     assert_eq!(cluster.hints_waiting(A), 0, "nobody missed it");
+}
+
+#[test]
+fn a_slow_replica_commits_a_retransmitted_write_once() {
+    let mut cluster = Cluster::new(3);
+    cluster.hold_commits(&[B, C]);
+    let write = cluster.client(A, put(KEY, b"v"));
+    cluster.settle();
+    cluster.advance(SECOND);
+    let writes = cluster.waiting_writes(B);
+    let merges = writes.iter().filter(|it| matches!(it, Write::Merge { .. }));
+    assert_eq!(merges.count(), 1);
+    cluster.release_commits(B);
+    cluster.settle();
+    assert!(stored(cluster.reply(write)).is_some());
 }
 
 #[test]

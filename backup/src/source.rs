@@ -14,7 +14,7 @@ use crate::pace::{Backoff, Pacer, Task, concurrency, key_error};
 
 const PAGE_KEYS: usize = 10_000;
 /// Failures of one request after which a read of more than a majority settles for a majority.
-const FAILURES_BEFORE_FALLBACK: u32 = 4;
+const FAILURES_BEFORE_FALLBACK: u32 = 2;
 
 /// A listed key.
 pub(crate) struct Listed {

@@ -325,6 +325,7 @@ impl World {
             after,
             prefix: Bytes::new(),
             limit: listing.limit,
+            r: None,
         };
         self.ask((Some(client), node), op, What::List(listing))
     }

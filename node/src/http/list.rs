@@ -23,7 +23,7 @@ use torc_protocol::record::KEY_LEN_MAX;
 use torc_protocol::register::PROMISE_KEY;
 use torc_protocol::shard_io::View;
 use torc_protocol::wire::Blob;
-use torc_ring::{BucketId, PartitionId, Token};
+use torc_ring::{BucketId, PartitionId, Quorum, Token};
 
 use super::body::Body;
 use super::openapi::params;
@@ -34,7 +34,7 @@ use super::{Call, keys, query, request, submit, tags};
 use crate::room::Share;
 use crate::service::{Handle, views};
 
-const PARAMETERS: &[&str] = &["prefix", "limit", "cursor", "deadline"];
+const PARAMETERS: &[&str] = &["prefix", "limit", "cursor", "r", "deadline"];
 const MEDIA: [&str; 2] = ["application/json", "application/x-ndjson"];
 /// Keys of a JSON answer that names no limit.
 const LIMIT_USUAL: usize = 1_000;
@@ -84,6 +84,7 @@ pub(super) async fn serve(call: &Call<'_>) -> Result<Response<Body>, Refused> {
         trace: call.trace.clone(),
         bucket,
         prefix: asked.prefix,
+        r: asked.r,
         is_scoped: call.guard.caller.is_scoped(),
     };
     // The pages in flight are in memory until they were sent, or all of them are there.
@@ -226,6 +227,7 @@ struct Asked {
     prefix: Bytes,
     limit: Option<usize>,
     cursor: Option<Bytes>,
+    r: Option<Quorum>,
     deadline: Option<Duration>,
 }
 
@@ -235,6 +237,7 @@ impl Asked {
             prefix: Bytes::new(),
             limit: None,
             cursor: None,
+            r: None,
             deadline: None,
         };
         query::for_each_bytes(text, PARAMETERS, |name, value| {
@@ -246,6 +249,7 @@ impl Asked {
                 "prefix" => asked.prefix = Bytes::copy_from_slice(value),
                 "cursor" if value.is_empty() => {}
                 "cursor" => asked.cursor = Some(Bytes::copy_from_slice(value)),
+                "r" => asked.r = Some(query::quorum("r", &shown())?),
                 "deadline" => asked.deadline = Some(query::deadline(&shown())?),
                 _ => {
                     let limit = std::str::from_utf8(value)
@@ -271,6 +275,7 @@ struct Source {
     trace: Bytes,
     bucket: BucketId,
     prefix: Bytes,
+    r: Option<Quorum>,
     /// Whether the caller may see only some keys.
     is_scoped: bool,
 }
@@ -292,6 +297,10 @@ struct Walk {
     reached: Option<Cursor>,
     /// Whether that is farther than where it began.
     has_moved: bool,
+    /// Keys returned so far.
+    listed: usize,
+    /// Partitions to keep in flight. Whatever is read beyond the limit is read again for the next page.
+    window: usize,
 }
 
 impl Walk {
@@ -311,6 +320,8 @@ impl Walk {
             asked: VecDeque::new(),
             reached,
             has_moved: false,
+            listed: 0,
+            window: 1,
         }
     }
 
@@ -332,10 +343,11 @@ impl Walk {
                 time,
             )
             .await?;
+            self.listed += keys.len();
             self.reach(partition, next);
             return Ok(Some(keys));
         }
-        while self.asking.len() < IN_FLIGHT {
+        while self.asking.len() < self.window {
             let Some((index, after)) = self.ahead.take() else {
                 break;
             };
@@ -361,6 +373,18 @@ impl Walk {
             return Ok(None);
         };
         let (keys, next) = answer?;
+        self.listed += keys.len();
+        // Partitions hold similar numbers of keys.
+        let needed = self
+            .limit
+            .saturating_sub(self.listed)
+            .checked_div(keys.len());
+        let may_fill_page = next.is_some() && self.limit <= LIMIT_MAX;
+        self.window = if may_fill_page {
+            1
+        } else {
+            needed.unwrap_or(IN_FLIGHT).clamp(1, IN_FLIGHT)
+        };
         self.reach(partition, next);
         Ok(Some(keys))
     }
@@ -401,6 +425,7 @@ async fn ask(
         after,
         prefix: source.prefix,
         limit,
+        r: source.r,
     };
     match submit(&source.handle, source.trace, source.bucket, op, time).await {
         ClientReply::Listed { keys, next } => Ok((keys, next)),

@@ -97,6 +97,8 @@ pub enum ClientOp {
         prefix: Bytes,
         /// At most this many, 1..=10,000.
         limit: usize,
+        /// Replicas to wait for; the bucket's default otherwise.
+        r: Option<Quorum>,
     },
     /// Update a key of a `linearizable` bucket. A put or delete that takes effect is answered by
     /// [`ClientReply::Stored`], any other outcome by [`ClientReply::Updated`].

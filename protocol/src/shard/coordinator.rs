@@ -211,7 +211,7 @@ impl Coordinator {
                 }
             }
             Some(Op::List(list)) => {
-                let (order, need) = cx.list_plan(&bucket, list.what.partition);
+                let (order, need) = cx.list_plan(&bucket, list.what.partition, list.what.r);
                 if let Some(Op::List(list)) = self.ops.get_mut(&id) {
                     list.restart(cx, ring, order, need);
                 }

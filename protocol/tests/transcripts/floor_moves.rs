@@ -250,6 +250,7 @@ fn a_list_leaves_out_what_was_collected_and_keeps_what_is_newer() {
         after: None,
         prefix: Bytes::new(),
         limit: 4,
+        r: None,
     };
     let list = cluster.client(A, op);
     cluster.settle();

@@ -47,6 +47,7 @@ fn owners_to_come_that_do_not_serve_yet_are_waited_for() {
         after: None,
         prefix: Bytes::new(),
         limit: 4,
+        r: None,
     };
     let asked = [
         cluster.client(A, put(KEY, b"w")),
@@ -265,6 +266,7 @@ fn a_joiner_that_does_not_serve_yet_is_waited_for_and_fails_no_request() {
         after: None,
         prefix: Bytes::new(),
         limit: 10,
+        r: None,
     };
     let requests = [put(KEY, b"new"), get(KEY), list].map(|op| cluster.client(A, op));
     cluster.advance(200 * MS);
@@ -291,6 +293,7 @@ fn a_list_is_made_of_a_majority_of_each_ring() {
         after: None,
         prefix: Bytes::new(),
         limit: 10,
+        r: None,
     };
     let listed = |cluster: &mut Cluster, node| {
         let pages: Vec<_> = (0..16).map(|p| cluster.client(node, op(p))).collect();

@@ -15,7 +15,7 @@ use torc_e2e::cluster::{Formation, Node, REQUEST_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::{process, wait};
 
-use super::{TIMEOUT, batch, ok, start, torc};
+use super::{TIMEOUT, batch, ok, report, start, torc};
 
 /// Each bucket is named after its conflict mode.
 const MODES: &[&str] = &["lww"];
@@ -188,4 +188,29 @@ fn a_backup_under_load_and_faults_restores_into_one_node_and_five() {
             }
         }
     }
+}
+
+#[test]
+fn a_bucket_with_weak_quorums_is_read_from_all_replicas_or_with_a_warning() {
+    let mut cluster = start(3);
+    ok(&cluster, "bucket create fast -r one -w one");
+    ok(&cluster, "put -b fast k v -w all --deadline 30s");
+    assert_eq!(
+        report(&cluster, "backup create dest")["warnings"],
+        json!([])
+    );
+    cluster.nodes[2].kill();
+    cluster.nodes[0].wait_metric("torc_nodes_live", &[], |live| live < 3.0);
+    let status = |target| cluster.nodes[0].ask(&Request::get(target)).unwrap().status;
+    assert_eq!(
+        ["/kv/fast", "/kv/fast?r=all", "/kv/fast?r=4"].map(status),
+        [200, 503, 400]
+    );
+    let backup = report(&cluster, "backup create dest --full");
+    assert_eq!(backup["keys"], 1);
+    assert!(
+        backup["warnings"]
+            .to_string()
+            .contains("`fast` was read from a majority only")
+    );
 }

@@ -74,6 +74,8 @@ pub(in crate::http) struct List {
     limit: Option<u32>,
     /// The cursor of the previous page.
     cursor: Option<String>,
+    /// Replicas to read: `one`, `quorum`, `all` or a number.
+    r: Option<String>,
 }
 
 #[derive(IntoParams)]

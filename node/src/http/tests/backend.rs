@@ -244,6 +244,7 @@ fn answer(shared: &Shared, handle: &Handle, op: ClientOp, bucket: BucketId) -> C
             after,
             prefix,
             limit,
+            ..
         } => list(
             &records,
             (bucket, partition),

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
+use torc_ring::{BucketId, NodeId, PartitionId, Quorum, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply, ListedKey};
 use crate::mutant::Mutant;
@@ -29,6 +29,7 @@ pub(crate) struct What {
     pub(crate) after: Option<Cursor>,
     pub(crate) prefix: Blob,
     pub(crate) limit: usize,
+    pub(crate) r: Option<Quorum>,
 }
 
 /// One page on its way.
@@ -323,6 +324,7 @@ mod tests {
             after: None,
             prefix: Blob::default(),
             limit: 4,
+            r: None,
         };
         let (ask, caller) = asked(cx, "list");
         let order = [1, 2, 3].map(NodeId).to_vec();

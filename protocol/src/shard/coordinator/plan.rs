@@ -116,11 +116,16 @@ impl OpCx<'_> {
         owners
     }
 
-    pub(super) fn list_plan(&self, bucket: &Bucket, partition: PartitionId) -> (Vec<NodeId>, Need) {
+    pub(super) fn list_plan(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        r: Option<Quorum>,
+    ) -> (Vec<NodeId>, Need) {
         let r = if has_registers(bucket) {
             Quorum::Quorum
         } else {
-            bucket.r
+            r.unwrap_or(bucket.r)
         };
         let required = |n| r.required(n);
         let need = self.topo.need_to_read(bucket, partition, required);

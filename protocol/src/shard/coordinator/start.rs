@@ -107,11 +107,8 @@ impl Coordinator {
         }
         let quorum = match &request.op {
             ClientOp::Put { w, .. } | ClientOp::Store { w, .. } => *w,
-            ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } => *r,
-            ClientOp::List { .. }
-            | ClientOp::Prepare { .. }
-            | ClientOp::Update { .. }
-            | ClientOp::Verify { .. } => None,
+            ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } | ClientOp::List { r, .. } => *r,
+            ClientOp::Prepare { .. } | ClientOp::Update { .. } | ClientOp::Verify { .. } => None,
         };
         if let Some(Quorum::Count(given)) = quorum
             && given > bucket.n
@@ -305,15 +302,17 @@ impl OpCx<'_> {
                 after,
                 prefix,
                 limit,
+                r,
             } => {
                 let what = What {
+                    r: *r,
                     bucket: bucket.id,
                     partition: *partition,
                     after: after.clone(),
                     prefix: Blob(prefix.clone()),
                     limit: (*limit).clamp(1, replica::LIST_MAX as usize),
                 };
-                let (order, need) = self.list_plan(bucket, *partition);
+                let (order, need) = self.list_plan(bucket, *partition, *r);
                 self.check_available(&need, 0)?;
                 Op::List(Box::new(List::start(self, ask, caller, what, order, need)))
             }

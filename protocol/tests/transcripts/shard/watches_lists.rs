@@ -110,6 +110,7 @@ fn a_list_merges_its_owners_and_goes_on_where_a_page_ended() {
             after: after.clone(),
             prefix: Bytes::new(),
             limit: 4,
+            r: None,
         };
         let list = cluster.client(B, op);
         cluster.settle();
@@ -138,6 +139,7 @@ fn a_refusal_that_comes_twice_does_not_end_a_list() {
         after: None,
         prefix: Bytes::new(),
         limit: 4,
+        r: None,
     };
     let list = cluster.client(A, op);
     cluster.settle();

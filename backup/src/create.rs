@@ -24,6 +24,9 @@ use crate::{Cluster, Error, Progress, Recipients, Repository, Summary};
 /// Maximum time between two partial manifests, which also tell `prune` that the backup is alive.
 const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
+/// Allowance for clock skew in microseconds, or for writes to one key while the floor is ahead of the clock.
+const REVISION_MARGIN: u64 = 10_000_000;
+
 /// What to back up, and how.
 #[derive(Default)]
 pub struct CreateOptions {
@@ -299,7 +302,13 @@ impl Backup<'_> {
 
         self.manifest.warnings.append(&mut base.warnings);
         let bucket = &mut self.manifest.buckets[at];
-        bucket.highest_revision = highest_revision;
+        if bucket.settings.text("conflict") == "linearizable" {
+            // A deleted key's revision cannot be read. It followed the clock in microseconds, or counted
+            // up from the floor if that was ahead.
+            let floor = bucket.settings.number("revision_floor");
+            let unseen = floor.max(now_ms() * 1_000) + REVISION_MARGIN;
+            bucket.highest_revision = highest_revision.max(unseen);
+        }
         bucket.segments.splice(..inherited, base.into_segments()?);
         debug_assert_eq!(bucket.keys(), keys);
         if source.fell_back.load(Ordering::Relaxed) {

@@ -89,8 +89,6 @@ struct Line<'a> {
     content_type: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    deleted: Option<bool>,
 }
 
 fn write_line<'a>(out: &mut impl Write, entry: &'a Entry) -> io::Result<()> {
@@ -122,10 +120,6 @@ fn write_line<'a>(out: &mut impl Write, entry: &'a Entry) -> io::Result<()> {
         line.siblings.extend(entry.values.iter().map(of_value));
         // Their order in a response depends on node ids, which differ between clusters.
         line.siblings.sort_by(|a, b| a.value.cmp(&b.value));
-        line.siblings.extend(entry.has_tombstone.then(|| Line {
-            deleted: Some(true),
-            ..Line::default()
-        }));
     } else {
         line = of_value(&entry.values[0]);
     }

@@ -10,7 +10,6 @@ pub(crate) const RECORDS_MAX: usize = 65_536;
 pub(crate) fn encode(out: &mut Vec<u8>, entry: &Entry, revision: u64) {
     put_bytes(out, &entry.key);
     out.put_u64(revision);
-    out.put_u8(entry.has_tombstone.into());
     out.put_u16(entry.values.len() as u16);
     for value in &entry.values {
         out.put_u64(match value.expiry {
@@ -26,7 +25,6 @@ pub(crate) fn encode(out: &mut Vec<u8>, entry: &Entry, revision: u64) {
 pub(crate) fn decode(input: &mut Bytes) -> Option<(Entry, u64)> {
     let key = take_bytes(input)?;
     let revision = input.try_get_u64().ok()?;
-    let has_tombstone = input.try_get_u8().ok().filter(|&flags| flags <= 1)? == 1;
     let count = input.try_get_u16().ok()?;
     let mut values = Vec::with_capacity(1);
     for _ in 0..count {
@@ -42,14 +40,7 @@ pub(crate) fn decode(input: &mut Bytes) -> Option<(Entry, u64)> {
             expiry,
         });
     }
-    Some((
-        Entry {
-            key,
-            values,
-            has_tombstone,
-        },
-        revision,
-    ))
+    Some((Entry { key, values }, revision))
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {

@@ -245,11 +245,9 @@ impl<'a> Restore<'a> {
             }
         }
         if bucket.settings.text("conflict") == "linearizable" {
-            // Revisions follow the clock in microseconds, which bounds those of keys that were deleted.
-            let highest = bucket
+            let floor = bucket
                 .highest_revision
-                .max(self.manifest.written_ms.saturating_mul(1_000));
-            let floor = highest.saturating_add(self.options.bump_revision);
+                .saturating_add(self.options.bump_revision);
             target::update(admin, name, json!({ "revision_floor": floor })).await?;
         }
         let settings = self.existing(bucket).await?;

@@ -141,10 +141,7 @@ async fn a_manifest_with_any_flipped_bit_or_an_oversized_segment_is_refused() {
 #[test]
 fn a_record_of_format_1_keeps_decoding() {
     let (entry, revision) = records::decode(&mut Bytes::from_static(RECORD)).unwrap();
-    assert_eq!(
-        (&entry.key[..], revision, entry.has_tombstone),
-        (&b"cart"[..], 7, true)
-    );
+    assert_eq!((&entry.key[..], revision), (&b"cart"[..], 7));
     let values: Vec<_> = entry
         .values
         .iter()

@@ -27,8 +27,6 @@ pub struct Entry {
     pub key: Bytes,
     /// One value, several concurrent values in a `siblings` bucket, or none if the key is absent.
     pub values: Vec<EntryValue>,
-    /// Whether a concurrent delete is among the siblings.
-    pub has_tombstone: bool,
 }
 
 /// A value with its metadata.
@@ -111,7 +109,6 @@ impl Entry {
         Self {
             key: key.into(),
             values: vec![value],
-            has_tombstone: false,
         }
     }
 
@@ -123,7 +120,7 @@ impl Entry {
 
     /// Whether only a `siblings` bucket can hold this entry.
     pub fn has_siblings(&self) -> bool {
-        self.values.len() > 1 || self.has_tombstone
+        self.values.len() > 1
     }
 
     /// Returns one batch line for each sibling. The first replaces what `context` covers; the others
@@ -138,7 +135,7 @@ impl Entry {
             )
         };
         let mut lines = Vec::with_capacity(self.values.len());
-        if self.has_tombstone || self.values.is_empty() {
+        if self.values.is_empty() {
             lines.push(line("delete", "", ""));
         }
         for value in &self.values {
@@ -176,7 +173,6 @@ struct Line {
     revision: Option<u64>,
     context: Option<String>,
     siblings: Vec<Line>,
-    deleted: bool,
     error: Option<Box<Problem>>,
 }
 
@@ -206,11 +202,7 @@ impl Line {
             (200, _) => entry.values = vec![self.take_value()?],
             (300, _) => {
                 for sibling in &mut self.siblings {
-                    if sibling.deleted {
-                        entry.has_tombstone = true;
-                    } else {
-                        entry.values.push(sibling.take_value()?);
-                    }
+                    entry.values.push(sibling.take_value()?);
                 }
             }
             // A bucket that was deleted meanwhile is also a 404.

@@ -94,11 +94,7 @@ impl Fields {
             && let Some(siblings) = self.parse::<Vec<Object>>("siblings")?
         {
             for mut sibling in siblings.into_iter().map(Self) {
-                if sibling.parse("deleted")? == Some(true) {
-                    entry.has_tombstone = true;
-                } else {
-                    entry.values.push(sibling.value("value", is_base64)?);
-                }
+                entry.values.push(sibling.value("value", is_base64)?);
             }
         } else if self
             .0

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -18,7 +20,7 @@ use torc_e2e::{process, wait};
 use super::{TIMEOUT, batch, ok, report, start, torc};
 
 /// Each bucket is named after its conflict mode.
-const MODES: &[&str] = &["lww"];
+const MODES: &[&str] = &["lww", "linearizable"];
 const QUIET_KEYS: usize = 120;
 const BUSY_KEYS: usize = 3;
 
@@ -46,11 +48,19 @@ fn values(reply: &Value) -> Vec<Value> {
         .as_array()
         .map_or(std::slice::from_ref(reply), Vec::as_slice);
     let fields = |value: &Value| {
-        json!(["value", "content_type", "expires_ms", "deleted"].map(|name| &value[name]))
+        json!(["value", "content_type", "expires_ms", "encoding"].map(|name| &value[name]))
     };
     let mut values: Vec<Value> = siblings.iter().map(fields).collect();
     values.sort_by_key(Value::to_string);
     values
+}
+
+fn round_of(value: &Value) -> Option<u64> {
+    let mut text = value[0].as_str()?.as_bytes().to_vec();
+    if value[3] == "base64" {
+        text = STANDARD.decode(text).ok()?;
+    }
+    serde_json::from_slice(&text).ok()
 }
 
 fn read_quiet(node: &Node, mode: &str) -> Vec<Vec<Value>> {
@@ -111,7 +121,6 @@ fn a_backup_under_load_and_faults_restores_into_one_node_and_five() {
     ok(&cluster, &format!("backup create {dest}"));
     for mode in MODES {
         put_quiet(node, mode, 2);
-        batch(node, mode, &[quiet("delete", 1)]);
         for number in (0..QUIET_KEYS).step_by(11) {
             let delete = Request::delete(&format!("/kv/{mode}/quiet-{number}"));
             wait::until("a delete", TIMEOUT, || {
@@ -177,10 +186,7 @@ fn a_backup_under_load_and_faults_restores_into_one_node_and_five() {
                     mode,
                     &[json!({ "op": "get", "key": format!("busy-{key}") })],
                 )[0];
-                let round = values(reply)
-                    .iter()
-                    .filter_map(|value| value[0].as_str()?.parse().ok())
-                    .max();
+                let round = values(reply).iter().filter_map(round_of).max();
                 assert!(
                     (Some(first)..=Some(last)).contains(&round),
                     "{mode}: {reply} outside {first}..={last}"
@@ -213,4 +219,35 @@ fn a_bucket_with_weak_quorums_is_read_from_all_replicas_or_with_a_warning() {
             .to_string()
             .contains("`fast` was read from a majority only")
     );
+}
+
+#[test]
+fn revisions_restart_above_the_backup_for_absent_keys_too() {
+    // Far more than the clock, which revisions follow, advances during the test.
+    const BUMP: u64 = 1_000_000_000_000;
+    let cluster = start(3);
+    let revision = |bucket: &str, line: Value| {
+        batch(&cluster.nodes[2], bucket, &[line])[0]["revision"]
+            .as_u64()
+            .unwrap()
+    };
+    let put = |key| json!({ "op": "put", "key": key, "value": "v" });
+    ok(&cluster, "bucket create a --conflict linearizable");
+    revision("a", put("held"));
+    // The second restore starts from revisions that are ahead of the clock.
+    for (from, to) in [("a", "b"), ("b", "c")] {
+        let highest = revision(from, put("released"));
+        batch(
+            &cluster.nodes[0],
+            from,
+            &[json!({ "op": "delete", "key": "released" })],
+        );
+        ok(&cluster, &format!("backup create dest -b {from}"));
+        ok(
+            &cluster,
+            &format!("restore dest --yes --into {to} --bump-revision {BUMP}"),
+        );
+        assert!(revision(to, json!({ "op": "get", "key": "held" })) > highest + BUMP);
+        assert!(revision(to, put("released")) > highest + BUMP);
+    }
 }

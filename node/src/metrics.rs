@@ -394,6 +394,8 @@ impl Metrics {
             | Event::Floors { .. }
             | Event::Agreement { .. }
             | Event::Progress { .. }
+            | Event::Clock(_)
+            | Event::ReplicaRefused(..)
             | Event::Repaired { .. } => {}
         }
     }

@@ -1,6 +1,7 @@
 //! Starts a node's parts in order, and stops them in order.
 
 mod files;
+mod generation;
 mod options;
 mod restore;
 mod stop;
@@ -8,7 +9,7 @@ mod stop;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use rand::TryRngCore;
 use tokio::sync::{mpsc, watch};
@@ -171,7 +172,7 @@ pub async fn run(
         shards: inlets.clone(),
         mail: cluster_mail.clone(),
         commit_index: count,
-        generation: generation(bounds.all),
+        generation: generation::next(&settings.data, bounds.all),
         gossip: Some(gossip_arrivals),
         routing,
     };
@@ -455,15 +456,6 @@ fn read_bounds(store: &Store, which: States) -> Result<Vec<(StateKey, Hlc)>, Nod
         Ok((key, Hlc(u64::from_be_bytes(bytes))))
     };
     store.states(which)?.into_iter().map(read).collect()
-}
-
-/// Rises with each start, in tenths of a second: a start raises the cluster machine's bound by half a
-/// second at least.
-fn generation(bound: Hlc) -> u64 {
-    let wall = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or(Duration::ZERO);
-    (bound.micros() / 100_000 + 1).max(wall.as_millis() as u64 / 100)
 }
 
 fn cluster_settings(settings: &Settings) -> Result<ClusterSettings, NodeError> {

@@ -5,18 +5,25 @@
 //! ones are counted. HTTP/2 has hundreds on one connection, and all are counted.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Bodies up to this many bytes are small.
 pub(crate) const SMALL: usize = 16 << 10;
+/// The largest body of a batch.
+pub(crate) const BATCH_BYTES_MAX: usize = 16 << 20;
 /// What is counted at a time, in bytes.
 const UNIT: usize = 1 << 10;
 
 /// Shared by all who need a part of it.
 #[derive(Clone, Debug)]
-pub(crate) struct Room(Arc<Semaphore>);
+pub(crate) struct Room {
+    units: Arc<Semaphore>,
+    refused_at: Arc<Mutex<Option<Instant>>>,
+}
 
 /// Part of the room; given back when it is dropped.
 #[derive(Debug)]
@@ -25,14 +32,27 @@ pub(crate) struct Share(OwnedSemaphorePermit);
 impl Room {
     pub(crate) fn new(bytes: usize) -> Self {
         let units = (bytes / UNIT).min(Semaphore::MAX_PERMITS);
-        Self(Arc::new(Semaphore::new(units)))
+        Self {
+            units: Arc::new(Semaphore::new(units)),
+            refused_at: Arc::default(),
+        }
     }
 
     /// Room for so many bytes; `None` when there is not so much now.
     pub(crate) fn take(&self, bytes: usize) -> Option<Share> {
         let units = u32::try_from(bytes.div_ceil(UNIT)).ok()?;
-        let taken = Arc::clone(&self.0).try_acquire_many_owned(units);
+        let taken = Arc::clone(&self.units).try_acquire_many_owned(units);
+        if taken.is_err() {
+            *self.refused_at.lock() = Some(Instant::now());
+        }
         taken.ok().map(Share)
+    }
+
+    /// Returns whether there was too little room at some time in the last `period`.
+    pub(crate) fn was_full_within(&self, period: Duration) -> bool {
+        self.refused_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < period)
     }
 
     /// Has a share cover so many bytes, if it does not; false when there is no room.

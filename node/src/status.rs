@@ -1,9 +1,12 @@
 //! Plain data that describes a node, shared by gossip, metrics and health checks.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use torc_client::api::Finding;
+use torc_protocol::io::refusals::Refusals;
+use torc_protocol::shard_io::ClockFault;
 use torc_ring::{Member, NodeId};
 
 /// Every kind of finding. Each has a `torc_finding` series, also while it is absent.
@@ -12,12 +15,16 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "certificate-expired",
     "certificate-expiring",
     "certificate-invalid",
+    "clock-ahead",
+    "clock-untrusted",
     "identity-conflict",
     "majority-lost",
+    "memory-exhausted",
     Finding::NOT_READY,
     "peer-refused",
     "store-corrupt",
     "upgrade-not-finalized",
+    "writes-refused",
 ];
 
 /// A node's gossip about itself, as JSON. The first release sends none.
@@ -65,6 +72,10 @@ pub struct State {
     pub disk_corrupt: bool,
     /// This node's clock is within the allowed drift.
     pub clock_trusted: bool,
+    /// What keeps shards from minting versions, by shard.
+    pub clock_faults: BTreeMap<usize, ClockFault>,
+    /// When and why replicas last refused a write for a lasting reason, unless one has succeeded since.
+    pub write_refused: Option<(Instant, Refusals)>,
     /// Measured offset of each peer's clock in microseconds.
     pub drift: Vec<(NodeId, i64)>,
     /// Hints waiting: target, count, bytes.

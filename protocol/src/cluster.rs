@@ -23,6 +23,7 @@ mod history;
 mod join;
 mod leave;
 mod mutants;
+mod offset;
 mod peers;
 mod probe;
 mod recovery;
@@ -61,6 +62,8 @@ pub struct Cluster {
     settings: ClusterSettings,
     clock: HlcClock,
     jump: JumpGuard,
+    /// The highest [`ClusterInput::IssuedAhead`].
+    issued_ahead: Hlc,
     rng: Rng,
     phase: Phase,
     configs: configs::Configs,
@@ -144,6 +147,7 @@ impl Cluster {
             member: persisted.member,
             clock,
             jump: JumpGuard::new(now, settings.drift_max),
+            issued_ahead: Hlc(0),
             phase: Phase::Blank,
             configs: configs::Configs::new(persisted.decided, persisted.applied),
             votes: vote::Votes::new(persisted.acceptors, ConfigVersion(next_version)),
@@ -194,7 +198,9 @@ impl Cluster {
         if matches!(self.phase, Phase::Halted) {
             return;
         }
+        self.watch_clock(now);
         match input {
+            ClusterInput::IssuedAhead(hlc) => self.issued_ahead = self.issued_ahead.max(hlc),
             ClusterInput::Bootstrap {
                 cluster,
                 seed,
@@ -210,7 +216,7 @@ impl Cluster {
             ClusterInput::Contacts(contacts) => self.on_contacts(contacts, now),
             ClusterInput::Peer { from, .. } if self.is_excluded(from) => {}
             ClusterInput::Peer { from, hlc, message } => {
-                self.clock.observe(hlc, now.wall);
+                self.clock.observe(hlc, self.ordering_time(now));
                 self.peers.heard(from, now.mono);
                 if self.may_say(from, &message) {
                     self.on_message(from, message, now);
@@ -363,6 +369,7 @@ impl Cluster {
         self.tick_start(now);
         self.tick_join(now);
         self.tick_votes(now);
+        self.tick_offset(now);
         self.tick_changes(now);
         self.tick_drive(now);
         self.tick_recovery(now);
@@ -415,7 +422,7 @@ impl Cluster {
             After::Older(older) => self.on_older(older, now),
             After::Cleaned(config, more) => self.on_cleaned(config, more),
             After::Applied(config) => self.on_applied(&config, now),
-            After::Bound => self.clock.on_bound_durable(now.wall),
+            After::Bound => self.clock.on_bound_durable(self.ordering_time(now)),
             After::PeerBounds(bounds) => self.peers.on_bounds_durable(&bounds),
         }
     }
@@ -483,11 +490,10 @@ impl Cluster {
     /// node that has forgotten something would hide that from the members that remember. Not while the
     /// clock is off: a bound far in the future would outlive the clock's repair.
     fn renew_bound(&mut self, now: Now) {
-        let steady = self.jump.look(now);
-        if !self.is_serving() || !self.peers.clock_trusted() || !steady {
+        if !self.is_serving() || !self.peers.clock_trusted() || !self.jump.is_steady() {
             return;
         }
-        if let Some(bound) = self.clock.renewal(now.wall) {
+        if let Some(bound) = self.clock.renewal(self.ordering_time(now)) {
             let put = put_number(StateKey::HlcBound(CLUSTER_BOUND), bound.0);
             self.commit(vec![put], After::Bound);
         }

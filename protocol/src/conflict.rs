@@ -90,6 +90,12 @@ impl Record {
         dead_at(self.as_bytes())
     }
 
+    /// [`Self::dead_at`] where floors are `clock_offset` microseconds ahead of physical time.
+    #[must_use]
+    pub fn dead_at_with(&self, clock_offset: u64) -> Option<Hlc> {
+        delayed(self.dead_at(), last_expiry(self.as_bytes()), clock_offset)
+    }
+
     /// What it says of itself without its value.
     #[must_use]
     pub fn outline(&self) -> Outline {
@@ -117,6 +123,22 @@ pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
     }
 }
 
+/// Returns the physical time before which a valid encoded record must not be collected, if it holds a value
+/// that expires.
+#[must_use]
+pub fn last_expiry(bytes: &[u8]) -> Option<u64> {
+    crate::types::record::client_bytes(bytes).and_then(expiry)
+}
+
+/// Delays `dead_at` until the ordering time at which the physical clocks reach `expiry`.
+pub(crate) fn delayed(dead_at: Option<Hlc>, expiry: Option<u64>, clock_offset: u64) -> Option<Hlc> {
+    let Some(expiry) = expiry else { return dead_at };
+    let expires_at = expiry
+        .checked_add(clock_offset)?
+        .checked_mul(Hlc::from_micros(1).0)?;
+    Some(dead_at?.max(Hlc(expires_at)))
+}
+
 /// The outline of encoded bytes, after a look at their form and checksum; copies nothing.
 ///
 /// # Errors
@@ -133,6 +155,7 @@ fn outline(bytes: &[u8]) -> Outline {
         live: bytes[1] != KIND_TOMBSTONE,
         expiry: expiry(bytes),
         dead_at: dead_at(bytes),
+        last_expiry: last_expiry(bytes),
         value_len: value_range(bytes).len() as u64,
     }
 }

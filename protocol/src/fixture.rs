@@ -49,6 +49,7 @@ pub(crate) fn config(members: u64) -> Config {
 /// Node 2 of so many, which serves. There is a second bucket, which is on a single node of each partition.
 pub(crate) fn node_two(members: u64) -> Cx<'static> {
     let mut topo = Topology::new(ShardSettings::new(NodeId(2), 0, 1));
+    topo.physical = START.wall;
     let mut config = config(members);
     let mut alone = Bucket::new(BucketId(2), "alone");
     (alone.n, alone.r, alone.w) = (1, Quorum::One, Quorum::One);

@@ -6,5 +6,6 @@ pub mod client;
 pub mod cluster;
 pub mod gc;
 pub mod memory_store;
+pub mod refusals;
 pub mod shard;
 pub mod store;

@@ -28,7 +28,7 @@ pub use self::wire::{
 /// Records, and the conflict rules that storage applies to their encoded bytes.
 pub mod record {
     pub use crate::conflict::lww::merge_picks_first;
-    pub use crate::conflict::{check_outline, dead_at};
+    pub use crate::conflict::{check_outline, dead_at, last_expiry};
     pub use crate::types::record::*;
 }
 

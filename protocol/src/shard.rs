@@ -86,6 +86,7 @@ const HOUSEKEEPING: u64 = 250 * MS;
 #[derive(Debug)]
 pub struct Shard {
     // Lent to components through their contexts.
+    /// Ordering time.
     now: Now,
     fx: Effects,
     topo: Topology,
@@ -155,15 +156,14 @@ impl Shard {
         if self.topo.is_in_shard(partition)
             && let Some(mark) = Mark::decode(bytes)
         {
+            self.clock.note_reached(mark.close);
             self.floors.restore((bucket, partition), mark);
         }
     }
 
     /// Takes what happened.
     pub fn handle(&mut self, now: Now, input: Input) {
-        self.now = now;
-        self.clock.observe(now);
-        self.topo.clock_fit = self.clock.is_fit();
+        self.set_time(now);
         match input {
             Input::Client(id, request) => {
                 self.coordinator.on_client(op!(self), id, request, now.mono);
@@ -183,9 +183,10 @@ impl Shard {
             }
             Input::ClockTrusted(trusted) => {
                 self.clock.set_trusted(trusted);
-                self.topo.clock_fit = self.clock.is_fit();
+                self.set_time(now);
             }
-            Input::Config(view) => self.on_config(view),
+            Input::MajorityTime(time) => self.clock.set_majority_time(time),
+            Input::Config(view) => self.on_config(now, view),
             Input::Applied(ring) => self.topo.applied = self.topo.applied.max(ring),
             Input::Repair => self.repair.on_wish(local!(self)),
             Input::Save => {
@@ -196,12 +197,26 @@ impl Shard {
             Input::Cancel(id) => self.coordinator.cancel(op!(self), id),
             Input::Serve => {
                 self.topo.serving = true;
+                self.set_time(now);
+                self.clock.renew_bound(cx!(self));
                 self.hints.housekeeping(cx!(self));
                 self.take_early();
             }
             Input::Tick => {}
         }
         self.finish();
+    }
+
+    /// Like [`Self::handle`], for an input with a value that exceeds the node's memory budget. A read that would
+    /// hold on to the value is refused.
+    pub fn handle_over_budget(&mut self, now: Now, input: Input) {
+        self.topo.over_budget = true;
+        self.handle(now, input);
+        self.topo.over_budget = false;
+    }
+
+    fn set_time(&mut self, physical: Now) {
+        self.now = self.clock.observe(physical, &mut self.topo, &mut self.fx);
     }
 
     /// What follows from what happened.
@@ -252,7 +267,10 @@ impl Shard {
         self.gc.status(&self.floors, &self.topo, self.now)
     }
 
-    fn on_read(&mut self, id: ReadId, result: Result<Found, StoreError>) {
+    fn on_read(&mut self, id: ReadId, mut result: Result<Found, StoreError>) {
+        if let Ok(found) = &mut result {
+            self.floors.delay_expiries(found);
+        }
         match Owner::of(id.0) {
             Some(Owner::Replica) => self.replica.on_read(local!(self), id, result),
             Some(Owner::Handoff) => _ = self.hints.on_read(cx!(self), id, &result),
@@ -341,7 +359,7 @@ impl Shard {
     }
 
     /// Operations start again under the new ring, with no answers of the old one.
-    fn on_config(&mut self, view: Arc<View>) {
+    fn on_config(&mut self, now: Now, view: Arc<View>) {
         // Versions are applied in order; an old one that comes late must not take the ring back.
         if self
             .topo
@@ -354,6 +372,8 @@ impl Shard {
         let before = self.topo.ring_version();
         let ring = view.config.ring_version;
         let earlier = self.topo.set_view(view);
+        self.set_time(now);
+        local!(self).apply_clock_offset(earlier.is_some());
         self.drain = Some(ring);
         self.repair.on_config(local!(self), earlier.as_ref());
         self.gc.on_config(local!(self), earlier.as_ref());

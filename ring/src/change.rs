@@ -416,11 +416,15 @@ pub fn follows(decided: &Config, next: &Config) -> bool {
     if !fixed || decided.extensions.check_change(&next.extensions).is_err() {
         return false;
     }
-    // Extensions may change along with any step.
+    let shifts_time = decided.extensions.clock != next.extensions.clock;
+    // Other extensions may change along with any step.
     let decided = Config {
         extensions: next.extensions.clone(),
         ..decided.clone()
     };
+    if shifts_time {
+        return decided.reissued() == *next;
+    }
     let allowed = [
         is_plain,
         is_joint,

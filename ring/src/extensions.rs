@@ -34,7 +34,7 @@ pub trait Section: Default + PartialEq {
     fn retain_buckets(&mut self, _buckets: &[Bucket]) {}
 
     /// Adjusts the state for a forced recovery, which may lose newer configs and acknowledged writes.
-    /// The time is in microseconds since 1970.
+    /// The time is ordering time, in microseconds since 1970.
     fn on_forced_recovery(&mut self, _now_micros: u64) {}
 }
 
@@ -126,6 +126,7 @@ sections! {
     recoveries: crate::recovery::Recoveries,
     auth: crate::auth::Auth,
     revision_floors: crate::revisions::RevisionFloors,
+    clock: crate::clock::ClockOffset,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

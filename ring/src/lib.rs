@@ -5,6 +5,7 @@ mod address;
 mod assign;
 pub mod auth;
 pub mod change;
+pub mod clock;
 pub mod config;
 pub mod extensions;
 mod fair;

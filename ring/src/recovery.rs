@@ -104,7 +104,8 @@ impl Config {
             at_micros: now_micros,
             excluded: excluded.map(|m| (m.id, m.name.clone())).collect(),
         });
-        next.extensions.on_forced_recovery(now_micros);
+        next.extensions
+            .on_forced_recovery(now_micros.saturating_add(self.extensions.clock.offset()));
         next.validate()?;
         Ok(next)
     }

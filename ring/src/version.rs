@@ -66,6 +66,7 @@ features! {
     MembershipRepair => "recording address changes and forced recoveries",
     Tokens => "API tokens",
     Linearizable => "the `linearizable` conflict mode",
+    ClockOffset => "recovering from clocks that were ahead",
 }
 
 impl Feature {

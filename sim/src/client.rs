@@ -32,6 +32,8 @@ const GRACE: u64 = 400 * MS;
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     issued: u64,
+    /// The reply to the checker's last own request.
+    pub(crate) last_reply: Option<ClientReply>,
     /// Requests handed to shards.
     pub(crate) asked: u64,
     /// Requests that shards have reported as over.
@@ -351,6 +353,17 @@ impl World {
 
     /// The checker's own write.
     pub(crate) fn write_at(&mut self, node: usize, key: u64, quorum: Quorum) -> RequestId {
+        self.write_expiring_at(node, key, quorum, None)
+    }
+
+    /// The same with a time to live, which a register ignores.
+    pub(crate) fn write_expiring_at(
+        &mut self,
+        node: usize,
+        key: u64,
+        quorum: Quorum,
+        ttl_ms: Option<u64>,
+    ) -> RequestId {
         if self.has_registers() {
             return self.call_register(None, node, key, Some(Update::new(Action::Increment(1))));
         }
@@ -359,7 +372,7 @@ impl World {
             bytes: Bytes::copy_from_slice(&write.to_be_bytes()),
             content_type: Bytes::new(),
             expires_ms: None,
-            ttl_ms: None,
+            ttl_ms,
         };
         self.clients.writes.insert(write, key);
         let written = Written {
@@ -469,6 +482,9 @@ impl World {
             ));
             return;
         };
+        if op.client.is_none() {
+            self.clients.last_reply = Some(reply.clone());
+        }
         if self.now > op.deadline + GRACE && self.nodes[at.node].paused_until < op.begun {
             let late = self.now - op.deadline;
             self.fail(Violation::new(
@@ -615,7 +631,7 @@ pub(crate) fn write_of(record: &Record) -> Option<u64> {
 fn refusal(error: ClientError) -> &'static str {
     match error {
         ClientError::NotReady => "op: not ready",
-        ClientError::Quorum { .. } => "refused: no quorum",
+        ClientError::Quorum { .. } | ClientError::Refused { .. } => "refused: no quorum",
         ClientError::Unavailable { .. } => "refused: too few alive",
         ClientError::QuorumTooLarge { .. } => "refused: quorum too large",
         ClientError::Mode => "refused: mode",

@@ -197,6 +197,9 @@ impl World {
 
     fn jump(&mut self, node: usize) {
         self.count("fault: clock jump");
+        if self.faults.long_jumps > 0 && self.rng.chance(200) {
+            return self.long_jump(node);
+        }
         let drift = self.plan.drift_max;
         let size = self
             .rng

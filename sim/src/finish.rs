@@ -7,7 +7,7 @@ use torc_protocol::hlc::Hlc;
 use torc_protocol::record::Record;
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::version::Version;
-use torc_ring::{BucketId, NodeId, Quorum};
+use torc_ring::{BucketId, Feature, NodeId, Quorum};
 
 use crate::check::{Invariant, Violation, books, converge};
 use crate::world::{EPOCH, Ev, Fate, Node, Stopping, World};
@@ -70,9 +70,14 @@ impl World {
                 self.succeed("read", node, |world, node| world.read_at(node, key, quorum));
             }
         }
-        // A clock that was far ahead may have minted versions that nobody takes before their time.
-        if self.ahead_max < AHEAD_WAITED {
-            self.pass(self.ahead_max);
+        // Until its upgrade is finalized, a cluster cannot recover from a clock that was far ahead.
+        let can_recover = self
+            .agreed
+            .latest()
+            .is_some_and(|config| config.supports(Feature::ClockOffset));
+        if can_recover || self.ahead_max < AHEAD_WAITED {
+            // Floors may be ahead by the allowed drift: the simulator's margins are smaller than a node's.
+            self.pass(self.ahead_max.min(self.plan.drift_max.max(AHEAD_WAITED)));
             for node in 0..self.nodes.len() {
                 if self.goes_on() && self.nodes[node].serving {
                     let key = self.rng.below(self.plan.keys);
@@ -87,6 +92,9 @@ impl World {
             self.check_converged();
         }
         self.check_collected();
+        if self.goes_on() && self.plan.faults.long_jumps > 0 && self.lost_members() == 0 {
+            self.check_clock_recovery();
+        }
         self.stop_all();
     }
 
@@ -107,11 +115,11 @@ impl World {
     }
 
     /// Tombstones and expired values that are old enough are gone from the disks of all owners.
-    fn check_collected(&mut self) {
+    pub(crate) fn check_collected(&mut self) {
         if self.plan.floor_interval == 0 || self.lost_members() > 0 {
             return;
         }
-        let oldest = EPOCH + self.now - self.plan.floor_margin;
+        let oldest = EPOCH + self.now + self.clock_offset() - self.plan.floor_margin;
         let end = self.now + COLLECT_MAX;
         while self.goes_on()
             && let Some((node, what)) = self.uncollected(Hlc::from_micros(oldest))
@@ -137,7 +145,10 @@ impl World {
             .filter(|(_, node)| latest.member(node.member.id).is_some())
             .find_map(|(at, node)| {
                 let mut records = node.disk.visible.records.values();
-                let record = records.find(|r| r.dead_at().is_some_and(|dead| dead <= oldest))?;
+                let record = records.find(|r| {
+                    r.dead_at_with(self.clock_offset())
+                        .is_some_and(|dead| dead <= oldest)
+                })?;
                 Some((at, format!("{:?} {}", record.kind(), record.version())))
             })
     }
@@ -160,7 +171,7 @@ impl World {
 
     /// All members serve under the newest config again.
     fn form_again(&mut self) {
-        let end = self.now + FORM_MAX + self.ahead_max;
+        let end = self.now + FORM_MAX;
         let mut tidy_at = self.now + TIDY_EVERY;
         while self.goes_on() && !(self.is_formed() && self.is_tidy()) {
             if self.now > end {
@@ -212,7 +223,7 @@ impl World {
     fn change_config(&mut self) {
         let version = |world: &Self| world.agreed.latest().map(|config| config.version);
         let before = version(self);
-        let end = self.now + FORM_MAX + self.ahead_max;
+        let end = self.now + FORM_MAX;
         while self.goes_on() && version(self) == before {
             if self.now > end {
                 let what = "no new config is agreed on long after faults have ended";
@@ -232,7 +243,7 @@ impl World {
         }
     }
 
-    fn any_serving(&mut self) -> usize {
+    pub(crate) fn any_serving(&mut self) -> usize {
         let serving: Vec<usize> = (0..self.nodes.len())
             .filter(|at| self.nodes[*at].serving)
             .collect();

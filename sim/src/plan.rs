@@ -16,6 +16,9 @@ mod themes;
 
 pub use self::registers::LINEARIZABLE_SEEDS;
 
+/// The seeds that draw long clock jumps. Every third has a `linearizable` bucket.
+pub const CLOCK_SEEDS: std::ops::Range<u64> = 3_000_000_000_000..4_000_000_000_000;
+
 /// r and w of a bucket by default.
 const MAJORITIES: (Quorum, Quorum) = (Quorum::Quorum, Quorum::Quorum);
 
@@ -96,7 +99,7 @@ pub struct Plan {
 }
 
 /// Numbers of a plan that can be set by name; those from `loss` on are rates of faults, 0 for none.
-pub const NAMES: [&str; 48] = [
+pub const NAMES: [&str; 49] = [
     "nodes",
     "ops",
     "run",
@@ -145,6 +148,7 @@ pub const NAMES: [&str; 48] = [
     "stops",
     "addresses",
     "disaster",
+    "long_jumps",
 ];
 
 /// Nothing in a plan is called so.
@@ -236,6 +240,8 @@ pub struct Faults {
     pub addresses: u64,
     /// Whether a majority is destroyed after the clients have finished: 0 or 1.
     pub disaster: u64,
+    /// Whether clocks, a majority too, jump by up to years and stay wrong for long: 0 or 1.
+    pub long_jumps: u64,
 }
 
 impl Plan {
@@ -258,6 +264,13 @@ impl Plan {
         let mut rng = Rng::new(seed ^ 0x0057_0b5e);
         if rng.chance(300) {
             plan.faults.stops = rng.pick(&[1, 3]);
+        }
+        if CLOCK_SEEDS.contains(&seed) {
+            (plan.faults.long_jumps, plan.ttl) = (1, true);
+            plan.faults.jumps = plan.faults.jumps.max(1);
+            if seed % 3 == 2 {
+                plan.draw_registers();
+            }
         }
         if LINEARIZABLE_SEEDS.contains(&seed) {
             plan.draw_registers();
@@ -445,6 +458,7 @@ impl Plan {
             "full_at_close" => &mut faults.full_at_close,
             "stops" => &mut faults.stops,
             "addresses" => &mut faults.addresses,
+            "long_jumps" => &mut faults.long_jumps,
             "disaster" => &mut faults.disaster,
             _ => return Err(NoSuchName),
         };
@@ -504,6 +518,7 @@ impl Faults {
             stops: 0,
             addresses: 0,
             disaster: 0,
+            long_jumps: 0,
             every: rng.pick(&[50 * MS, 300 * MS, SECOND, 4 * SECOND]),
         }
     }

@@ -33,6 +33,7 @@ pub(crate) use self::stop::Stopping;
 use torc_protocol::message::{OpId, RecordKey};
 
 mod addresses;
+mod clocks;
 mod cluster;
 mod disaster;
 mod disks;

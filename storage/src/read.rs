@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
 use torc_protocol::changes::Lane;
-use torc_protocol::hlc::Hlc;
 use torc_protocol::io::memory_store::{QUERY_BYTES_MAX, QUERY_KEYS_MAX};
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::{self, Record, RecordError};
@@ -56,13 +55,14 @@ impl Digests {
     }
 
     /// Takes a record's digest and when it is dead.
-    fn look_at(&mut self, key: RecordKey, len: usize, (digest, dead_at): (Digest, Option<Hlc>)) {
-        self.bytes += (key.key.len() + len) as u64;
+    fn look_at(&mut self, key: RecordKey, value: &[u8], digest: Digest) {
+        self.bytes += (key.key.len() + value.len()) as u64;
         self.entries.push(DigestEntry {
             token: key.token,
             key: key.key,
             digest,
-            dead_at,
+            dead_at: record::dead_at(value),
+            last_expiry: record::last_expiry(value),
         });
     }
 
@@ -302,7 +302,7 @@ impl Inner {
             let place = schema::parse_record_key(key, &mut copies)
                 .ok_or_else(|| corrupt(key, "a record's key is malformed"))?;
             let digest = record::check_digest(value).map_err(|error| damaged(key, &error))?;
-            found.look_at(place, value.len(), (digest, record::dead_at(value)));
+            found.look_at(place, value, digest);
             records.next();
         }
         Ok(found.finish(false))

@@ -100,7 +100,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} takes no fresh writes: its clock is outside the allowed drift"
-          description: "Check NTP there."
+          description: "Check NTP there, and correct the clock with `chronyc makestep`."
 
       - alert: TorcCertificateExpires
         expr: torc_certificate_seconds_left < 14 * 86400
@@ -109,6 +109,30 @@ groups:
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "After that its peers refuse it. Issue a new one with `torc pki issue`; no restart is needed."
+
+      - alert: TorcClockAhead
+        expr: torc_finding{kind="clock-ahead"} == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} has issued timestamps far ahead of its clock"
+          description: "Correct all clocks. If an upgrade is pending, run `torc upgrade finalize --yes`."
+
+      - alert: TorcWritesRefused
+        expr: torc_finding{kind="writes-refused"} == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} cannot coordinate writes"
+          description: "`torc status` gives the reason and the remedy."
+
+      - alert: TorcMemoryExhausted
+        expr: torc_finding{kind="memory-exhausted"} == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} refuses large values for lack of memory"
+          description: "Restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."
 
       - alert: TorcMajorityLost
         expr: torc_finding{kind="majority-lost"} == 1

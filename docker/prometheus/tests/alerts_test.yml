@@ -186,7 +186,7 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
               summary: "node-1:9081 takes no fresh writes: its clock is outside the allowed drift"
-              description: "Check NTP there."
+              description: "Check NTP there, and correct the clock with `chronyc makestep`."
   - name: a certificate ends
     interval: 1m
     input_series:
@@ -200,6 +200,45 @@ tests:
             exp_annotations:
               summary: "the certificate of node-1:9081 expires in 13d 23h 49m 0s"
               description: "After that its peers refuse it. Issue a new one with `torc pki issue`; no restart is needed."
+  - name: a node reports clock-ahead
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="clock-ahead"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcClockAhead, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TorcClockAhead
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: clock-ahead, severity: page}
+            exp_annotations:
+              summary: "node-1:9081 has issued timestamps far ahead of its clock"
+              description: "Correct all clocks. If an upgrade is pending, run `torc upgrade finalize --yes`."
+  - name: a node reports writes-refused
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="writes-refused"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcWritesRefused, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TorcWritesRefused
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: writes-refused, severity: page}
+            exp_annotations:
+              summary: "node-1:9081 cannot coordinate writes"
+              description: "`torc status` gives the reason and the remedy."
+  - name: a node reports memory-exhausted
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="memory-exhausted"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcMemoryExhausted, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TorcMemoryExhausted
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: memory-exhausted, severity: ticket}
+            exp_annotations:
+              summary: "node-1:9081 refuses large values for lack of memory"
+              description: "Restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."
   - name: a node reports majority-lost
     interval: 1m
     input_series:

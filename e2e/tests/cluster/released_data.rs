@@ -10,7 +10,18 @@ use torc_e2e::http::Request;
 /// Ten minutes after the fixture was written, in seconds since 1970.
 const REOPENED_AT: i128 = 1_750_000_600;
 
-fn released_cluster() -> Cluster {
+/// Locks the fixture's peer addresses, which only one test can use at a time.
+fn lock_addresses() -> std::fs::File {
+    let file = std::fs::File::open(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/cluster/released/format-1.tar.gz"
+    ))
+    .expect("the fixture");
+    file.lock().expect("a lock");
+    file
+}
+
+fn released_cluster(now: i128) -> Cluster {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/released");
     let config = Some("[floor]\ninterval = \"0s\"\n".to_owned());
     let mut cluster = Cluster::empty(Options {
@@ -32,7 +43,7 @@ fn released_cluster() -> Cluster {
     run(Command::new("cc")
         .args(["-shared", "-fPIC", "-o", "machine.so"])
         .arg(fixture.join("machine.c")));
-    let shift = REOPENED_AT - i128::from(UNIX_EPOCH.elapsed().expect("after 1970").as_secs());
+    let shift = now - i128::from(UNIX_EPOCH.elapsed().expect("after 1970").as_secs());
     let library = cluster.folder().join("machine.so").display().to_string();
     for host in 1..=2 {
         let node = cluster.add();
@@ -93,7 +104,8 @@ fn assert_whole(node: &Node) {
 
 #[test]
 fn format_1_opens_whole_and_is_raised_only_by_finalizing() {
-    let mut cluster = released_cluster();
+    let _addresses = lock_addresses();
+    let mut cluster = released_cluster(REOPENED_AT);
     let is_format_1 =
         |node: &Node| std::fs::read(node.data.join("FORMAT")).unwrap() == b"torc data, format 1\n";
     cluster.restart_all();
@@ -129,4 +141,27 @@ fn format_1_opens_whole_and_is_raised_only_by_finalizing() {
     cluster.kill_all();
     cluster.restart_all();
     cluster.nodes.iter().for_each(assert_whole);
+}
+
+#[test]
+fn a_cluster_whose_clocks_were_ahead_under_the_first_release_recovers_by_finalizing() {
+    let _addresses = lock_addresses();
+    let mut cluster = released_cluster(REOPENED_AT - 24 * 3_600);
+    cluster.restart_all();
+    let status = cluster.nodes[0].wait_command(
+        "status",
+        "node-2 cannot write because it has issued timestamps far ahead",
+    );
+    assert!(!status.contains("healthy"), "{status}");
+
+    cluster.nodes[0].assert_command("upgrade finalize --yes", 0, ": finalized");
+    cluster.nodes[0].wait_command("status", "healthy");
+    for node in &cluster.nodes {
+        node.put("/kv/default/key-0", node.name.clone());
+        assert_eq!(
+            node.get("/kv/default/key-0"),
+            Some(node.name.clone().into())
+        );
+        assert_eq!(node.get("/kv/sessions/key-0"), Some("session".into()));
+    }
 }

@@ -1,7 +1,9 @@
 //! Crashes, partitions, full disks and power cuts, with checked histories.
 
 mod chaos;
+mod clocks;
 mod counters;
+mod crowds;
 mod disk_full;
 mod disk_space;
 mod failures;

@@ -41,7 +41,7 @@ use crate::service::Handle;
 const NDJSON: &str = "application/x-ndjson";
 const LINES_MAX: usize = 1_000;
 /// Least bound of a whole batch in bytes; where one value may be larger, a batch may too.
-pub(super) const BYTES_MAX: usize = 16 << 20;
+pub(super) const BYTES_MAX: usize = room::BATCH_BYTES_MAX;
 /// Operations in work at a time.
 const IN_FLIGHT: usize = 32;
 const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;

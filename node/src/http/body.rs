@@ -89,7 +89,9 @@ impl Body {
             return Ok(self);
         };
         let small = bytes.len() <= room::SMALL;
-        if small && !guard.conn.is_http2() {
+        if (small && !guard.conn.is_http2())
+            || (!small && guard.facade.handle.values().holds(&bytes))
+        {
             guard.leave();
             return Ok(Self::full(bytes));
         }

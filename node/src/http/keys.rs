@@ -223,7 +223,10 @@ fn found(
         ));
     }
     let digest = record.digest();
-    let minted = tags::minted_at(digest.version);
+    let minted = tags::minted_at(
+        call.handle()
+            .physical_time_of(&target.view.config, digest.version),
+    );
     if call.heads.if_match.is_some() {
         if !Tags(call.parts.headers.get_all(http::header::IF_MATCH)).match_strongly(&digest) {
             return Err(Problem::precondition_failed());

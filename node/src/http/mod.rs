@@ -99,13 +99,8 @@ struct Facade {
 
 impl Facade {
     fn new(handle: Handle) -> Self {
-        let limits = &handle.settings().limits;
-        // In an idle node there is room for whatever a request may have: a batch, or a value of which each byte
-        // is escaped.
-        let greatest = (2 * batch::BYTES_MAX).max(limits.value_bytes.saturating_mul(7));
-        let room = limits.bodies.max(greatest);
         Self {
-            room: Room::new(room),
+            room: handle.values().room().clone(),
             denials: Quiet::of(audit::DENIALS_PER_SECOND),
             limiter: limiter(handle.settings().security.rate),
             routes: RouteTable::new(&routes::ROUTES, handle.metrics()),

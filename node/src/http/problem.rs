@@ -119,6 +119,12 @@ impl Problem {
                 required,
                 received,
                 maybe_applied,
+            }
+            | ClientError::Refused {
+                required,
+                received,
+                maybe_applied,
+                ..
             } => {
                 let detail = match (access, maybe_applied) {
                     (Access::Write, true) => {
@@ -127,7 +133,10 @@ impl Problem {
                     (Access::Write, false) => format!("{text}; nothing was written"),
                     (Access::Read, _) => text,
                 };
-                let problem = Self::new(unavailable, "quorum", "Quorum not reached", detail);
+                let mut problem = Self::new(unavailable, "quorum", "Quorum not reached", detail);
+                if let ClientError::Refused { reasons, .. } = error {
+                    problem = problem.with("refusals", reasons.names());
+                }
                 told(
                     problem
                         .with("required", required)
@@ -176,7 +185,7 @@ impl Problem {
                 )
             }
             ClientError::ClockDrift => {
-                let detail = "this node's clock is outside the allowed drift from its peers, so it takes no writes; \
+                let detail = "this node's clock has jumped or is outside the allowed drift from its peers, so it takes no writes; \
                               try another node, and see to this node's clock";
                 told(
                     Self::new(unavailable, "clock-drift", "Clock not trusted", detail).retry(5),

@@ -88,8 +88,8 @@ fn value(text: String) -> HeaderValue {
 }
 
 /// When a version was minted, to the second.
-pub(super) fn minted_at(version: Version) -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(version.hlc.micros() / 1_000_000)
+pub(super) fn minted_at(physical_micros: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(physical_micros / 1_000_000)
 }
 
 /// Conditions of `If-Match` and `If-None-Match`: a list of entity tags, or `*`.

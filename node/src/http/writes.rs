@@ -167,7 +167,7 @@ pub(super) async fn status(call: &Call<'_>) -> Reply {
     } else {
         failure_of(call, &id).await?
     };
-    let now = (call.handle().now().wall.0, queue.lifetime_ms());
+    let now = (call.handle().ordering_time(), queue.lifetime_ms());
     match queued::judge(&id, now, digest, failure.is_some()) {
         WriteState::Pending => said.state = "pending".into(),
         WriteState::Applied { superseded } => {
@@ -260,7 +260,11 @@ pub(super) async fn apply(call: &Call<'_>, body: Incoming) -> Reply {
     let accepted = write.record.version().hlc.micros();
     match given_up {
         Some(reason) => note(call, queue, &write, &reason).await,
-        None if queued::is_too_old(accepted, (call.handle().now().wall.0, queue.lifetime_ms())) => {
+        None if queued::is_too_old(
+            accepted,
+            (call.handle().ordering_time(), queue.lifetime_ms()),
+        ) =>
+        {
             Err(Problem::write_too_old(queue.lifetime_ms()))
         }
         None => store(call, write).await,

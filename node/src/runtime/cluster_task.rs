@@ -260,6 +260,7 @@ impl ClusterTask {
                 let progress = self.progress.add(shard, ring, share);
                 self.input(ClusterInput::Progress { ring, progress });
             }
+            ShardNews::IssuedAhead(hlc) => self.input(ClusterInput::IssuedAhead(hlc)),
             ShardNews::NewerConfig(peer, version) => {
                 self.input(ClusterInput::NewerConfig(peer, version));
             }
@@ -309,11 +310,9 @@ impl ClusterTask {
                 info!("this node serves");
             }
             ClusterOutput::Recovered => self.settle_dirty_boot(),
+            ClusterOutput::MajorityTime(time) => self.to_shards(|| Input::MajorityTime(time)),
             ClusterOutput::ClockTrusted(trusted) => {
                 self.to_shards(|| Input::ClockTrusted(trusted));
-                self.tools
-                    .handle
-                    .update_state(|state| state.clock_trusted = trusted);
                 if trusted {
                     info!("this node's clock is within the allowed drift again: it takes writes");
                 } else {

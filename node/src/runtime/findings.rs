@@ -6,15 +6,19 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use torc_client::api::Finding;
-use torc_ring::{ClusterVersion, Config};
+use torc_protocol::shard_io::ClockFault;
+use torc_ring::{ClusterVersion, Config, Feature};
 
 use super::RuntimeHandle;
+use crate::status::State;
 use crate::transport::{Reason, Transport};
 
 /// A node that is not ready for less than this is only starting or stopping.
 const NOT_READY_GRACE: Duration = Duration::from_secs(3);
 /// How long a refused handshake is reported.
 const CONFLICT_SHOWN: Duration = Duration::from_secs(60);
+/// How long refused requests are reported.
+const REFUSED_SHOWN: Duration = Duration::from_secs(10);
 const CERTIFICATE_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Refusals that one node reports, which bounds its gossip.
 const REFUSALS_MAX: usize = 8;
@@ -80,9 +84,37 @@ pub(super) fn local(
     {
         found.notice("address-not-recorded", format!("The ring still lists the old addresses of {node}: recording new ones needs a majority and a finalized upgrade (`torc upgrade status`)."));
     }
+    if handle.values().room().was_full_within(REFUSED_SHOWN) {
+        found.problem("memory-exhausted", format!("{node} refuses large values because slow or numerous clients fill `limits.bodies`: restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."));
+    }
+    writes(&mut found, &state, config);
     certificates(&mut found, transport);
     identities(&mut found, transport);
     found.all
+}
+
+/// Reports what keeps a ready node from coordinating writes.
+fn writes(found: &mut Findings<'_>, state: &State, config: &Config) {
+    let node = found.node;
+    match state.clock_faults.values().min() {
+        Some(ClockFault::Untrusted) => found.problem("clock-untrusted", format!("{node} refuses writes because its clock has jumped or differs from the majority's: correct it (`chronyc makestep`); writes resume within 15 s.")),
+        Some(ClockFault::IssuedAhead(_)) => {
+            let remedy = if config.supports(Feature::ClockOffset) {
+                "it recovers once a majority of the members runs with correct clocks (`chronyc makestep`)"
+            } else {
+                "correct all clocks, upgrade every node, and run `torc upgrade finalize --yes`"
+            };
+            found.problem("clock-ahead", format!("{node} cannot write because it has issued timestamps far ahead of its clock: {remedy}."));
+        }
+        // These have reports of their own.
+        _ if state.disk_full || state.disk_corrupt => {}
+        Some(ClockFault::BoundNotStored) => found.problem("writes-refused", format!("{node} cannot write because its storage fails: see its log, and repair the disk or replace the node (`--replace {node}`).")),
+        None => {
+            if let Some((_, reasons)) = state.write_refused.filter(|(at, _)| at.elapsed() < REFUSED_SHOWN) {
+                found.problem("writes-refused", format!("Writes through {node} fail: {reasons}. `torc status` shows the findings of the replicas."));
+            }
+        }
+    }
 }
 
 fn certificates(found: &mut Findings<'_>, transport: &Transport) {

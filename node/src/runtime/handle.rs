@@ -15,6 +15,7 @@ use super::backpressure::Backpressure;
 use super::cluster_task::ClusterMail;
 use super::published::Published;
 use super::shard_task::Mail;
+use super::values::Values;
 use crate::config::Settings;
 use crate::metrics::Metrics;
 use crate::transport::Transport;
@@ -44,6 +45,7 @@ struct Inner {
     shards: Vec<mpsc::Sender<Submission>>,
     published: Published,
     backpressure: Backpressure,
+    values: Values,
     /// Ways to tell the shards something.
     inlets: OnceLock<Vec<mpsc::UnboundedSender<Mail>>>,
     parts: OnceLock<Parts>,
@@ -77,6 +79,7 @@ impl RuntimeHandle {
         shards: Vec<mpsc::Sender<Submission>>,
     ) -> Self {
         Self(Arc::new(Inner {
+            values: Values::new(settings.limits.bodies, settings.limits.value_bytes),
             backpressure: Backpressure::new(settings.deadline),
             settings,
             metrics,
@@ -134,6 +137,10 @@ impl RuntimeHandle {
         }
         // Until the shards have told how much there is to do.
         self.0.published.doubt_all();
+    }
+
+    pub(crate) fn values(&self) -> &Values {
+        &self.0.values
     }
 
     pub(super) fn published(&self) -> &Published {

@@ -1,6 +1,7 @@
 //! The tasks that drive the protocol's state machines, their mailboxes and their published status.
 
 mod backpressure;
+mod clock;
 pub(crate) mod cluster_task;
 mod findings;
 mod handle;
@@ -13,5 +14,6 @@ mod registers;
 pub(crate) mod shard_task;
 pub(crate) mod switchboard;
 pub(crate) mod tokens;
+mod values;
 
 pub use self::handle::{Parts, RuntimeHandle, Submission};

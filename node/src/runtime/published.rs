@@ -269,6 +269,10 @@ impl RuntimeHandle {
         }
     }
 
+    pub(crate) fn is_clock_trusted(&self) -> bool {
+        self.published().state.read().clock_trusted
+    }
+
     /// A shard has something to do, as each has several times a second.
     pub(crate) fn on_turn(&self, shard: usize, now: Now) {
         if let Some(turn) = self.published().turns.get(shard) {

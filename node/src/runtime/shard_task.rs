@@ -12,11 +12,13 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
-use torc_protocol::client::{ClientReply, RequestId};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
 use torc_protocol::cluster_admin::Progress;
-use torc_protocol::message::PeerMessage;
+use torc_protocol::hlc::Hlc;
+use torc_protocol::io::refusals::Refusals;
+use torc_protocol::message::{PeerBody, PeerMessage};
 use torc_protocol::shard::Shard;
-use torc_protocol::shard_io::{Event, Input, Output};
+use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
 use torc_protocol::store::{Batch, CommitId, Found, Query, ReadId, StoreError, Sync};
 use torc_protocol::time::{Mono, Now};
 use torc_ring::{ConfigVersion, NodeId, RingVersion};
@@ -62,6 +64,7 @@ pub(crate) enum ShardNews {
     /// How far the shard is with that joint ring version.
     Progress(usize, RingVersion, Progress),
     NewerConfig(NodeId, ConfigVersion),
+    IssuedAhead(Hlc),
 }
 
 /// The ways into a shard.
@@ -98,6 +101,7 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
         shard,
         tools,
         waiting: HashMap::new(),
+        write_refused: false,
         next_request: 0,
         blocking: Arc::new(Semaphore::new(BLOCKING_READS_MAX)),
         drains: Vec::new(),
@@ -200,10 +204,19 @@ impl fmt::Display for Printed<'_> {
     }
 }
 
+/// A request without a reply yet.
+struct Waiting {
+    reply: oneshot::Sender<ClientReply>,
+    is_write: bool,
+    refusals: Refusals,
+}
+
 struct Task {
     shard: Shard,
     tools: Tools,
-    waiting: HashMap<RequestId, oneshot::Sender<ClientReply>>,
+    waiting: HashMap<RequestId, Waiting>,
+    /// This shard has set `State::write_refused`.
+    write_refused: bool,
     next_request: u64,
     blocking: Arc<Semaphore>,
     drains: Vec<oneshot::Sender<()>>,
@@ -272,12 +285,64 @@ impl Task {
     fn on_submission(&mut self, now: Now, submission: Submission) {
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        self.waiting.insert(id, submission.reply);
+        let is_write = matches!(
+            submission.request.op,
+            ClientOp::Put { .. } | ClientOp::Update { .. }
+        );
+        self.waiting.insert(
+            id,
+            Waiting {
+                reply: submission.reply,
+                is_write,
+                refusals: Refusals::default(),
+            },
+        );
         self.handle(now, Input::Client(id, submission.request));
     }
 
+    /// Hands an input to the shard, after counting a value that it brings against the memory budget.
+    fn feed(&mut self, now: Now, mut input: Input) {
+        let value = match &mut input {
+            Input::Read(_, Ok(Found::Record(record))) => record.as_mut(),
+            Input::Peer(
+                _,
+                PeerMessage {
+                    body: PeerBody::Reply(reply),
+                    ..
+                },
+            ) => reply.kind.value_mut(),
+            _ => None,
+        };
+        if value.is_none_or(|record| self.tools.handle.values().admit(record)) {
+            self.shard.handle(now, input);
+        } else {
+            self.shard.handle_over_budget(now, input);
+        }
+    }
+
+    fn reply(&mut self, waiting: Waiting, mut reply: ClientReply) {
+        waiting.refusals.explain(&mut reply);
+        let handle = &self.tools.handle;
+        match reply {
+            ClientReply::Failed(ClientError::Refused { reasons, .. })
+                if waiting.is_write && reasons.needs_operator() =>
+            {
+                self.write_refused = true;
+                handle.update_state(|state| {
+                    state.write_refused = Some((std::time::Instant::now(), reasons))
+                });
+            }
+            ClientReply::Stored { .. } if std::mem::take(&mut self.write_refused) => {
+                handle.update_state(|state| state.write_refused = None);
+            }
+            _ => {}
+        }
+        // Whoever has gone away does not want the answer any more.
+        let _ = waiting.reply.send(reply);
+    }
+
     fn handle(&mut self, now: Now, input: Input) {
-        self.shard.handle(now, input);
+        self.feed(now, input);
         while let Some(output) = self.shard.next_output() {
             self.perform(now, output);
         }
@@ -288,8 +353,7 @@ impl Task {
         match output {
             Output::Reply(id, reply) => {
                 if let Some(waiting) = self.waiting.remove(&id) {
-                    // Whoever has gone away does not want the answer any more.
-                    let _ = waiting.send(reply);
+                    self.reply(waiting, reply);
                 }
             }
             Output::Send(to, message) => self.tools.transport.send(to, message),
@@ -306,6 +370,18 @@ impl Task {
             Output::Drained(ring) => self.tell(ShardNews::Drained(index, ring)),
             Output::Covered(ring) => self.tell(ShardNews::Covered(index, ring)),
             Output::NewerConfig(peer, version) => self.tell(ShardNews::NewerConfig(peer, version)),
+            Output::Event(Event::ReplicaRefused(id, refusal)) => {
+                if let Some(waiting) = self.waiting.get_mut(&id) {
+                    waiting.refusals.insert(refusal);
+                }
+            }
+            Output::Event(Event::Clock(fault)) => {
+                self.tools.handle.set_clock_fault(index, fault);
+                if let Some(ClockFault::IssuedAhead(hlc)) = fault {
+                    warn!(issued = %hlc, "the clock was set back: writes wait for the members to raise the clock offset");
+                    self.tell(ShardNews::IssuedAhead(hlc));
+                }
+            }
             Output::Event(event) => self.on_event(&event),
         }
     }
@@ -442,7 +518,7 @@ impl Task {
     /// At once where nobody has to wait for it; what does goes to the pool.
     fn read(&mut self, now: Now, id: ReadId, query: Query) {
         if let Some(result) = self.tools.store.query_here(&query) {
-            self.shard.handle(now, Input::Read(id, result));
+            self.feed(now, Input::Read(id, result));
             return;
         }
         let (store, mail, blocking) = (
@@ -467,7 +543,10 @@ impl Task {
             return;
         }
         self.looked = now.mono;
-        let closed = self.waiting.iter().filter(|(_, reply)| reply.is_closed());
+        let closed = self
+            .waiting
+            .iter()
+            .filter(|(_, waiting)| waiting.reply.is_closed());
         let gone: Vec<RequestId> = closed.map(|(&id, _)| id).collect();
         for id in gone {
             self.waiting.remove(&id);

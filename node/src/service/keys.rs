@@ -69,6 +69,7 @@ impl Handle {
             ClientOp::Get { key, r } => view
                 .bucket(bucket)
                 .filter(|known| known.conflict == ConflictMode::Lww)
+                .filter(|_| self.is_clock_trusted())
                 .filter(|known| always || cache.allows(known, *r))
                 .map(|known| (key.clone(), is_by_fewer(known, *r))),
             _ => None,

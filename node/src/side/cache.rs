@@ -23,7 +23,9 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisError, Script};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, timeout};
-use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, record_of};
+use torc_protocol::client::{
+    ClientError, ClientOp, ClientReply, ClientRequest, record_with_offset,
+};
 use torc_protocol::record::{Kind, Record};
 use torc_protocol::shard_io::View;
 use torc_ring::{Bucket, BucketId, Quorum};
@@ -305,11 +307,17 @@ impl Cache {
             } => {}
             ClientReply::Stored { digest, .. } => {
                 let record = match &request.what {
-                    What::Value(value) => record_of(digest.version, value.as_ref(), bucket.ttl_ms),
+                    What::Value(value) => record_with_offset(
+                        digest.version,
+                        value.as_ref(),
+                        bucket.ttl_ms,
+                        view.config.extensions.clock.offset(),
+                    ),
                     What::Record(record) => record.clone(),
                 };
-                // What is too large for the cache still has to end what is there.
-                if !self.fits(&record) {
+                // What is too large for the cache still has to end what is there. The digests differ if the
+                // clock offset was raised meanwhile.
+                if !self.fits(&record) || record.digest() != *digest {
                     return self.forget(name).await;
                 }
                 let (entry, end_ms) = self.entry(&record, begun_micros, false);
@@ -321,6 +329,10 @@ impl Cache {
             // It may take effect, or already has.
             ClientReply::Failed(
                 ClientError::Quorum {
+                    maybe_applied: true,
+                    ..
+                }
+                | ClientError::Refused {
                     maybe_applied: true,
                     ..
                 }

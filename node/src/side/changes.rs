@@ -238,12 +238,17 @@ struct Event {
 fn event_of(view: &View, change: &Change) -> Option<Event> {
     let bucket = view.bucket(change.key.bucket)?;
     let etag = etag(change.digest);
+    let time_us = view
+        .config
+        .extensions
+        .clock
+        .physical_time(change.digest.version.hlc.micros());
     let mut told = json!({
         "op": if change.deleted { "delete" } else { "put" },
         "bucket": bucket.name,
         "etag": etag,
         "version": change.digest.version.to_string(),
-        "time_us": change.digest.version.hlc.micros(),
+        "time_us": time_us,
     });
     put_key(&mut told, &change.key.key);
     if !change.deleted {
@@ -261,7 +266,7 @@ fn event_of(view: &View, change: &Change) -> Option<Event> {
     Some(Event {
         routing: routing_key(&bucket.name, &change.key.key),
         id,
-        seconds: change.digest.version.hlc.micros() / 1_000_000,
+        seconds: time_us / 1_000_000,
         body: told.to_string().into_bytes(),
     })
 }

@@ -72,6 +72,23 @@ impl Clocks {
         })
     }
 
+    /// Returns the median of the known clocks, this node's included; of two in the middle, the earlier.
+    #[must_use]
+    pub fn median_time(&self, now: Now) -> Now {
+        let known = self
+            .samples
+            .keys()
+            .filter_map(|&peer| self.offset(peer, now));
+        let mut offsets: Vec<i64> = known.chain([0]).collect();
+        offsets.sort_unstable();
+        let wall = Wall(
+            now.wall
+                .0
+                .saturating_add_signed(offsets[(offsets.len() - 1) / 2]),
+        );
+        Now { wall, ..now }
+    }
+
     /// Where this node's clock lies, among the clocks of `others` and its own.
     pub fn judge(&self, others: impl Iterator<Item = NodeId>, now: Now) -> ClockVerdict {
         let mut offsets = vec![0_i64];

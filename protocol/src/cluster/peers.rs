@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use torc_ring::clock::PLAUSIBLE_TIME;
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 
-use super::{After, Cluster, put_number};
+use super::{After, Cluster, Phase, put_number};
 use crate::cluster::clocks::{ClockVerdict, Clocks};
 use crate::io::cluster::{ClusterEvent, ClusterOutput};
 use crate::io::store::{StateKey, Write};
@@ -111,6 +112,24 @@ impl Peers {
 
     pub(super) fn clock_trusted(&self) -> bool {
         self.trusted
+    }
+
+    pub(super) fn knows_clock(&self, peer: NodeId, now: Now) -> bool {
+        self.clocks.offset(peer, now).is_some()
+    }
+
+    /// Whether a ping to the peer was sent less than `micros` ago and is unanswered.
+    pub(super) fn awaits_pong(&self, peer: NodeId, micros: u64, now: Mono) -> bool {
+        let ping = self.known.get(&peer).and_then(|peer| peer.ping);
+        ping.is_some_and(|(_, sent)| now.since(sent) < micros)
+    }
+
+    pub(super) fn highest_bound(&self) -> Hlc {
+        self.known
+            .values()
+            .map(|peer| peer.bound)
+            .max()
+            .unwrap_or_default()
     }
 
     pub(super) fn remembered(&self, peer: NodeId) -> Hlc {
@@ -235,6 +254,9 @@ impl Cluster {
             });
         }
         self.judge_clock(now);
+        if matches!(self.phase, Phase::Checking(_)) {
+            self.judge_start(now);
+        }
     }
 
     fn take_standing(&mut self, from: NodeId, standing: Standing) {
@@ -275,19 +297,56 @@ impl Cluster {
         }
     }
 
-    fn judge_clock(&mut self, now: Now) {
+    /// Judges the clock at once when it jumps.
+    pub(super) fn watch_clock(&mut self, now: Now) {
+        let was_steady = self.jump.is_steady();
+        if self.jump.look(now) != was_steady {
+            self.judge_clock(now);
+        }
+    }
+
+    /// Returns the median time, if the clocks of a majority of the voters are known.
+    pub(super) fn majority_time(&self, now: Now) -> Option<Now> {
+        let voters = self.latest()?.voters().map(|member| member.id);
         let verdict = self
             .peers
             .clocks
-            .judge(self.peers.known.keys().copied(), now);
-        let ClockVerdict::Drift(drift_us) = verdict else {
+            .judge(voters.filter(|&id| id != self.node), now);
+        (verdict != ClockVerdict::Unknown).then(|| self.peers.clocks.median_time(now))
+    }
+
+    /// Without a majority, a verified clock stays trusted. Any other needs the reachable peers to confirm it.
+    pub(super) fn judge_clock(&mut self, now: Now) {
+        let peers = &self.peers;
+        let has_majority = self.majority_time(now).is_some();
+        if !has_majority && self.is_serving() && peers.trusted && self.jump.is_steady() {
+            return;
+        }
+        let mut known = peers
+            .known
+            .keys()
+            .copied()
+            .filter(|&id| peers.knows_clock(id, now))
+            .peekable();
+        let is_compared = has_majority || known.peek().is_some();
+        if !is_compared && !self.is_serving() {
+            return;
+        }
+        let ClockVerdict::Drift(drift_us) = peers.clocks.judge(known, now) else {
             return;
         };
-        let trusted = drift_us.unsigned_abs() <= self.settings.drift_max;
+        let trusted = is_compared
+            && drift_us.unsigned_abs() <= self.settings.drift_max
+            && self.ordering_time(now).0 < PLAUSIBLE_TIME.end;
         let warn = drift_us.unsigned_abs() > self.settings.drift_warn;
+        let in_doubt = !trusted || !self.jump.is_steady();
         if trusted != self.peers.trusted {
             self.peers.trusted = trusted;
             self.out.push_back(ClusterOutput::ClockTrusted(trusted));
+        }
+        if in_doubt && is_compared {
+            let time = self.peers.clocks.median_time(now);
+            self.out.push_back(ClusterOutput::MajorityTime(time));
         }
         if warn != self.peers.warned {
             self.peers.warned = warn;

@@ -1,4 +1,5 @@
-//! The start check: has this node forgotten something that others remember?
+//! The start check: has this node forgotten something that others remember? It also waits until the
+//! clock has been compared with theirs, so that a wrong one never reaches a durable bound.
 
 use std::collections::BTreeSet;
 
@@ -73,6 +74,10 @@ impl Cluster {
             return;
         }
         check.confirmed.insert(from);
+        if !self.peers.knows_clock(from, now) && !self.peers.awaits_pong(from, ASK_EVERY, now.mono)
+        {
+            self.ping(from, now);
+        }
         self.judge_start(now);
     }
 
@@ -88,7 +93,7 @@ impl Cluster {
             .collect()
     }
 
-    fn judge_start(&mut self, now: Now) {
+    pub(super) fn judge_start(&mut self, now: Now) {
         let others = self.others();
         // Those that are only about to join may never have been there: nobody has to wait for them.
         let latest = self.configs.latest();
@@ -98,7 +103,7 @@ impl Cluster {
         };
         let silent: Vec<NodeId> = others
             .iter()
-            .filter(|id| !check.confirmed.contains(id))
+            .filter(|id| !check.confirmed.contains(id) || !self.peers.knows_clock(**id, now))
             .copied()
             .collect();
         let waited = now.mono.since(check.since);
@@ -113,6 +118,7 @@ impl Cluster {
     pub(super) fn serve_if_ready(&mut self, now: Now) {
         let passed = matches!(&self.phase, Phase::Checking(check) if check.passed);
         if passed && self.configs.applied().0 > 0 {
+            self.judge_clock(now);
             self.phase = Phase::Serving;
             self.let_shards_serve();
             self.drive_later(now);

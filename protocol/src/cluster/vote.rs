@@ -174,7 +174,7 @@ impl Cluster {
     /// A ballot from beyond the allowed clock drift is not answered: once promised, nobody else's ballots
     /// could reach it.
     fn is_timely(&mut self, ballot: Ballot, now: Now) -> bool {
-        self.clock.observe(ballot.hlc, now.wall)
+        self.observe_ballot(ballot.hlc, now)
     }
 
     fn store_vote(&mut self, to: NodeId, version: ConfigVersion, answer: ClusterMessage) {
@@ -249,6 +249,7 @@ impl Cluster {
     fn begin_round(&mut self, now: Now) {
         let latest = self.base().filter(|_| self.peers.clock_trusted());
         let pause = self.jitter(now, ROUND.0, ROUND.1).since(now.mono);
+        let time = self.ordering_time(now);
         let reuses = self.has(Mutant::BallotReused);
         let shifts_base = self.has(Mutant::ProposalOnUndecided);
         let base = latest.map(|latest| self.voting_config(&latest));
@@ -262,7 +263,7 @@ impl Cluster {
         let minted = if reuses {
             Ok(Hlc(proposal.rounds + 1))
         } else {
-            self.clock.mint(now.wall)
+            self.clock.mint(time)
         };
         let Ok(hlc) = minted else {
             proposal.retry_at = now.mono.plus(BOUND_WAIT);
@@ -433,7 +434,7 @@ impl Cluster {
         if !is_mine {
             return;
         }
-        self.clock.observe(promised.hlc, now.wall);
+        self.observe_ballot(promised.hlc, now);
         let soon = self.jitter(now, AFTER_REFUSAL.0, AFTER_REFUSAL.1);
         if let Some(proposal) = &mut self.votes.proposal {
             proposal.round = None;

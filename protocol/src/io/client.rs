@@ -73,7 +73,7 @@ pub enum ClientOp {
         r: Option<Quorum>,
     },
     /// Read a key, but answer only when its state is another one than `known`; when the deadline comes
-    /// first, answer with what is there.
+    /// first, answer with what is there. A large value whose digest is `known` comes without its content.
     Watch {
         /// 1..=1024 bytes.
         key: Bytes,
@@ -139,10 +139,24 @@ impl Value {
 /// that names no time to live has the bucket's.
 #[must_use]
 pub fn record_of(version: Version, value: Option<&Value>, bucket_ttl_ms: Option<u64>) -> Record {
+    record_with_offset(version, value, bucket_ttl_ms, 0)
+}
+
+/// [`record_of`] where versions are `clock_offset` microseconds ahead of physical time, which expiry uses.
+#[must_use]
+pub fn record_with_offset(
+    version: Version,
+    value: Option<&Value>,
+    bucket_ttl_ms: Option<u64>,
+    clock_offset: u64,
+) -> Record {
     let Some(value) = value else {
         return Record::tombstone(version);
     };
-    let expiry = value.expiry(version.hlc.micros(), bucket_ttl_ms);
+    let expiry = value.expiry(
+        version.hlc.micros().saturating_sub(clock_offset),
+        bucket_ttl_ms,
+    );
     Record::value(Parts {
         version,
         expiry,
@@ -302,4 +316,16 @@ pub enum ClientError {
     /// The node does not serve yet (no config, or still checking its start).
     #[error("the node does not serve yet")]
     NotReady,
+    /// [`Self::Quorum`] with the reasons of the replicas that refused.
+    #[error("{received} of {required} replicas succeeded; others refused: {reasons}")]
+    Refused {
+        /// Replicas asked for.
+        required: u8,
+        /// Replicas that succeeded.
+        received: u8,
+        /// A write may still take effect.
+        maybe_applied: bool,
+        /// Why others refused.
+        reasons: super::refusals::Refusals,
+    },
 }

@@ -232,6 +232,8 @@ fn number(key: StateKey, value: &[u8]) -> Result<u64, PersistedError> {
 /// What happens to a cluster machine.
 #[derive(Debug)]
 pub enum ClusterInput {
+    /// A shard may have issued timestamps up to this one, far ahead of the ordering time.
+    IssuedAhead(Hlc),
     /// Make a new cluster with this node as its only member. Answered by [`ClusterOutput::Serve`] or
     /// [`ClusterOutput::BootstrapRefused`].
     Bootstrap {
@@ -311,6 +313,8 @@ pub enum ClusterOutput {
     Recovered,
     /// This node's clock is (not) within the allowed drift. Trusted until said otherwise.
     ClockTrusted(bool),
+    /// For the shards: the majority's time. Repeated while this node's clock is in doubt.
+    MajorityTime(crate::types::time::Now),
     /// No node will take this one in; it should stop and say why. For [`JoinRefusal::Unreachable`] it goes
     /// on trying.
     JoinRefused(JoinRefusal),

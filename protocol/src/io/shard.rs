@@ -76,6 +76,8 @@ pub enum Input {
     Liveness(Vec<NodeId>),
     /// This node's clock is (not) within the allowed drift of the majority's.
     ClockTrusted(bool),
+    /// The majority's time, for judging expiry while this node's clock is in doubt.
+    MajorityTime(crate::types::time::Now),
     /// A config was agreed on and is applied now. The shard answers [`Output::Drained`] when every write
     /// that it accepted under an older one is committed or refused.
     Config(Arc<View>),
@@ -119,9 +121,25 @@ pub enum Output {
     Event(Event),
 }
 
+/// Why a shard's clock keeps it from coordinating writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClockFault {
+    /// The clock differs from the majority's, or has just jumped.
+    Untrusted,
+    /// Timestamps up to this one may have been issued, far ahead of the ordering time. The shell passes it on
+    /// as [`crate::io::cluster::ClusterInput::IssuedAhead`].
+    IssuedAhead(crate::types::hlc::Hlc),
+    /// The clock's durable bound cannot be written.
+    BoundNotStored,
+}
+
 /// What the shell counts and logs. The core counts nothing itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// The shard's clock has a new fault, or none any more.
+    Clock(Option<ClockFault>),
+    /// A replica refused its part of a request that is still unanswered.
+    ReplicaRefused(RequestId, crate::wire::message::Refusal),
     /// A coordinated operation ended. Pairs with each [`Input::Client`].
     Coordinated {
         /// `put`, `delete`, `prepare`, `store`, `get`, `watch`, `list`.

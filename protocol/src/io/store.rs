@@ -345,6 +345,7 @@ impl Found {
                     key: key.key,
                     digest: record.digest(),
                     dead_at: record.dead_at(),
+                    last_expiry: crate::conflict::last_expiry(record.as_bytes()),
                 })
                 .collect(),
             reached,
@@ -394,6 +395,8 @@ pub struct DigestEntry {
     pub digest: Digest,
     /// The least floor at which the state is dead ([`Record::dead_at`]); `None` for never.
     pub dead_at: Option<Hlc>,
+    /// The physical time at which its last value expires.
+    pub last_expiry: Option<u64>,
 }
 
 /// Why the disk could not do what it was asked. It has said the details in the log.

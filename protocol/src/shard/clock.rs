@@ -1,12 +1,15 @@
 //! Decides whether the node's clock is usable, and keeps the HLC's durable bound ahead of it.
 
 use bytes::Bytes;
+use torc_ring::Feature;
 
+use crate::io::shard::{ClockFault, Event};
 use crate::io::store::{CommitId, StateKey, Sync, Write};
 use crate::mutant::Mutant;
-use crate::shard::effects::{Cx, Owner};
-use crate::types::hlc::{Pace, SLOW_AHEAD_MAX};
-use crate::types::time::{JumpGuard, Mono, Now, SECOND};
+use crate::shard::effects::{Cx, Effects, Owner};
+use crate::shard::topology::Topology;
+use crate::types::hlc::{Hlc, Pace, SLOW_AHEAD_MAX};
+use crate::types::time::{JumpGuard, Mono, Now, SECOND, Wall};
 
 /// How long a start waits for the physical clock to pass the bound of the earlier life, in microseconds.
 const CLOCK_WAIT: u64 = 3 * SECOND;
@@ -15,12 +18,18 @@ const _: () = assert!(SLOW_AHEAD_MAX < CLOCK_WAIT && Pace::WRITES.ahead < CLOCK_
 
 #[derive(Debug)]
 pub(crate) struct ClockGuard {
-    /// The cluster machine's verdict on this node's clock.
+    /// The cluster machine's verdict on this node's clock, which is complete once the node serves.
     trusted: bool,
     jump: JumpGuard,
-    /// The wall clock has not just jumped.
-    steady: bool,
+    /// The last reading of the physical clock that was trusted.
+    last_trusted: Option<Now>,
+    /// The majority's time, while the clock is not trusted.
+    majority: Option<Now>,
+    /// The highest ordering time that may be in a floor or a ballot.
+    reached: Hlc,
     bound_commit: Option<CommitId>,
+    bound_failed: bool,
+    fault: Option<ClockFault>,
     started: Mono,
 }
 
@@ -29,22 +38,74 @@ impl ClockGuard {
         Self {
             trusted: true,
             jump: JumpGuard::new(now, drift_max),
-            steady: true,
+            last_trusted: None,
+            majority: None,
+            reached: Hlc(0),
             bound_commit: None,
+            bound_failed: false,
+            fault: None,
             started: now.mono,
         }
     }
 
-    pub(crate) fn observe(&mut self, now: Now) {
-        self.steady = self.jump.look(now);
+    /// Takes a reading of the physical clock, updates what `topo` says of time, and returns the ordering time.
+    pub(crate) fn observe(&mut self, now: Now, topo: &mut Topology, fx: &mut Effects) -> Now {
+        let ordering = now.shifted(topo.clock_offset());
+        let trusted = self.jump.look(now) && self.trusted;
+        let can_recover = topo
+            .view
+            .as_ref()
+            .is_some_and(|view| view.config.supports(Feature::ClockOffset));
+        let issued = self.reached.max(fx.clock.bound()).max(fx.clock.last());
+        let is_ahead = issued.micros().saturating_sub(ordering.wall.0)
+            > topo.settings.drift_max.saturating_add(CLOCK_WAIT);
+        // A write that came before the offset is raised could lose to an older one.
+        topo.clock_fit = topo.serving && trusted && !(is_ahead && can_recover);
+        topo.physical = if trusted {
+            now.wall
+        } else {
+            self.estimate(now)
+        };
+        if !topo.serving {
+            return ordering;
+        }
+        let fault = if trusted {
+            (self.last_trusted, self.majority) = (Some(now), None);
+            if can_recover {
+                self.note_reached(Hlc::from_micros(ordering.wall.0));
+            }
+            is_ahead
+                .then_some(ClockFault::IssuedAhead(issued))
+                .or(self.bound_failed.then_some(ClockFault::BoundNotStored))
+        } else {
+            Some(ClockFault::Untrusted)
+        };
+        if fault != self.fault {
+            self.fault = fault;
+            fx.event(Event::Clock(fault));
+        }
+        ordering
+    }
+
+    /// Estimates the physical time without this node's wall clock. In doubt, keys expire late.
+    fn estimate(&self, now: Now) -> Wall {
+        let readings = self.last_trusted.iter().chain(&self.majority);
+        readings
+            .map(|reading| reading.wall_at(now.mono))
+            .min()
+            .unwrap_or(Wall(0))
     }
 
     pub(crate) fn set_trusted(&mut self, trusted: bool) {
         self.trusted = trusted;
     }
 
-    pub(crate) fn is_fit(&self) -> bool {
-        self.trusted && self.steady
+    pub(crate) fn set_majority_time(&mut self, time: Now) {
+        self.majority = Some(time);
+    }
+
+    pub(crate) fn note_reached(&mut self, time: Hlc) {
+        self.reached = self.reached.max(time);
     }
 
     pub(crate) fn housekeeping(&mut self, cx: &mut Cx<'_>) {
@@ -57,7 +118,7 @@ impl ClockGuard {
     /// Asks for the clock's next durable bound when it is time. Not while the clock is off: a bound far in
     /// the future would outlive the clock's repair, and the node could mint nothing that others accept.
     pub(crate) fn renew_bound(&mut self, cx: &mut Cx<'_>) {
-        if !self.is_fit() {
+        if !cx.topo.clock_fit {
             return;
         }
         if let Some(bound) = cx.fx.clock.renewal(cx.now.wall) {
@@ -81,6 +142,7 @@ impl ClockGuard {
             return;
         }
         self.bound_commit = None;
+        self.bound_failed = !ok;
         if ok {
             cx.fx.clock.on_bound_durable(cx.now.wall);
         } else {

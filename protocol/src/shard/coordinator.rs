@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use torc_ring::{NodeId, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
+use crate::io::shard::Event;
 use crate::shard::coordinator::get::For;
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::watch::Wish;
+use crate::shard::coordinator::watch::Watch;
 use crate::shard::effects::{Effects, Notice, Step};
 use crate::shard::topology::Topology;
 use crate::types::time::{Mono, Now};
-use crate::wire::message::{OpId, Reply, ReplyKind};
+use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
 mod caller;
 mod get;
@@ -59,6 +60,8 @@ pub(crate) struct Coordinator {
     open: usize,
     /// Unanswered watches.
     watches: usize,
+    /// The watch operations of each key.
+    watched: BTreeMap<RecordKey, Vec<OpId>>,
 }
 
 impl Coordinator {
@@ -105,7 +108,10 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {
+    pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, mut reply: Reply) {
+        if cx.topo.over_budget && reply.kind.value_mut().is_some() && self.shed_read(cx, reply.op) {
+            return;
+        }
         let Some(op) = self.ops.get_mut(&reply.op) else {
             return;
         };
@@ -114,7 +120,11 @@ impl Coordinator {
             return;
         }
         let before = op.waiting_client();
-        let mut wish = Wish::Nothing;
+        if let ReplyKind::Refused(refusal) = reply.kind
+            && let Some(request) = op.caller().and_then(|(_, caller)| caller.request)
+        {
+            cx.fx.event(Event::ReplicaRefused(request, refusal));
+        }
         let mut outcome = None;
         let step = match op {
             Op::Put(put) => put.on_reply(cx, from, &reply.kind),
@@ -130,19 +140,15 @@ impl Coordinator {
             }
             Op::List(list) => list.on_reply(cx, from, reply.floor, reply.kind),
             Op::Verify(verify) => verify.on_reply(cx, from, reply.floor, reply.kind),
-            Op::Watch(watch) => {
-                if reply.kind == ReplyKind::Changed {
-                    wish = watch.on_changed();
-                }
-                Step::Wait
+            Op::Watch(_) => {
+                return self.update_watch(cx, reply.op, |watch, cx| {
+                    watch.on_reply(cx.now.mono, &reply.kind)
+                });
             }
         };
         self.after(cx, reply.op, before, step);
         if let Some((For::Watch(watch), result)) = outcome {
             self.on_watch_outcome(cx, watch, result);
-        }
-        if wish == Wish::Read {
-            self.read_for_watch(cx, reply.op);
         }
     }
 
@@ -152,7 +158,6 @@ impl Coordinator {
         };
         let before = op.waiting_client();
         let mut outcome = None;
-        let mut renew = false;
         let step = match op {
             Op::Put(put) => put.on_timer(cx),
             Op::Get(get) => {
@@ -167,18 +172,11 @@ impl Coordinator {
             }
             Op::List(list) => list.on_timer(cx),
             Op::Verify(verify) => verify.on_timer(cx),
-            Op::Watch(watch) => {
-                let (step, again) = watch.on_timer(cx);
-                renew = again;
-                step
-            }
+            Op::Watch(_) => return self.update_watch(cx, id, |_, _| {}),
         };
         self.after(cx, id, before, step);
         if let Some((For::Watch(watch), result)) = outcome {
             self.on_watch_outcome(cx, watch, result);
-        }
-        if renew {
-            self.register_watch(cx, id);
         }
     }
 
@@ -227,7 +225,7 @@ impl Coordinator {
                     op.restart(cx);
                 }
             }
-            Some(Op::Watch(_)) => self.register_watch(cx, id),
+            Some(Op::Watch(_)) => self.update_watch(cx, id, |watch, cx| watch.restart(cx.now.mono)),
             None => {}
         }
     }
@@ -235,28 +233,20 @@ impl Coordinator {
     /// Nobody waits for the request any more. Only a watch is worth looking for: the others end soon.
     pub(crate) fn cancel(&mut self, cx: &mut OpCx<'_>, request: RequestId) {
         let watch = self.ops.iter().find_map(|(&id, op)| match op {
-            Op::Watch(watch) if watch.caller.request == Some(request) => Some(id),
+            Op::Watch(watch) if watch.serves(request) => Some(id),
             _ => None,
         });
         if let Some(id) = watch {
-            self.end(cx, id);
+            self.update_watch(cx, id, |watch, _| watch.cancel(request));
         }
     }
 
     /// The node stops: watches are answered with what they last saw, and owners that still lack an
     /// answered write get hints now instead of later.
     pub(crate) fn stop(&mut self, cx: &mut OpCx<'_>) {
-        let watches: Vec<OpId> = self
-            .ops
-            .iter()
-            .filter(|(_, op)| matches!(op, Op::Watch(_)))
-            .map(|(&id, _)| id)
-            .collect();
+        let watches: Vec<OpId> = self.watched.values().flatten().copied().collect();
         for id in watches {
-            if let Some(Op::Watch(watch)) = self.ops.get_mut(&id) {
-                watch.finish(cx);
-                self.end(cx, id);
-            }
+            self.update_watch(cx, id, Watch::finish);
         }
         // Nor does any that is answered from now on wait for slow owners.
         self.lingering_max = 0;
@@ -267,7 +257,7 @@ impl Coordinator {
     fn after(&mut self, cx: &mut OpCx<'_>, id: OpId, waited: bool, step: Step) {
         let Some(op) = self.ops.get(&id) else { return };
         if waited && !op.waiting_client() {
-            self.close_one(id);
+            self.open = self.open.saturating_sub(1);
             if step == Step::Wait {
                 self.lingering.push_back(id);
                 self.bound_lingering(cx);
@@ -278,10 +268,23 @@ impl Coordinator {
         }
     }
 
-    /// Ends an operation that has answered its client.
-    fn end(&mut self, cx: &mut OpCx<'_>, id: OpId) {
-        self.close_one(id);
-        self.remove(cx, id);
+    /// Fails a read whose value does not fit into the memory budget. Returns false for other operations.
+    fn shed_read(&mut self, cx: &mut OpCx<'_>, id: OpId) -> bool {
+        let (destination, ask, caller) = match self.ops.get_mut(&id) {
+            Some(Op::Get(get)) => (get.destination, &get.ask, &mut get.caller),
+            Some(Op::Register(op)) if op.caller.op == "get" => {
+                (op.destination, &op.ask, &mut op.caller)
+            }
+            _ => return false,
+        };
+        let waited = caller.request.is_some();
+        caller.answer(cx, ask, 0, ClientReply::Failed(ClientError::Overloaded));
+        cx.fx.event(Event::Shed { reason: "bodies" });
+        self.after(cx, id, waited, Step::Done);
+        if let For::Watch(watch) = destination {
+            self.on_watch_outcome(cx, watch, Err(ClientError::Overloaded));
+        }
+        true
     }
 
     /// Takes an operation away; a write leaves hints for the owners that lack it.
@@ -319,8 +322,9 @@ impl Coordinator {
 
     /// The operation's bucket is gone.
     fn abandon(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+        self.update_watch(cx, id, |watch, cx| watch.fail(cx, ClientError::NoBucket));
         if self.ops.get(&id).is_some_and(Op::waiting_client) {
-            self.close_one(id);
+            self.open = self.open.saturating_sub(1);
         }
         let Some(mut op) = self.ops.remove(&id) else {
             return;
@@ -335,25 +339,15 @@ impl Coordinator {
             put.abandon(cx);
             return;
         }
-        let (ask, caller) = op.caller();
-        caller.answer(cx, ask, 0, ClientReply::Failed(ClientError::NoBucket));
-    }
-
-    /// One client less waits; watches are counted apart, so that they keep nobody else out.
-    fn close_one(&mut self, id: OpId) {
-        let count = match self.ops.get(&id) {
-            Some(Op::Watch(_)) => &mut self.watches,
-            _ => &mut self.open,
-        };
-        *count = count.saturating_sub(1);
+        if let Some((ask, caller)) = op.caller() {
+            caller.answer(cx, ask, 0, ClientReply::Failed(ClientError::NoBucket));
+        }
     }
 
     /// Tracks an operation that has started.
     fn insert(&mut self, cx: &mut OpCx<'_>, id: OpId, op: Op) {
-        if let Op::Watch(_) = op {
-            self.watches += 1;
-            self.ops.insert(id, op);
-            self.register_watch(cx, id);
+        if let Op::Watch(watch) = op {
+            self.add_watch(cx, watch);
         } else {
             self.open += usize::from(op.waiting_client());
             self.ops.insert(id, op);

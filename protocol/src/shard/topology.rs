@@ -10,6 +10,7 @@ use crate::io::shard::View;
 use crate::mutant::Mutant;
 use crate::shard::settings::ShardSettings;
 use crate::types::quorum::Need;
+use crate::types::time::Wall;
 use crate::wire::message::RecordKey;
 
 mod mutants;
@@ -28,6 +29,10 @@ pub(crate) struct Topology {
     pub(crate) dead: BTreeSet<NodeId>,
     /// The clock may be used to mint versions and to admit new ones.
     pub(crate) clock_fit: bool,
+    /// The physical time, for expiry. A context's `now` is ordering time.
+    pub(crate) physical: Wall,
+    /// The current input carries a value for which the node's memory budget has no room.
+    pub(crate) over_budget: bool,
     pub(crate) serving: bool,
     /// The node is shutting down and writes nothing more.
     pub(crate) closing: bool,
@@ -53,6 +58,8 @@ impl Topology {
             own: Arc::default(),
             dead: BTreeSet::new(),
             clock_fit: true,
+            physical: Wall(0),
+            over_budget: false,
             serving: false,
             closing: false,
             applied: RingVersion(0),
@@ -86,6 +93,13 @@ impl Topology {
     /// Whether that member was given up for dead: nobody waits for it.
     pub(crate) fn is_abandoned(&self, config: &Config, node: NodeId) -> bool {
         config.abandoned.contains(&node) && !self.has(Mutant::AbandonedAwaited)
+    }
+
+    /// Ordering time minus physical time, in microseconds.
+    pub(crate) fn clock_offset(&self) -> u64 {
+        self.view
+            .as_ref()
+            .map_or(0, |view| view.config.extensions.clock.offset())
     }
 
     pub(crate) fn node(&self) -> NodeId {

@@ -162,7 +162,7 @@ impl HlcClock {
         self.last
     }
 
-    /// The current time as a timestamp, without minting: for expiry and ages.
+    /// The current time as a timestamp, without minting: for ages.
     #[must_use]
     pub fn peek(&self, wall: Wall) -> Hlc {
         self.last.max(Hlc::from_micros(wall.0))

@@ -24,6 +24,8 @@ use crate::types::version::{Digest, Version};
 
 mod register;
 
+pub(crate) use self::register::client_bytes;
+
 /// Bytes before content type and value.
 pub const HEADER_LEN: usize = 36;
 /// Greatest length of a content type, in bytes.
@@ -169,6 +171,26 @@ impl Record {
         Self(Bytes::copy_from_slice(&self.0))
     }
 
+    /// Moves the record into `buffer` if that holds the same bytes. Returns whether it does.
+    pub fn share(&mut self, buffer: Bytes) -> bool {
+        let is_same = std::ptr::eq(&raw const *buffer, &raw const *self.0) || buffer == self.0;
+        if is_same {
+            self.0 = buffer;
+        }
+        is_same
+    }
+
+    /// Returns a value's header and content type, with the digest of the whole. Its checksum does not hold, so
+    /// it cannot be stored or sent. Other kinds are returned whole.
+    pub(crate) fn without_content(&self) -> Self {
+        match self.kind() {
+            Kind::Value => Self(Bytes::copy_from_slice(
+                &self.0[..value_range(&self.0).start],
+            )),
+            _ => self.clone(),
+        }
+    }
+
     /// Length of the encoded bytes.
     #[must_use]
     #[allow(clippy::len_without_is_empty)] // a record is never empty
@@ -243,6 +265,8 @@ pub struct Outline {
     pub expiry: Option<u64>,
     /// As [`Record::dead_at`].
     pub dead_at: Option<Hlc>,
+    /// The physical time at which its last value expires.
+    pub last_expiry: Option<u64>,
     /// Length of the value in bytes; 0 for tombstones and siblings.
     pub value_len: u64,
 }

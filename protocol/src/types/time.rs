@@ -36,6 +36,23 @@ impl Mono {
     }
 }
 
+impl Now {
+    /// Returns this moment with the wall clock `offset` microseconds later.
+    #[must_use]
+    pub fn shifted(self, offset: u64) -> Self {
+        Self {
+            mono: self.mono,
+            wall: Wall(self.wall.0.saturating_add(offset)),
+        }
+    }
+
+    /// Returns what this wall clock shows at `later`, unless it is set meanwhile.
+    #[must_use]
+    pub fn wall_at(self, later: Mono) -> Wall {
+        self.shifted(later.since(self.mono)).wall
+    }
+}
+
 /// Notices that the wall clock has jumped, by comparing it with the monotonic one: long before peers'
 /// clocks can be compared, and before the jump gets into a version or a durable bound.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +98,12 @@ impl JumpGuard {
         if now.mono.since(since) > JUMP_DISTRUST {
             *self = Self::new(now, self.allowed);
         }
+        self.is_steady()
+    }
+
+    /// Returns the result of the last [`Self::look`].
+    #[must_use]
+    pub fn is_steady(&self) -> bool {
         self.since.is_none()
     }
 }

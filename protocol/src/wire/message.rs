@@ -302,6 +302,19 @@ pub enum Refusal {
     Inheriting,
 }
 
+impl ReplyKind {
+    /// Returns the record that this reply carries for a read.
+    pub fn value_mut(&mut self) -> Option<&mut Record> {
+        match self {
+            Self::Full { record }
+            | Self::Register(
+                RegisterReply::Value(record) | RegisterReply::Vote { value: record, .. },
+            ) => record.as_mut(),
+            _ => None,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

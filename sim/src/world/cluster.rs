@@ -119,6 +119,7 @@ impl World {
                 self.count("rare: recovered");
                 self.nodes[node].disk.lost = false;
             }
+            ClusterOutput::MajorityTime(time) => self.mail_all(node, || Input::MajorityTime(time)),
             ClusterOutput::ClockTrusted(trusted) => {
                 self.count("rare: clock judged anew");
                 self.mail_all(node, || Input::ClockTrusted(trusted));

@@ -254,7 +254,7 @@ impl World {
         let seeds = (self.token_seed, SECRET);
         let mut config = Config::bootstrap(ClusterId(1), seeds, self.plan.bits, members[0].clone());
         config.current = members;
-        if self.plan.faults.addresses > 0 {
+        if self.plan.faults.addresses > 0 || self.plan.faults.long_jumps > 0 {
             config.cluster_version = torc_ring::ClusterVersion::LATEST;
         }
         let bucket = &mut config.buckets[0];

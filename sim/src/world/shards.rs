@@ -2,7 +2,7 @@
 
 use torc_protocol::client::{ClientRequest, RequestId};
 use torc_protocol::cluster_io::ClusterInput;
-use torc_protocol::shard_io::{Event, Input, Output};
+use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
 use torc_protocol::store::{StateKey, Write};
 use torc_protocol::time::{MS, Mono};
 use torc_ring::RingVersion;
@@ -217,6 +217,9 @@ impl World {
                     let kept = books::bound("bytes of hints", *bytes, most);
                     self.check(kept);
                 }
+            }
+            Event::Clock(Some(ClockFault::IssuedAhead(hlc))) => {
+                self.mail_cluster(at.node, ClusterInput::IssuedAhead(*hlc))
             }
             Event::Coordinated { .. } => self.clients.reported += 1,
             _ => {}

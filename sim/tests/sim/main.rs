@@ -1,6 +1,7 @@
 //! Whole clusters in virtual time.
 
 mod calm;
+mod clocks;
 mod disasters;
 mod minimise;
 mod mutants;

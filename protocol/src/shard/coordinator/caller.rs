@@ -61,7 +61,7 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
     use crate::io::client::ClientError as E;
     match reply {
         ClientReply::Failed(error) => match error {
-            E::Quorum { .. } => "quorum",
+            E::Quorum { .. } | E::Refused { .. } => "quorum",
             E::Unavailable { .. } => "unavailable",
             E::QuorumTooLarge { .. } | E::Mode | E::NoBucket | E::ContextFromFuture => "invalid",
             E::DiskFull { .. } => "disk_full",

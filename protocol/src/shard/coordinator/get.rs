@@ -569,7 +569,7 @@ impl Get {
             let reply = match &outcome {
                 Ok(record) => ClientReply::Found {
                     record: record.clone(),
-                    now_micros: cx.fx.clock.peek(cx.now.wall).micros(),
+                    now_micros: cx.topo.physical.0,
                 },
                 Err(error) => ClientReply::Failed(*error),
             };

@@ -198,7 +198,7 @@ impl List {
     }
 
     fn merge(&mut self, cx: &OpCx<'_>) -> ClientReply {
-        let now_micros = cx.fx.clock.peek(cx.now.wall).micros();
+        let now_micros = cx.topo.physical.0;
         // Where the owner that got least far stopped; nothing may be said about keys beyond.
         let ends = self.pages.iter();
         let ends = ends.filter_map(|(.., page)| page.reached.clone());

@@ -49,21 +49,22 @@ impl Op {
             Self::Put(put) => put.caller.request.is_some(),
             Self::Get(get) => get.caller.request.is_some(),
             Self::List(list) => list.caller.request.is_some(),
-            Self::Watch(watch) => watch.caller.request.is_some(),
+            Self::Watch(watch) => watch.clients() > 0,
             Self::Verify(verify) => verify.caller.request.is_some(),
             Self::Register(op) => op.caller.request.is_some(),
         }
     }
 
-    pub(super) fn caller(&mut self) -> (&Ask, &mut Caller) {
-        match self {
+    /// Returns the operation's only client; a watch has several.
+    pub(super) fn caller(&mut self) -> Option<(&Ask, &mut Caller)> {
+        Some(match self {
             Self::Put(put) => (&put.ask, &mut put.caller),
             Self::Get(get) => (&get.ask, &mut get.caller),
             Self::List(list) => (&list.ask, &mut list.caller),
-            Self::Watch(watch) => (&watch.ask, &mut watch.caller),
+            Self::Watch(_) => return None,
             Self::Verify(verify) => (&verify.ask, &mut verify.caller),
             Self::Register(op) => (&op.ask, &mut op.caller),
-        }
+        })
     }
 
     pub(super) fn disarm(&mut self, cx: &mut OpCx<'_>) {

@@ -298,7 +298,7 @@ impl RegisterOp {
 
     fn on_count(&mut self, cx: &mut OpCx<'_>, count: Count) -> Progress {
         let is_unexpired = |expiry| {
-            (cx.topo.clock_fit && expiry > cx.now.wall.0)
+            (cx.topo.clock_fit && expiry > cx.topo.physical.0)
                 || cx.topo.has(Mutant::ExpiryWithoutConsensus)
         };
         match (count, &self.phase) {
@@ -356,7 +356,7 @@ impl RegisterOp {
     }
 
     fn found(&mut self, cx: &mut OpCx<'_>, value: Option<Record>) -> Progress {
-        let now_micros = cx.expiry_time(&self.key, value.as_ref(), cx.now.wall.0);
+        let now_micros = cx.expiry_time(&self.key, value.as_ref(), cx.topo.physical.0);
         self.answer(
             cx,
             ClientReply::Found {

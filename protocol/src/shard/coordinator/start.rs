@@ -6,7 +6,8 @@ use torc_ring::{Bucket, Quorum};
 use crate::conflict;
 use crate::conflict::register::Update;
 use crate::io::client::{
-    ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value, record_of, update_of,
+    ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value, record_with_offset,
+    update_of,
 };
 use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
@@ -16,9 +17,9 @@ use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::put::{Put, PutChoice};
 use crate::shard::coordinator::register::{OpenUpdates, RegisterOp, has_registers};
 use crate::shard::coordinator::verify::Verify;
-use crate::shard::coordinator::watch::{Watch, Wish};
+use crate::shard::coordinator::watch::{RENEW, Watch};
 use crate::shard::coordinator::{Caller, Coordinator, OpCx, Parked};
-use crate::shard::effects::{Ask, Notice, Step};
+use crate::shard::effects::{Ask, Notice};
 use crate::shard::replica::{self};
 use crate::types::record::Record;
 use crate::types::time::{Mono, Wall};
@@ -136,30 +137,58 @@ impl Coordinator {
         Ok(bucket)
     }
 
-    pub(super) fn register_watch(&mut self, cx: &mut OpCx<'_>, op: OpId) {
-        let Some(Op::Watch(watch)) = self.ops.get_mut(&op) else {
+    /// Adds the client of a new watch to an equal watch, or starts it.
+    pub(super) fn add_watch(&mut self, cx: &mut OpCx<'_>, mut new: Box<Watch>) {
+        self.watches += 1;
+        let of_key = self.watched.entry(new.key.clone()).or_default();
+        let shared = of_key
+            .iter()
+            .copied()
+            .find(|id| match self.ops.get_mut(id) {
+                Some(Op::Watch(watch)) => watch.absorb(cx.now.mono, &mut new),
+                _ => false,
+            });
+        let id = shared.unwrap_or(new.ask.op);
+        if shared.is_none() {
+            of_key.push(id);
+            self.ops.insert(id, Op::Watch(new));
+        }
+        self.update_watch(cx, id, |_, _| {});
+    }
+
+    /// Applies `change` to a watch, does what is then due, and removes the watch with its last client.
+    pub(super) fn update_watch(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        id: OpId,
+        change: impl FnOnce(&mut Watch, &mut OpCx<'_>),
+    ) {
+        let Some(Op::Watch(watch)) = self.ops.get_mut(&id) else {
             return;
         };
-        let bucket = cx
-            .topo
-            .view
-            .as_ref()
-            .and_then(|view| view.bucket(watch.key.bucket));
-        let owners = bucket.map_or_else(Vec::new, |b| {
-            let partition = cx.topo.partition(&watch.key);
-            cx.topo.need_to_read(b, partition, |n| n).nodes().to_vec()
-        });
-        if watch.register(cx, &owners) == Wish::Read {
-            self.read_for_watch(cx, op);
+        let before = watch.clients();
+        change(watch, cx);
+        let starts_read = watch.advance(cx);
+        self.watches -= before - watch.clients();
+        if starts_read {
+            self.read_for_watch(cx, id);
+        } else if watch.clients() == 0 {
+            if let Some(of_key) = self.watched.get_mut(&watch.key) {
+                of_key.retain(|&other| other != id);
+                if of_key.is_empty() {
+                    self.watched.remove(&watch.key);
+                }
+            }
+            self.remove(cx, id);
         }
     }
 
-    pub(super) fn read_for_watch(&mut self, cx: &mut OpCx<'_>, op: OpId) {
+    fn read_for_watch(&mut self, cx: &mut OpCx<'_>, op: OpId) {
         let Some(Op::Watch(watch)) = self.ops.get(&op) else {
             return;
         };
         let (key, r, ring) = (watch.key.clone(), watch.r, cx.topo.ring_version());
-        let (deadline, trace) = (watch.ask.deadline, watch.ask.trace.clone());
+        let (deadline, trace) = (cx.now.mono.plus(RENEW), watch.ask.trace.clone());
         let Some(bucket) = cx
             .topo
             .view
@@ -170,9 +199,6 @@ impl Coordinator {
             return;
         };
         let read = cx.fx.new_op();
-        if let Some(Op::Watch(watch)) = self.ops.get_mut(&op) {
-            watch.on_read_started(read);
-        }
         let ask = Ask {
             op: read,
             ring,
@@ -192,17 +218,7 @@ impl Coordinator {
     }
 
     pub(super) fn on_watch_outcome(&mut self, cx: &mut OpCx<'_>, op: OpId, outcome: Outcome) {
-        let Some(Op::Watch(watch)) = self.ops.get_mut(&op) else {
-            return;
-        };
-        let failed = outcome.is_err();
-        let (step, wish) = watch.on_outcome(cx, outcome);
-        match (step, wish) {
-            (Step::Done, _) => self.end(cx, op),
-            // After a failure the next registration reads again.
-            (Step::Wait, Wish::Read) if !failed => self.read_for_watch(cx, op),
-            (Step::Wait, _) => {}
-        }
+        self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome));
     }
 }
 
@@ -423,6 +439,11 @@ impl OpCx<'_> {
             hlc,
             node: self.topo.node(),
         };
-        Ok(record_of(version, value, bucket.ttl_ms))
+        Ok(record_with_offset(
+            version,
+            value,
+            bucket.ttl_ms,
+            self.topo.clock_offset(),
+        ))
     }
 }

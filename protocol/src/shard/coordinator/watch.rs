@@ -1,48 +1,69 @@
-//! Watch coordinator: answers a read as soon as the key's state is another one than the client knows.
+//! Watch coordinator: answers reads as soon as the key's state differs from the one that the clients know.
 //!
-//! The owners are asked to say so once; whatever they say only starts a read, so that a watch promises
-//! exactly what a read does. Registrations are renewed from time to time, with a read each, so that a
-//! lost message or a restarted owner delays the news but never swallows it.
+//! All clients that wait for the same change share one registration at the owners, one read and one buffer.
+//! A registration makes an owner compare digests. It is renewed periodically, so that a lost message or a
+//! restarted owner delays the news but never swallows it.
+//!
+//! Invariant: a client is answered only from a read that began after it arrived, so a watch promises what a
+//! read does.
 
 use torc_ring::{NodeId, Quorum};
 
-use crate::io::client::ClientReply;
+use crate::io::client::{ClientError, ClientReply, RequestId};
 use crate::shard::coordinator::get::Outcome;
 use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Ask, Owner, Step};
+use crate::shard::effects::{Ask, Owner};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::types::version::Digest;
-use crate::wire::message::{OpId, RecordKey, RequestKind};
+use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind};
 
-/// A registration is renewed after this many microseconds.
-const RENEW: u64 = 3 * SECOND;
-/// This much before the client's deadline the watch answers with what it last read.
+/// A registration is renewed, and a read given up, after this many microseconds.
+pub(super) const RENEW: u64 = 3 * SECOND;
+/// This much before its deadline a client gets what was last read.
 const MARGIN: u64 = 5 * MS;
+/// The content of a larger value is not kept while the clients have it already.
+const KEPT_BYTES_MAX: usize = 16 << 10;
+/// Minimum time between two reads for clients that join the watch of a large value, in microseconds.
+const JOIN_PAUSE: u64 = 50 * MS;
 
-/// One watch on its way.
+#[derive(Debug)]
+struct Waiter {
+    ask: Ask,
+    caller: Caller,
+    /// Reads begun before it arrived.
+    arrived_after: u64,
+}
+
+impl Waiter {
+    fn end(&self) -> Mono {
+        Mono(self.ask.deadline.0.saturating_sub(MARGIN))
+    }
+}
+
+/// The clients that wait for one key to leave one state.
 #[derive(Debug)]
 pub(crate) struct Watch {
     pub(crate) ask: Ask,
-    pub(crate) caller: Caller,
     pub(crate) key: RecordKey,
     pub(crate) r: Option<Quorum>,
+    waiters: Vec<Waiter>,
+    /// The state that the clients know.
     known: Option<Digest>,
-    last: Option<Outcome>,
-    /// A read is under way.
-    reading: Option<OpId>,
-    /// Something was said while a read was under way: read again after it.
-    dirty: bool,
+    /// The state that owners compare with: `known`, or the tombstone of a key that is awaited.
+    expected: Option<Digest>,
+    /// The last successful read, and its number.
+    found: Option<Record>,
+    found_by: u64,
+    is_large: bool,
+    error: Option<ClientError>,
+    /// Reads begun.
+    reads: u64,
+    reading: bool,
+    /// When the next read is due.
+    read_at: Option<Mono>,
     renew_at: Mono,
     wake: Option<Mono>,
-}
-
-/// What the watch wants next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wish {
-    Nothing,
-    /// Start a read for it.
-    Read,
 }
 
 impl Watch {
@@ -54,130 +75,200 @@ impl Watch {
         known: Option<Digest>,
     ) -> Self {
         Self {
+            waiters: vec![Waiter {
+                ask: ask.clone(),
+                caller,
+                arrived_after: 0,
+            }],
             ask,
-            caller,
             key,
             r,
             known,
-            last: None,
-            reading: None,
-            dirty: false,
+            expected: known,
+            found: None,
+            found_by: 0,
+            is_large: false,
+            error: None,
+            reads: 0,
+            reading: false,
+            read_at: Some(Mono(0)),
             renew_at: Mono(0),
             wake: None,
         }
     }
 
-    /// Asks the owners to say when the key changes.
-    pub(crate) fn register(&mut self, cx: &mut OpCx<'_>, owners: &[NodeId]) -> Wish {
-        self.ask.ring = cx.topo.ring_version();
-        for &node in owners
+    pub(super) fn clients(&self) -> usize {
+        self.waiters.len()
+    }
+
+    /// Takes over the clients of a new watch of the same key, if they wait for the same change.
+    pub(super) fn absorb(&mut self, now: Mono, new: &mut Self) -> bool {
+        if (self.known, self.r) != (new.known, new.r) {
+            return false;
+        }
+        let can_wait = self.is_large && new.ask.deadline.since(now) > RENEW;
+        self.read_by(if can_wait { now.plus(JOIN_PAUSE) } else { now });
+        let arrived_after = self.reads;
+        self.waiters
+            .extend(new.waiters.drain(..).map(|waiter| Waiter {
+                arrived_after,
+                ..waiter
+            }));
+        true
+    }
+
+    pub(super) fn serves(&self, request: RequestId) -> bool {
+        self.waiters
             .iter()
-            .filter(|node| !cx.topo.dead.contains(node))
-            .collect::<Vec<_>>()
-        {
-            let kind = RequestKind::Watch {
-                key: self.key.clone(),
-                known: self.known,
-            };
-            cx.fx.request(cx.now, node, &self.ask, kind);
+            .any(|waiter| waiter.caller.request == Some(request))
+    }
+
+    pub(super) fn cancel(&mut self, request: RequestId) {
+        self.waiters
+            .retain(|waiter| waiter.caller.request != Some(request));
+    }
+
+    fn read_by(&mut self, at: Mono) {
+        self.read_at = Some(self.read_at.map_or(at, |due| due.min(at)));
+    }
+
+    /// Registers and reads again, under a new ring.
+    pub(super) fn restart(&mut self, now: Mono) {
+        self.renew_at = now;
+        self.read_by(now);
+    }
+
+    pub(super) fn on_reply(&mut self, now: Mono, reply: &ReplyKind) {
+        match reply {
+            ReplyKind::Changed => self.read_by(now),
+            ReplyKind::Refused(Refusal::Expired) => {}
+            // An owner that refuses will not report a change.
+            _ => self.read_by(self.renew_at),
         }
-        self.renew_at = cx.now.mono.plus(RENEW);
-        self.arm(cx);
-        self.wish()
-    }
-
-    /// An owner says that the key has changed.
-    pub(crate) fn on_changed(&mut self) -> Wish {
-        self.wish()
-    }
-
-    fn wish(&mut self) -> Wish {
-        if self.reading.is_some() {
-            self.dirty = true;
-            return Wish::Nothing;
-        }
-        Wish::Read
-    }
-
-    pub(crate) fn on_read_started(&mut self, read: OpId) {
-        self.reading = Some(read);
-        self.dirty = false;
     }
 
     /// The read ended.
-    pub(crate) fn on_outcome(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) -> (Step, Wish) {
-        self.reading = None;
-        self.pass_by_absence(cx, &outcome);
-        let changed =
-            matches!(&outcome, Ok(record) if record.as_ref().map(Record::digest) != self.known);
-        let failed = outcome.is_err();
-        if !(failed && matches!(self.last, Some(Ok(_)))) {
-            self.last = Some(outcome);
-        }
-        if changed {
-            return (self.finish(cx), Wish::Nothing);
-        }
-        let wish = if std::mem::take(&mut self.dirty) {
-            Wish::Read
-        } else {
-            Wish::Nothing
+    pub(super) fn on_outcome(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) {
+        self.reading = false;
+        self.error = outcome.as_ref().err().copied();
+        let Ok(record) = outcome else {
+            self.read_at = Some(self.renew_at);
+            return;
         };
-        (Step::Wait, wish)
-    }
-
-    /// Who waits for a key that is not there waits for a value, and not to hear that it was deleted, or has expired, long
-    /// ago. The owners are told so.
-    fn pass_by_absence(&mut self, cx: &mut OpCx<'_>, outcome: &Outcome) {
-        let now_micros = cx.fx.clock.peek(cx.now.wall).micros();
-        if let (None, Ok(Some(record))) = (self.known, outcome)
-            && !record.is_visible(cx.expiry_time(&self.key, Some(record), now_micros))
-        {
-            self.known = Some(record.digest());
+        let digest = record.as_ref().map(Record::digest);
+        let time = cx.expiry_time(&self.key, record.as_ref(), cx.topo.physical.0);
+        // Who waits for a key to appear does not want to hear that it was deleted or has expired.
+        let is_awaited =
+            self.known.is_none() && !record.as_ref().is_some_and(|r| r.is_visible(time));
+        self.is_large = record.as_ref().is_some_and(|r| r.len() > KEPT_BYTES_MAX);
+        (self.found, self.found_by) = (record, self.reads);
+        if is_awaited && digest != self.expected {
+            self.expected = digest;
             self.renew_at = cx.now.mono;
-            self.arm(cx);
+        } else if !is_awaited && digest != self.known {
+            let read = self.reads;
+            self.answer(cx, |waiter| waiter.arrived_after < read);
+            self.read_by(cx.now.mono);
+        }
+        if !self.is_large {
+            self.found = self.found.as_ref().map(Record::detached);
+        } else if digest == self.known {
+            self.found = self.found.as_ref().map(Record::without_content);
         }
     }
 
-    pub(crate) fn finish(&mut self, cx: &mut OpCx<'_>) -> Step {
-        let now_micros = cx.fx.clock.peek(cx.now.wall).micros();
-        let reply = match self.last.take() {
-            Some(Ok(record)) => ClientReply::Found {
-                now_micros: cx.expiry_time(&self.key, record.as_ref(), now_micros),
-                record,
-            },
-            Some(Err(error)) => ClientReply::Failed(error),
-            None => ClientReply::Failed(crate::io::client::ClientError::Quorum {
-                required: 1,
-                received: 0,
-                maybe_applied: false,
-            }),
+    fn answer(&mut self, cx: &mut OpCx<'_>, is_due: impl Fn(&Waiter) -> bool) {
+        for mut waiter in self.waiters.extract_if(.., |waiter| is_due(waiter)) {
+            let reply = if waiter.arrived_after < self.found_by {
+                ClientReply::Found {
+                    record: self.found.clone(),
+                    now_micros: cx.expiry_time(&self.key, self.found.as_ref(), cx.topo.physical.0),
+                }
+            } else {
+                ClientReply::Failed(self.error.unwrap_or(ClientError::Quorum {
+                    required: 1,
+                    received: 0,
+                    maybe_applied: false,
+                }))
+            };
+            waiter.caller.answer(cx, &waiter.ask, 0, reply);
+        }
+    }
+
+    /// Answers every client with what was last read.
+    pub(super) fn finish(&mut self, cx: &mut OpCx<'_>) {
+        self.answer(cx, |_| true);
+    }
+
+    pub(super) fn fail(&mut self, cx: &mut OpCx<'_>, error: ClientError) {
+        (self.found_by, self.error) = (0, Some(error));
+        self.finish(cx);
+    }
+
+    /// Does what is due and sets the timer. Returns whether a read has to start now.
+    pub(super) fn advance(&mut self, cx: &mut OpCx<'_>) -> bool {
+        let now = cx.now.mono;
+        self.answer(cx, |waiter| waiter.end() <= now);
+        let Some(first_end) = self.waiters.iter().map(Waiter::end).min() else {
+            return false;
         };
-        self.caller.answer(cx, &self.ask, 0, reply);
-        Step::Done
-    }
-
-    fn end(&self) -> Mono {
-        Mono(self.ask.deadline.0.saturating_sub(MARGIN))
-    }
-
-    /// The timer rang; `true` asks for another registration.
-    pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> (Step, bool) {
-        self.wake = None;
-        if cx.now.mono >= self.end() {
-            return (self.finish(cx), false);
+        if self.renew_at <= now {
+            self.register(cx);
         }
-        let renew = cx.now.mono >= self.renew_at;
-        if !renew {
-            self.arm(cx);
-        }
-        (Step::Wait, renew)
+        let starts_read = !self.reading && self.read_at.take_if(|at| *at <= now).is_some();
+        self.reading |= starts_read;
+        self.reads += u64::from(starts_read);
+        let read_at = self.read_at.filter(|_| !self.reading);
+        let at = first_end
+            .min(self.renew_at)
+            .min(read_at.unwrap_or(first_end));
+        cx.fx.set_timer(
+            Owner::Coordinator,
+            self.ask.op,
+            self.wake.replace(at),
+            Some(at),
+        );
+        starts_read
     }
 
-    fn arm(&mut self, cx: &mut OpCx<'_>) {
-        let at = self.end().min(self.renew_at);
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
-        self.wake = Some(at);
+    /// Asks the owners to report when the key's digest differs.
+    fn register(&mut self, cx: &mut OpCx<'_>) {
+        let now = cx.now.mono;
+        self.renew_at = now.plus(RENEW);
+        self.ask.ring = cx.topo.ring_version();
+        self.ask.deadline = self.renew_at.plus(SECOND);
+        for node in self.live_owners(cx) {
+            let kind = RequestKind::Watch {
+                key: self.key.clone(),
+                known: self.expected,
+            };
+            cx.fx.request(cx.now, node, &self.ask, kind);
+        }
+        // The expired value of a register stays until a read deletes it.
+        let time = cx.topo.physical.0;
+        if cx.expiry_time(&self.key, self.found.as_ref(), time) < time {
+            self.read_by(now);
+        }
+    }
+
+    fn live_owners(&self, cx: &OpCx<'_>) -> Vec<NodeId> {
+        let Some(bucket) = cx
+            .topo
+            .view
+            .as_ref()
+            .and_then(|view| view.bucket(self.key.bucket))
+        else {
+            return Vec::new();
+        };
+        let owners = cx
+            .topo
+            .need_to_read(bucket, cx.topo.partition(&self.key), |n| n);
+        owners
+            .nodes()
+            .iter()
+            .copied()
+            .filter(|node| !cx.topo.dead.contains(node))
+            .collect()
     }
 
     pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {

@@ -18,6 +18,7 @@ use crate::types::version::{Digest, Version};
 use crate::wire::message::{Cursor, OpId, RecordKey, Refusal, WritePurpose};
 
 mod ages;
+mod expiry;
 
 pub(crate) use self::ages::Ages;
 
@@ -120,6 +121,8 @@ pub(crate) struct Floors {
     pub(crate) over: VecDeque<Over>,
     /// The latest `role_since` of all places.
     newest_role: Hlc,
+    /// How far floors are ahead of physical time, in microseconds.
+    clock_offset: u64,
 }
 
 #[derive(Debug, Default)]
@@ -373,8 +376,9 @@ impl Floors {
 
     /// A record is about to be written: every way of writing records comes by here.
     pub(crate) fn touch(&mut self, tree: TreeId, key: &RecordKey, record: &Record) {
+        let dead_at = self.dead_at(record);
         let place = self.place_mut(tree);
-        if let Some(dead_at) = record.dead_at() {
+        if let Some(dead_at) = dead_at {
             let earliest = place.dying.earliest.unwrap_or(dead_at);
             place.dying.earliest = Some(earliest.min(dead_at));
             place.ages.add(dead_at, 1);
@@ -398,7 +402,7 @@ impl Floors {
 impl LocalCx<'_> {
     /// The record, unless it is dead by the floor.
     pub(crate) fn alive(&self, tree: TreeId, record: Option<Record>) -> Option<Record> {
-        record.filter(|record| !self.floors.is_dead(tree, record.dead_at()))
+        record.filter(|record| !self.floors.is_dead(tree, self.floors.dead_at(record)))
     }
 
     /// Stores the mark of a partition as it is now in memory.

@@ -42,7 +42,11 @@ impl Newest {
         } else {
             // Without a bound, or with one from before a life that knew of none: what was taken came from clocks within
             // the drift of others that were within the drift of this one.
-            let latest = settings.durable_bound.micros().max(now.wall.0);
+            // The clock is not verified yet, so it counts only where no bound was ever stored.
+            let latest = match settings.durable_bound {
+                Hlc(0) => now.wall.0,
+                bound => bound.micros(),
+            };
             let usual = Hlc::from_micros(latest.saturating_add(2 * settings.drift_max));
             let known = settings.newest_bound;
             known

@@ -592,6 +592,7 @@ mod tests {
                 token: Token(first.0 + at * ((last.0 - first.0) / keys.max(1))),
                 key: at.to_be_bytes().to_vec().into(),
                 digest: tombstone(9).digest(),
+                last_expiry: None,
                 dead_at: (at % 2 == 1).then_some(Hlc(5)),
             };
             let found = Found::Digests {

@@ -35,8 +35,12 @@ impl SessionCx<'_, '_> {
 
     /// What was read, without what is dead by the floor.
     pub(super) fn entries(&self, tree: TreeId, found: Vec<(RecordKey, Record)>) -> Vec<SyncEntry> {
-        let alive =
-            |(_, record): &(RecordKey, Record)| !self.local.floors.is_dead(tree, record.dead_at());
+        let alive = |(_, record): &(RecordKey, Record)| {
+            !self
+                .local
+                .floors
+                .is_dead(tree, self.local.floors.dead_at(record))
+        };
         found.into_iter().filter(alive).map(entry).collect()
     }
 

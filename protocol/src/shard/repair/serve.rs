@@ -540,6 +540,7 @@ mod tests {
                 key: vec![b'k'; 1_024].into(),
                 digest: tombstone(1).digest(),
                 dead_at: None,
+                last_expiry: None,
             };
             match digests((1..=count).map(entry).collect(), None) {
                 SyncAnswer::Digests { entries, reached } => {

@@ -47,30 +47,19 @@ impl Record {
     /// Returns the value or tombstone inside a register, and any other record as it is.
     #[must_use]
     pub fn client_view(&self) -> Option<Self> {
-        self.client_bytes()
-            .map(|bytes| Self(self.0.slice_ref(bytes)))
+        client_bytes(&self.0).map(|bytes| Self(self.0.slice_ref(bytes)))
     }
 
     /// Returns the digest of [`Record::client_view`].
     #[must_use]
     pub fn client_digest(&self) -> Option<Digest> {
-        self.client_bytes().map(super::digest)
+        client_bytes(&self.0).map(super::digest)
     }
 
     /// Returns whether the record holds no value, so that a nearly full disk may still take it.
     #[must_use]
     pub fn is_deletion(&self) -> bool {
-        self.client_bytes()
-            .is_none_or(|bytes| bytes[1] == KIND_TOMBSTONE)
-    }
-
-    fn client_bytes(&self) -> Option<&[u8]> {
-        if self.kind() != Kind::Register {
-            return Some(&self.0);
-        }
-        split(&self.0)
-            .map(|(current, _)| current)
-            .filter(|current| !current.is_empty())
+        client_bytes(&self.0).is_none_or(|bytes| bytes[1] == KIND_TOMBSTONE)
     }
 
     pub(crate) fn register_ledger(&self) -> Option<&[u8]> {
@@ -78,6 +67,16 @@ impl Record {
             .filter(|_| self.kind() == Kind::Register)
             .map(|(_, ledger)| ledger)
     }
+}
+
+/// [`Record::client_view`] of a valid encoded record.
+pub(crate) fn client_bytes(bytes: &[u8]) -> Option<&[u8]> {
+    if bytes[1] != KIND_REGISTER {
+        return Some(bytes);
+    }
+    split(bytes)
+        .map(|(current, _)| current)
+        .filter(|current| !current.is_empty())
 }
 
 fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {

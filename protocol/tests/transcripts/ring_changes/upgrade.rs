@@ -106,3 +106,28 @@ fn a_section_changes_only_after_finalizing_and_by_its_own_rules() {
     assert!(matches!(undo, Err(AdminError::Config(_))), "{undo:?}");
     assert!(!torc_ring::change::follows(&before, &before.finalized(OLD)));
 }
+
+#[test]
+fn the_clock_offset_waits_for_finalizing_and_is_raised_once() {
+    const YEAR: u64 = 365 * 86_400 * SECOND;
+    let offset = |world: &World| world.latest().unwrap().extensions.clock.offset();
+    let mut world = unfinalized(9);
+    for ahead in [YEAR, 0] {
+        for node in &mut world.nodes {
+            node.clock_ahead = ahead.cast_signed();
+        }
+        world.run(15 * SECOND);
+    }
+    // Its ballots now start at its bound, a year ahead.
+    world.crash(0);
+    world.start(0);
+    world.run(5 * SECOND);
+    assert_eq!(offset(&world), 0);
+
+    finalize(&mut world, &[NEW; 3]).unwrap();
+    world.run(3 * SECOND);
+    let raised = offset(&world);
+    assert!((YEAR - 20 * SECOND..YEAR).contains(&raised), "{raised}");
+    world.run(120 * SECOND);
+    assert_eq!(offset(&world), raised);
+}

@@ -1,11 +1,11 @@
 //! Watches and lists, and the bound on what is open at once.
 
 use bytes::Bytes;
-use torc_protocol::client::{ClientError, ClientOp, ClientReply};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RequestId};
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::{PeerBody, PeerMessage, Refusal, Reply, ReplyKind, RequestKind};
 use torc_protocol::record::Record;
-use torc_protocol::shard_io::Input;
+use torc_protocol::shard_io::{Event, Input};
 use torc_protocol::time::{MS, SECOND};
 
 use super::KEY;
@@ -49,6 +49,46 @@ fn who_waits_for_a_key_to_come_does_not_hear_that_it_was_deleted() {
     let in_vain = cluster.client(B, watch(None));
     cluster.settle();
     assert!(cluster.reply(in_vain).is_some(), "it is there");
+}
+
+#[test]
+fn watchers_of_a_key_share_their_checks_and_do_not_reread_an_unchanged_value() {
+    let mut cluster = Cluster::new(3);
+    cluster.write(A, KEY, &vec![1; 100_000]);
+    let known = cluster.stored(A, KEY).map(|record| record.digest());
+    let watchers = (1_000..1_100).map(RequestId);
+    for id in watchers.clone() {
+        let request = ClientRequest {
+            deadline: cluster.now.mono.plus(60 * SECOND),
+            trace: Bytes::new(),
+            bucket: torc_ring::BucketId(1),
+            op: watch(known),
+        };
+        cluster.input(B, Input::Client(id, request));
+    }
+    let served = |cluster: &Cluster, name: &str| {
+        let events = [A, B, C].into_iter().flat_map(|node| cluster.events(node));
+        events
+            .filter(|event| matches!(event, Event::Replica { op, .. } if *op == name))
+            .count()
+    };
+    cluster.advance(20 * SECOND);
+    assert_eq!(
+        served(&cluster, "read"),
+        2,
+        "for the first, and for those that came meanwhile"
+    );
+
+    // No owner reports this change; the next digest check finds it.
+    let changed = cluster.record(1, b"2");
+    for node in [A, B, C] {
+        cluster.plant_behind_the_back(node, KEY, changed.clone());
+    }
+    cluster.advance(3 * SECOND);
+    for id in watchers {
+        assert_eq!(cluster.found(id).as_deref(), Some(&b"2"[..]));
+    }
+    assert_eq!((served(&cluster, "read"), cluster.open(B)), (3, 0));
 }
 
 #[test]

@@ -663,6 +663,7 @@ impl World {
                 node.served.extend(node.ring);
             }
             ClusterOutput::Recovered => node.lost = false,
+            ClusterOutput::MajorityTime(_) => {}
             ClusterOutput::ClockTrusted(trusted) => node.trusted = trusted,
             ClusterOutput::JoinRefused(refusal) => {
                 let is_final = refusal.is_final();

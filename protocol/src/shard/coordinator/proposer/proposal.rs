@@ -174,7 +174,7 @@ impl Proposal {
             let ballot = chosen.record.version();
             self.acceptors = chosen.acceptors.clone();
             if self.waiters.iter().all(|waiter| waiter.action().is_none())
-                && !state.has_expired(cx.now.wall.0)
+                && !state.has_expired(cx.topo.physical.0)
             {
                 self.chosen = Some(chosen);
                 self.stage_reads(&state);
@@ -212,7 +212,7 @@ impl Proposal {
         };
         let clock = cx.fx.clock.peek(cx.now.wall);
         let context = RoundContext {
-            wall: cx.now.wall.0,
+            wall: cx.topo.physical.0,
             hlc: clock,
             skew_max: cx.topo.settings.drift_max.saturating_mul(2),
             revision_floor: view

@@ -1,0 +1,165 @@
+//! A clock that was wrong leaves no lasting damage. The simulator checks the 15 s bound exactly.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::json;
+use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
+use torc_e2e::http::{Request, Response};
+use torc_e2e::shim::Clock;
+use torc_e2e::wait;
+
+const HOUR_MS: i64 = 3_600_000;
+/// Tombstones are collected after 6 s.
+const QUICK_FLOORS: &str =
+    "deadline_max = \"2s\"\n[clock]\ndrift_max = \"2s\"\n[floor]\ninterval = \"1s\"\n";
+const NO_FLOORS: &str = "[floor]\ninterval = \"0s\"\n";
+
+/// Starts `size` nodes, of which the first `affected` follow the returned clock.
+fn start(size: usize, affected: usize, config: &str) -> (Cluster, Clock) {
+    let config = Some(format!("partition_bits = 4\n{config}"));
+    let mut cluster = Cluster::empty(Options {
+        config,
+        ..Options::default()
+    });
+    let clock = Clock::in_file(cluster.folder().join("clock")).unwrap();
+    let peers: Vec<_> = (0..size).map(|_| cluster.add().peer).collect();
+    for node in &mut cluster.nodes[..affected] {
+        node.options.environment.extend(clock.environment());
+    }
+    cluster.form(&peers);
+    (cluster, clock)
+}
+
+/// Repeats a write until it is acknowledged. It must not lose to an earlier one.
+#[track_caller]
+fn write(node: &Node, target: &str, value: &str) -> Response {
+    let response = wait::until(
+        &format!("{} to accept {target}", node.name),
+        READY_MAX,
+        || match node.ask(&Request::put(target, value)) {
+            Ok(response) if response.status == 204 => Ok(response),
+            other => Err(shown(other)),
+        },
+    );
+    assert_eq!(response.header("x-torc-superseded"), None);
+    response
+}
+
+fn number(response: &Response, header: &str) -> u64 {
+    response.header(header).unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_node_that_starts_an_hour_ahead_is_reported_and_keeps_nothing_of_it() {
+    let (mut cluster, clock) = start(3, 1, NO_FLOORS);
+    write(
+        &cluster.nodes[1],
+        "/kv/default/session?ttl=10m&w=all",
+        "live",
+    );
+    cluster.nodes[0].stop();
+    clock.set_ms(HOUR_MS).unwrap();
+    cluster.nodes[0].start(&Formation::Known);
+
+    let (wrong, right) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let status = right.wait_command("status", "node-1 refuses writes because its clock");
+    assert!(!status.contains("healthy"), "{status}");
+    assert_eq!(
+        wrong.ask(&Request::get("/health")).unwrap().json()["status"],
+        "degraded"
+    );
+    assert_eq!(wrong.get("/kv/default/session"), Some("live".into()));
+    let refused = right
+        .ask(&Request::put("/kv/default/k?w=all", "v"))
+        .unwrap();
+    assert_eq!(
+        (refused.status, &refused.json()["refusals"]),
+        (503, &json!(["clock"]))
+    );
+    assert!(refused.text().contains("distrusts its clock"));
+    right.wait_metric("torc_finding", &[("kind", "writes-refused")], |set| {
+        set > 0.0
+    });
+
+    clock.set_ms(0).unwrap();
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start(&Formation::Known);
+    for node in &cluster.nodes {
+        write(node, "/kv/default/k?w=all", &node.name);
+        assert_eq!(node.get("/kv/default/session"), Some("live".into()));
+    }
+    cluster.nodes[1].wait_command("status", "healthy");
+    assert!(!cluster.nodes[0].log().contains("clock offset"));
+}
+
+#[test]
+fn a_cluster_recovers_when_all_its_clocks_were_an_hour_ahead() {
+    let (mut cluster, clock) = start(3, 3, NO_FLOORS);
+    let first = &cluster.nodes[0];
+    first.assert_command("bucket create atomic --conflict linearizable", 0, "atomic");
+    write(first, "/kv/default/session?ttl=10m", "live");
+    clock.set_ms(HOUR_MS).unwrap();
+    write(first, "/kv/default/k", "during the jump");
+    let mut revision = number(
+        &write(first, "/kv/atomic/k", "during the jump"),
+        "x-torc-revision",
+    );
+
+    clock.set_ms(0).unwrap();
+    let mut check = |cluster: &Cluster| {
+        for node in cluster.nodes.iter().rev() {
+            write(node, "/kv/default/k", &node.name);
+            let next = number(
+                &write(node, "/kv/atomic/k?ttl=10m", &node.name),
+                "x-torc-revision",
+            );
+            assert!(next > std::mem::replace(&mut revision, next));
+            for key in ["/kv/default/k", "/kv/atomic/k"] {
+                assert_eq!(cluster.nodes[0].get(key), Some(node.name.clone().into()));
+            }
+            assert_eq!(node.get("/kv/default/session"), Some("live".into()));
+        }
+    };
+    check(&cluster);
+    cluster.kill_all();
+    cluster.restart_all();
+    check(&cluster);
+    cluster.nodes[0].wait_command("status", "healthy");
+}
+
+#[test]
+fn a_single_node_that_was_years_ahead_expires_and_collects_by_the_right_time() {
+    let (mut cluster, clock) = start(1, 1, QUICK_FLOORS);
+    let node = &mut cluster.nodes[0];
+    // The node's certificate would have expired at a start.
+    clock.set_ms(5 * 365 * 24 * HOUR_MS).unwrap();
+    write(node, "/kv/default/k", "during the jump");
+    node.kill();
+    clock.set_ms(0).unwrap();
+    node.start(&Formation::Known);
+
+    write(node, "/kv/default/k?ttl=10m", "later");
+    write(node, "/kv/default/brief?ttl=1s", "v");
+    assert_eq!(
+        node.ask(&Request::delete("/kv/default/deleted"))
+            .unwrap()
+            .status,
+        204
+    );
+    node.wait_metric("torc_tombstones_collected_total", &[], |count| count >= 2.0);
+    assert_eq!(node.get("/kv/default/brief"), None);
+
+    let read = node.ask(&Request::get("/kv/default/k")).unwrap();
+    assert_eq!(read.text(), "later");
+    let expires = Duration::from_millis(number(&read, "x-torc-expires"));
+    let left = expires.saturating_sub(UNIX_EPOCH.elapsed().unwrap());
+    assert!((500..600).contains(&left.as_secs()), "{left:?}");
+    let since_now =
+        Request::get("/kv/default/k").header("if-unmodified-since", read.header("date").unwrap());
+    assert_eq!(node.ask(&since_now).unwrap().status, 200);
+    assert_ne!(read.header("last-modified"), read.header("date"));
+    assert_eq!(
+        node.ask(&Request::get("/kv/default")).unwrap().json()["keys"][0]["key"],
+        "k"
+    );
+}

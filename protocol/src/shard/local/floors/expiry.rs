@@ -1,0 +1,51 @@
+//! Converts expiry, which is physical time, into the ordering time of floors.
+
+use super::Floors;
+use crate::conflict::delayed;
+use crate::io::store::Found;
+use crate::shard::local::LocalCx;
+use crate::types::hlc::Hlc;
+use crate::types::record::Record;
+
+impl Floors {
+    /// Returns the lowest floor at which the record is dead.
+    pub(crate) fn dead_at(&self, record: &Record) -> Option<Hlc> {
+        record.dead_at_with(self.clock_offset)
+    }
+
+    /// Corrects each `dead_at` in a response of the store, which does not know the offset.
+    pub(crate) fn delay_expiries(&self, found: &mut Found) {
+        let offset = self.clock_offset;
+        match found {
+            Found::Digests { entries, .. } if offset > 0 => {
+                for entry in entries {
+                    entry.dead_at = delayed(entry.dead_at, entry.last_expiry, offset);
+                }
+            }
+            Found::List { entries, .. } if offset > 0 => {
+                for (_, outline) in entries {
+                    outline.dead_at = delayed(outline.dead_at, outline.last_expiry, offset);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+impl LocalCx<'_> {
+    /// Takes over the config's offset. A higher one revives expired records that were not collected yet, and
+    /// that trees built under an earlier config have left out.
+    pub(crate) fn apply_clock_offset(&mut self, had_config: bool) {
+        let offset = self.topo.clock_offset();
+        if std::mem::replace(&mut self.floors.clock_offset, offset) == offset || !had_config {
+            return;
+        }
+        for &tree in self.topo.own_trees().iter() {
+            if self.floors.floor(tree) > Hlc(0) {
+                for leaf in 0..self.trees.leaves(tree) {
+                    self.trees.distrust(tree, leaf);
+                }
+            }
+        }
+    }
+}

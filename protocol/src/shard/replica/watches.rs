@@ -1,0 +1,79 @@
+//! The watches that coordinators have registered at this replica.
+
+use bytes::Bytes;
+
+use super::{From, Replica, Watch, Why, refuse};
+use crate::io::store::Query;
+use crate::shard::local::LocalCx;
+use crate::types::time::Mono;
+use crate::types::version::Digest;
+use crate::wire::message::{RecordKey, Refusal, ReplyKind};
+
+impl Replica {
+    pub(super) fn watch(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: &From,
+        key: &RecordKey,
+        known: Option<Digest>,
+    ) {
+        // Nothing of the message is to stay in memory for as long as the watch lasts.
+        let (key, trace) = (key.detached(), Bytes::copy_from_slice(&from.trace));
+        let from = From { trace, ..*from };
+        if self.watch_count >= cx.topo.settings.watchers_max {
+            refuse(cx, &from, "watch", Refusal::Overloaded);
+            return;
+        }
+        let watches = self.watches.entry(key.clone()).or_default();
+        // The same coordinator asks again from time to time: one watch of an exchange is enough.
+        let before = watches.len();
+        watches.retain(|watch| (watch.from.node, watch.from.op) != (from.node, from.op));
+        self.watch_count -= before - watches.len();
+        watches.push(Watch {
+            from: from.clone(),
+            known,
+        });
+        self.watch_count += 1;
+        let tree = cx.topo.tree_of(&key);
+        let query = Query::Record(key.clone());
+        self.look(cx, from, Why::Watch { key, known }, tree, query);
+    }
+
+    /// Tells everybody who watches the key for another state than `now`.
+    pub(crate) fn fire(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey, now: Option<Digest>) {
+        if self.watch_count == 0 {
+            return;
+        }
+        let Some(watches) = self.watches.get_mut(key) else {
+            return;
+        };
+        let ring = cx.topo.ring_version();
+        let before = watches.len();
+        watches.retain(|watch| {
+            let changed = watch.known != now;
+            if changed {
+                cx.fx
+                    .answer(watch.from.node, watch.from.op, ring, ReplyKind::Changed);
+            }
+            !changed
+        });
+        self.watch_count -= before - watches.len();
+        if watches.is_empty() {
+            self.watches.remove(key);
+        }
+    }
+
+    /// Forgets watches that nobody waits for any more.
+    pub(crate) fn expire_watches(&mut self, now: Mono) {
+        if self.watch_count == 0 {
+            return;
+        }
+        let mut count = 0;
+        self.watches.retain(|_, watches| {
+            watches.retain(|watch| watch.from.deadline > now);
+            count += watches.len();
+            !watches.is_empty()
+        });
+        self.watch_count = count;
+    }
+}

@@ -61,7 +61,7 @@ demo: deps ## start a cluster on this machine (NODES=3, DEMO_ARGS=...); Ctrl-C s
 	@$(ENV) $(RELEASE) && \
 	  exec "$$CARGO_TARGET_DIR/release/torc" demo --nodes $(NODES) $(DEMO_ARGS)
 
-up: ## start the platform in containers, healthy when this returns (PROFILE=core or full)
+up: ## start the platform in containers, healthy when this returns (PROFILE=core or full; SECURE=1 for tokens and TLS)
 	@docker/up.sh $(PROFILE)
 
 down: ## end the platform in containers (DATA=1 removes its data too)

@@ -16,7 +16,8 @@ ARG DEBIAN_IMAGE=debian:12.11-slim
 FROM ${DEBIAN_IMAGE} AS base
 RUN groupadd --gid 10001 torc \
  && useradd --uid 10001 --gid torc --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin torc \
- && install -d -o torc -g torc -m 0700 /data /pki /issued /issued/node-1 /issued/node-2 /issued/node-3 /issued/added
+ && install -d -o torc -g torc -m 0700 /data /pki /issued /issued/node-1 /issued/node-2 /issued/node-3 /issued/added \
+ && install -d -o torc -g torc -m 0755 /issued/ca /issued/nginx
 ENV TORC_DATA=/data TORC_NODE_URL=127.0.0.1:8081 TORC_ADMIN_URL=127.0.0.1:9081
 # By number: an orchestrator that insists on another user than root cannot look names up.
 USER 10001:10001

@@ -79,8 +79,7 @@ x-node-environment: &node-environment
   TORC_ADMIN: 0.0.0.0:9081
   TORC_PEER: 0.0.0.0:7081
   TORC_PKI: /pki
-  # There are no tokens in this version. The listeners are on networks that only services of this file are
-  # in; what is published goes through Nginx, on loopback.
+  # The listeners are on internal networks, published only through Nginx. compose.secure.yaml adds tokens and TLS.
   TORC_INSECURE: "true"
   TORC_DURABILITY: ${TORC_DURABILITY:-fsync}
 

@@ -43,6 +43,7 @@ case "${1:-}" in
   --data)
     remove_added --data
     down --volumes
+    rm -f "$ca_file"
     docker volume rm -f "$images_marker" >/dev/null
     say "stopped and removed all data"
     ;;

@@ -19,11 +19,22 @@ side_volumes() {
 command -v docker >/dev/null 2>&1 || fail "docker is not installed (https://docs.docker.com/engine/install)"
 docker info >/dev/null 2>&1 || fail "no docker engine answers; 'docker info' says why"
 
+# Authentication is stored in the cluster, so a secured stack stays secured until its volumes are removed.
+secure=
+if docker volume ls -q | grep -qxF "${project}_nginx-pki"; then secure=1; fi
+case ${SECURE:-} in
+  "") ;;
+  1) secure=1 ;;
+  0) [ -z "$secure" ] || fail "this stack was started with SECURE=1; only 'make down DATA=1' undoes that" ;;
+  *) fail "SECURE must be 0 or 1" ;;
+esac
+ca_file=secrets/$project-ca.pem
+
 # From version 2 on it is a plugin of docker, version 1 is a program of its own. TORC_COMPOSE=1 or 2 insists on one.
 if [ "${TORC_COMPOSE:-2}" = 2 ] && docker compose version >/dev/null 2>&1; then
-  compose() { docker compose -p "$project" -f compose.yaml --env-file "env/$profile.env" --profile "$profile" "$@"; }
+  compose() { docker compose -p "$project" -f compose.yaml ${secure:+-f compose.secure.yaml} --env-file "env/$profile.env" --profile "$profile" "$@"; }
 elif [ "${TORC_COMPOSE:-1}" = 1 ] && command -v docker-compose >/dev/null 2>&1; then
-  compose() { docker-compose -p "$project" -f compose.yaml --env-file "env/$profile.env" --profile "$profile" "$@"; }
+  compose() { docker-compose -p "$project" -f compose.yaml ${secure:+-f compose.secure.yaml} --env-file "env/$profile.env" --profile "$profile" "$@"; }
 else
   fail "neither 'docker compose' nor docker-compose is installed${TORC_COMPOSE:+, or not version $TORC_COMPOSE}"
 fi

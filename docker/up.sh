@@ -2,6 +2,7 @@
 # docker/up.sh [core|full]: brings the platform up and returns when every health check is green. Without a profile
 # it is the one that runs already, else core.
 #
+#   SECURE=1           tokens and TLS (compose.secure.yaml)
 #   TORC_BIN=PATH      that binary in the image of torc, instead of compiling one
 #   TORC_TARGET=runtime   compile inside the image, with whatever Rust image there is (a stand-in, too)
 #   TORC_OFFLINE=1     do not even try a registry: stand-ins of Debian packages, no Grafana
@@ -98,12 +99,29 @@ wait_healthy() {
 nodes="node-1 node-2 node-3"
 serving() { for node in $nodes; do of "$node" --filter health=healthy; done | wc -l; }
 if [ "$(serving)" -eq 3 ]; then
+  if [ -n "$secure" ]; then
+    # A stack that ran without TLS needs host names in its certificates first.
+    up --no-deps pki
+    [ "$(docker wait "$(of pki -a)")" = 0 ] || fail "failed to issue certificates: see the log of the pki container"
+  fi
   for node in $nodes; do
     up --no-deps "$node"
     wait_healthy "$node"
   done
 fi
 up --remove-orphans
+if [ -n "$secure" ]; then
+  for node in $nodes; do wait_healthy "$node"; done
+  admin() { docker exec -i "$(of node-1)" torc "$@" >"$log" 2>&1 || { cat "$log" >&2; fail "failed to set up authentication: torc $*"; }; }
+  admin status --until healthy --timeout "${HEALTHY_SECONDS_MAX}s" </dev/null
+  for token in worker:write autoscaler:admin metrics:metrics; do
+    admin token create "${token%:*}" --role "${token#*:}" --secret-file /dev/stdin <"secrets/${token%:*}_token"
+  done
+  admin auth enable </dev/null
+  wait_healthy nginx
+  docker exec "$(of nginx)" cat /tls/ca.pem >"$ca_file"
+  docker exec "$(of nginx)" nginx -s reload 2>"$log" || fail "Nginx failed to load its renewed certificate: $(cat "$log")"
+fi
 wait_healthy
 
 # What the autoscaler adds is made like node-1 and worker-1. Where these were replaced since, it is out of date and goes,
@@ -139,6 +157,7 @@ elif [ -n "$old" ]; then
 fi
 
 bind=${TORC_BIND:-127.0.0.1}
-say "all healthy after $(($(now) - begin)) s. torc: http://$bind:${TORC_HTTP_PORT:-8080}/"
+say "all healthy after $(($(now) - begin)) s. torc: http${secure:+s}://$bind:${TORC_HTTP_PORT:-8080}/"
+[ -z "$secure" ] || say "CA certificate: docker/$ca_file. Admin token: docker/secrets/admin_token"
 [ "$profile" = core ] || say "Prometheus: http://$bind:${TORC_PROMETHEUS_PORT:-9090}/"
 [ "$profile" != full ] || say "Grafana: http://$bind:${TORC_GRAFANA_PORT:-3000}/ (admin, password in docker/secrets/grafana_password)"

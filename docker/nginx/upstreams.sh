@@ -16,7 +16,14 @@ into=/tmp/torc
 mkdir -p "$into"
 
 resolve() { getent ahostsv4 "$1" | awk '{ print $1 }' | sort -u; }
-ready() { curl -fsS -o /dev/null -m 1 "http://$1:$PORT/health/ready" 2>/dev/null; }
+ready() {
+  if [ -e /ca/ca.pem ]; then
+    set -- --cacert /ca/ca.pem --resolve "$NAME:$PORT:$1" "https://$NAME:$PORT/health/ready"
+  else
+    set -- "http://$1:$PORT/health/ready"
+  fi
+  curl -fsS -o /dev/null -m 1 "$@" 2>/dev/null
+}
 contains() { case " $(echo "$1" | tr '\n' ' ') " in *" $2 "*) ;; *) return 1 ;; esac; }
 
 draining() {

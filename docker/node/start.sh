@@ -9,6 +9,9 @@ set -eu
 for name in $(env | sed -n 's/^\(TORC_[A-Z0-9_]*\)=$/\1/p'); do
   unset "$name"
 done
+# Both come from compose.secure.yaml.
+[ ! -e /ca/ca.pem ] || export TORC_CA=/ca/ca.pem
+[ -z "${TORC_ADMIN_TOKEN_FILE:-}" ] || export TORC_TLS_CERT="/pki/$TORC_NAME.pem" TORC_TLS_KEY="/pki/$TORC_NAME.key"
 case "${1:-}" in
   worker) exec torc "$@" ;;
   autoscale)

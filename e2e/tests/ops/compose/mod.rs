@@ -6,6 +6,7 @@ mod brokers;
 mod files;
 mod launcher;
 mod limits;
+mod secure;
 pub(crate) mod stack;
 
 use std::collections::BTreeSet;

@@ -42,6 +42,7 @@ esac
 # From here on torc-0 may make a cluster, if its volume is empty.
 [ -n "$begun" ] \
   || k create configmap torc-bootstrap --from-literal=pod=torc-0
+"$here/tokens.sh" generate "$pki"
 # Last, because waiting pods start as soon as it exists.
 [ -n "$secret" ] \
   || k create secret generic torc-ca --from-file=ca.pem="$pki/ca.pem" --from-file=ca.key="$pki/ca.key"
@@ -51,3 +52,4 @@ k wait statefulset/torc --for="jsonpath={.status.readyReplicas}=$replicas" --tim
 # And from here on nobody may, ever again.
 k patch configmap torc-bootstrap --type merge --patch '{"data":{"pod":"none"}}'
 k exec torc-0 --container torc -- torc status --until healthy --timeout 2m
+"$here/tokens.sh" register || { echo "retry with: $here/tokens.sh register" >&2; exit 1; }

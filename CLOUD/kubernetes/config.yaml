@@ -14,14 +14,15 @@ data:
     peer = "0.0.0.0:7081"
     pki = "/pki"
     durability = "fsync"
-    # There are no tokens in this version: network.yaml says who reaches the listeners.
-    insecure = true
+    insecure = false
   # The init container: a certificate for this pod. The authority's key stays in here, and in memory.
   pki.sh: |
     set -eu
     umask 0077
     cp /ca/ca.pem /ca/ca.key /issue/
-    torc pki issue "$TORC_NAME" --pki /issue
+    torc pki issue "$TORC_NAME" --pki /issue --ip 127.0.0.1 --dns localhost \
+      --dns "$TORC_NAME.torc-peers.torc.svc.cluster.local" \
+      --dns torc.torc.svc.cluster.local --dns torc.torc.svc
     cp /issue/ca.pem "/issue/$TORC_NAME.pem" "/issue/$TORC_NAME.key" /pki/
     rm -f /issue/ca.key
   # The node. It bootstraps only where bring-up.sh says so, and only on an empty volume: a pod that has lost

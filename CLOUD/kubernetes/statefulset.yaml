@@ -29,9 +29,10 @@ spec:
       labels:
         app.kubernetes.io/name: torc
       annotations:
-        checksum/config: "e1ada7aeeba281ce8cc52cdc58235de1d7732aaaf8fa78198544b67e76bb7cde"
+        checksum/config: "b44e0569005972798318055002b60cda02a2262ad9c888a72195750c725f7aed"
         prometheus.io/scrape: "true"
         prometheus.io/port: "9081"
+        prometheus.io/scheme: https
         prometheus.io/path: /metrics
     spec:
       serviceAccountName: torc
@@ -118,6 +119,17 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            - name: TORC_TLS_CERT
+              value: /pki/$(TORC_NAME).pem
+            - name: TORC_TLS_KEY
+              value: /pki/$(TORC_NAME).key
+            - name: TORC_ADMIN_TOKEN_FILE
+              value: /token/token
+            # For commands run through `kubectl exec`.
+            - name: TORC_TOKEN_FILE
+              value: /token/token
+            - name: TORC_CA
+              value: /pki/ca.pem
             # Made by bring-up.sh, once.
             - name: BOOTSTRAP_POD
               valueFrom:
@@ -137,18 +149,18 @@ spec:
               protocol: UDP
           # Opening a store after a crash reads its log: the listeners come after that.
           startupProbe:
-            httpGet: {path: /health/live, port: http}
+            httpGet: {path: /health/live, port: http, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 120
           # A node without a majority is alive: restarting it helps nobody.
           livenessProbe:
-            httpGet: {path: /health/live, port: http}
+            httpGet: {path: /health/live, port: http, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /health/ready, port: http}
+            httpGet: {path: /health/ready, port: http, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 2
@@ -175,7 +187,13 @@ spec:
               readOnly: true
             - name: data
               mountPath: /data
+            - name: token
+              mountPath: /token
+              readOnly: true
       volumes:
+        - name: token
+          secret:
+            secretName: torc-admin
         - name: config
           configMap:
             name: torc

@@ -21,6 +21,12 @@ resources:
   requests: {cpu: "1", memory: 1Gi}
   limits: {memory: 2Gi}
 
+# Tokens and TLS on both HTTP listeners, from the secrets that bring-up.sh generates.
+security:
+  enabled: true
+  # Additional names in the certificates, such as a load balancer's.
+  dnsNames: []
+
 durability: fsync
 # Appended to torc.toml; see `torc config default`.
 extraConfig: ""

@@ -7,4 +7,5 @@ mod data;
 mod demo;
 mod kubernetes;
 mod packaging;
+mod setup_guide;
 mod shell;

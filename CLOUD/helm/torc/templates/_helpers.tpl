@@ -7,3 +7,7 @@
 {{- if lt (int .Values.replicas) 3 }}{{ fail "replicas must be at least 3" }}{{ end }}
 {{- lookup "apps/v1" "StatefulSet" .Release.Namespace "torc" | dig "spec" "replicas" .Values.replicas }}
 {{- end }}
+
+{{- define "torc.scheme" -}}
+{{ ternary "https" "http" .Values.security.enabled }}
+{{- end }}

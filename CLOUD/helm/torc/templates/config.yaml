@@ -13,8 +13,7 @@ data:
     peer = "0.0.0.0:7081"
     pki = "/pki"
     durability = {{ .Values.durability | quote }}
-    # There are no tokens in this version: network.yaml says who reaches the listeners.
-    insecure = true
+    insecure = {{ not .Values.security.enabled }}
     {{- with .Values.extraConfig }}
     {{- . | nindent 4 }}
     {{- end }}
@@ -25,6 +24,13 @@ data:
     umask 0077
     cp /ca/ca.pem /ca/ca.key /issue/
     torc pki issue "$TORC_NAME" --pki /issue
+    {{- if .Values.security.enabled }} --ip 127.0.0.1 --dns localhost \
+      --dns "$TORC_NAME.torc-peers.{{ include "torc.domain" . }}" \
+      --dns torc.{{ include "torc.domain" . }} --dns torc.{{ .Release.Namespace }}.svc
+      {{- range .Values.security.dnsNames }}
+      {{- if not (regexMatch "^[*A-Za-z0-9.-]+$" .) }}{{ fail (printf "security.dnsNames: %q is not a DNS name" .) }}{{ end }} --dns {{ squote . }}
+      {{- end }}
+    {{- end }}
     cp /issue/ca.pem "/issue/$TORC_NAME.pem" "/issue/$TORC_NAME.key" /pki/
     rm -f /issue/ca.key
 

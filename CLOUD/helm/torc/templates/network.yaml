@@ -1,5 +1,4 @@
-# Who reaches a node. There are no tokens in this version, so this is the only guard of the data listener:
-# it needs a network plugin that enforces policies.
+# Needs a network plugin that enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -32,7 +31,7 @@ spec:
       ports:
         - port: http
           protocol: TCP
-    # Prometheus. Whoever reaches this port also changes the ring.
+    # Prometheus.
     - from:
         - namespaceSelector:
             matchLabels:

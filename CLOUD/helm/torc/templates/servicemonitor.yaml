@@ -15,5 +15,14 @@ spec:
   endpoints:
     - port: admin
       path: /metrics
+      {{- if .Values.security.enabled }}
+      scheme: https
+      authorization:
+        credentials: {name: torc-metrics, key: token}
+      tlsConfig:
+        serverName: torc.{{ include "torc.domain" . }}
+        ca:
+          secret: {name: torc-metrics, key: ca.pem}
+      {{- end }}
       interval: {{ .Values.serviceMonitor.interval | quote }}
 {{- end }}

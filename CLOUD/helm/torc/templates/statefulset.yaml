@@ -31,6 +31,7 @@ spec:
         checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum | quote }}
         prometheus.io/scrape: "true"
         prometheus.io/port: "9081"
+        prometheus.io/scheme: {{ include "torc.scheme" . }}
         prometheus.io/path: /metrics
     spec:
       serviceAccountName: torc
@@ -131,6 +132,19 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- if .Values.security.enabled }}
+            - name: TORC_TLS_CERT
+              value: /pki/$(TORC_NAME).pem
+            - name: TORC_TLS_KEY
+              value: /pki/$(TORC_NAME).key
+            - name: TORC_ADMIN_TOKEN_FILE
+              value: /token/token
+            # For commands run through `kubectl exec`.
+            - name: TORC_TOKEN_FILE
+              value: /token/token
+            - name: TORC_CA
+              value: /pki/ca.pem
+            {{- end }}
             # Made by bring-up.sh, once.
             - name: BOOTSTRAP_POD
               valueFrom:
@@ -150,18 +164,18 @@ spec:
               protocol: UDP
           # Opening a store after a crash reads its log: the listeners come after that.
           startupProbe:
-            httpGet: {path: /health/live, port: http}
+            httpGet: {path: /health/live, port: http, scheme: {{ include "torc.scheme" . | upper }}}
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 120
           # A node without a majority is alive: restarting it helps nobody.
           livenessProbe:
-            httpGet: {path: /health/live, port: http}
+            httpGet: {path: /health/live, port: http, scheme: {{ include "torc.scheme" . | upper }}}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /health/ready, port: http}
+            httpGet: {path: /health/ready, port: http, scheme: {{ include "torc.scheme" . | upper }}}
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 2
@@ -184,7 +198,17 @@ spec:
               readOnly: true
             - name: data
               mountPath: /data
+            {{- if .Values.security.enabled }}
+            - name: token
+              mountPath: /token
+              readOnly: true
+            {{- end }}
       volumes:
+        {{- if .Values.security.enabled }}
+        - name: token
+          secret:
+            secretName: torc-admin
+        {{- end }}
         - name: config
           configMap:
             name: torc

@@ -86,7 +86,23 @@ fn the_settings_are_valid_and_the_variables_are_settings() {
         ))
     });
     let whole = script("torc.toml") + &advertised.collect::<String>();
-    fs::write(&file, whole).expect("write");
+    // Generated files stand in for the mounted ones.
+    let pki = folder.path().join("pki").display().to_string();
+    says(&["pki", "init", "--out", &pki]);
+    says(&[
+        "pki",
+        "issue",
+        "torc-0",
+        "--pki",
+        &pki,
+        "--dns",
+        "localhost",
+    ]);
+    fs::write(format!("{pki}/token"), "0123456789abcdef").expect("write");
+    let security = format!(
+        "admin_token_file = '{pki}/token'\ntls.cert = '{pki}/torc-0.pem'\ntls.key = '{pki}/torc-0.key'\n"
+    );
+    fs::write(&file, whole + &security).expect("write");
     says(&["config", "check", file.to_str().expect("a path")]);
 
     let settings = says(&["config", "default"]);
@@ -105,7 +121,7 @@ fn the_settings_are_valid_and_the_variables_are_settings() {
     {
         let name = text(&variable["name"]);
         if let Some(setting) = name.strip_prefix("TORC_")
-            && name != "TORC_CONFIG"
+            && !["TORC_CONFIG", "TORC_TOKEN_FILE", "TORC_CA"].contains(&name)
         {
             let setting = setting.to_ascii_lowercase();
             assert!(known.contains(setting.as_str()), "{name} is no setting");
@@ -159,6 +175,7 @@ fn the_scripts_give_commands_and_flags_that_exist() {
         read("bring-up.sh"),
         read("scale.sh"),
         read("rollout.sh"),
+        read("tokens.sh"),
     ];
     let mut given = BTreeSet::new();
     for (words, rest) in scripts.iter().flat_map(|script| commands(script)) {
@@ -176,6 +193,7 @@ fn the_scripts_give_commands_and_flags_that_exist() {
         "ring show",
         "serve",
         "status",
+        "token create",
     ];
     assert_eq!(given, expected.map(str::to_owned).into());
 }

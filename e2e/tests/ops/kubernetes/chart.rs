@@ -36,7 +36,7 @@ fn template(values: &str) -> Command {
 }
 
 /// Renders the chart, validates its documents, and returns a lookup by kind.
-fn render(values: &str) -> impl Fn(&str) -> Value {
+fn render(values: &str) -> impl Fn(&str) -> Value + use<> {
     let text = succeed(&mut template(values));
     assert!(!text.contains(".torc.svc"), "a fixed namespace: {text}");
     let documents: Vec<Value> = serde_saphyr::from_multiple(&text).expect("YAML");
@@ -97,4 +97,20 @@ fn values_reach_the_manifests() {
         peers["spec"]["ports"][1]["name"]
     );
     assert!(fail(&mut template("replicas=2")).contains("at least 3"));
+}
+
+#[test]
+fn probes_follow_the_security_setting() {
+    if !has_helm() {
+        return;
+    }
+    for (enabled, scheme) in [(true, "HTTPS"), (false, "HTTP")] {
+        let set = render(&format!("security.enabled={enabled}"))("StatefulSet");
+        let node = &set["spec"]["template"]["spec"]["containers"][0];
+        assert_eq!(node["env"].to_string().contains("TORC_TLS_CERT"), enabled);
+        for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
+            assert_eq!(node[probe]["httpGet"]["scheme"], scheme);
+        }
+    }
+    assert!(fail(&mut template("security.dnsNames={a b}")).contains("not a DNS name"));
 }

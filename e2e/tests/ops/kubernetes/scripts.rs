@@ -10,7 +10,6 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use torc_e2e::http::{self, Request};
 use torc_e2e::process::{bound, spawn, torc};
 use torc_e2e::{binary, ports, wait};
 
@@ -34,6 +33,11 @@ struct Pod {
     admin: SocketAddr,
     peer: SocketAddr,
     child: Option<Child>,
+}
+
+struct Response {
+    status: u16,
+    body: String,
 }
 
 impl Drop for Pod {
@@ -76,6 +80,34 @@ impl Pods {
         self.folder.path().join(name)
     }
 
+    /// Sends a request with curl, over verified TLS and with the admin token.
+    fn send(&self, address: SocketAddr, path: &str, options: &[&str]) -> Result<Response, String> {
+        let token = fs::read_to_string(self.at("torc-admin")).expect("the token");
+        let output = Command::new("curl")
+            .args([
+                "-sS",
+                "--noproxy",
+                "*",
+                "-w",
+                "\n%{http_code}",
+                "--oauth2-bearer",
+                &token,
+            ])
+            .args(["-m", &REQUEST_MAX.as_secs().to_string(), "--cacert"])
+            .arg(self.at("ca/ca.pem"))
+            .args(options)
+            .arg(format!("https://{address}{path}"))
+            .output()
+            .expect("run curl");
+        match String::from_utf8_lossy(&output.stdout).rsplit_once('\n') {
+            Some((body, status)) if output.status.success() => Ok(Response {
+                status: status.parse().expect("a status"),
+                body: body.to_owned(),
+            }),
+            _ => Err(format!("{output:?}")),
+        }
+    }
+
     /// Where commands are looked for: the tested binary and the stand-in of kubectl first.
     fn path(&self) -> String {
         let others = std::env::var("PATH").unwrap_or_default();
@@ -93,6 +125,8 @@ impl Pods {
         command
             .env("HOME", self.folder.path())
             .env("PATH", self.path())
+            .env("TORC_CA", self.at("ca/ca.pem"))
+            .env("TORC_TOKEN_FILE", self.at("torc-admin"))
             .stdin(Stdio::null());
         command
     }
@@ -162,6 +196,15 @@ impl Pods {
             .env("TORC_NAME", &pod.name)
             .env("TORC_DATA", self.at(&format!("{}-data", pod.name)))
             .env("TORC_PKI", self.at(&format!("{}-pki", pod.name)))
+            .env("TORC_ADMIN_TOKEN_FILE", self.at("torc-admin"))
+            .env(
+                "TORC_TLS_CERT",
+                self.at(&format!("{0}-pki/{0}.pem", pod.name)),
+            )
+            .env(
+                "TORC_TLS_KEY",
+                self.at(&format!("{0}-pki/{0}.key", pod.name)),
+            )
             .env("TORC_HTTP", pod.http.to_string())
             .env("TORC_ADMIN", pod.admin.to_string())
             .env("TORC_PEER", pod.peer.to_string())
@@ -185,10 +228,10 @@ impl Pods {
             self.at(&format!("{}.log", pod.name)).display()
         );
         wait::until(&what, READY_MAX, || {
-            match http::send(pod.http, &Request::get("/health/ready"), REQUEST_MAX) {
+            match self.send(pod.http, "/health/ready", &[]) {
                 Ok(response) if response.status == 200 => Ok(()),
-                Ok(response) => Err(format!("{} {}", response.status, response.text())),
-                Err(error) => Err(error.to_string()),
+                Ok(response) => Err(format!("{} {}", response.status, response.body)),
+                Err(error) => Err(error),
             }
         });
     }
@@ -206,9 +249,10 @@ impl Pods {
     }
 
     fn ring(&self) -> serde_json::Value {
-        let answer =
-            http::send(self.pods[0].admin, &Request::get("/ring"), REQUEST_MAX).expect("an answer");
-        serde_json::from_str(&answer.text()).expect("JSON")
+        let answer = self
+            .send(self.pods[0].admin, "/ring", &[])
+            .expect("an answer");
+        serde_json::from_str(&answer.body).expect("JSON")
     }
 
     fn members(&self) -> Vec<String> {
@@ -238,8 +282,8 @@ case "$1 $2" in
   "get persistentvolumeclaim") [ ! -e "$FAKE/claims/$3" ] || echo "persistentvolumeclaim/$3" ;;
   "get persistentvolumeclaims") ls "$FAKE/claims" ;;
   "get configmap") [ ! -e "$FAKE/bootstrap" ] || cat "$FAKE/bootstrap" ;;
-  "get secret") [ ! -e "$FAKE/secret" ] || echo secret/torc-ca ;;
-  "create secret") touch "$FAKE/secret" ;;
+  "get secret") [ ! -e "$HOME/$3" ] || cat "$HOME/$3" ;;
+  "create secret") if [ "$4" = torc-ca ]; then echo ca; else cat; fi >"$HOME/$4" ;;
   "create configmap") printf %s "${4#--from-literal=pod=}" >"$FAKE/bootstrap" ;;
   "patch configmap") printf none >"$FAKE/bootstrap" ;;
   "apply --filename") [ -s "$3" ] ;;
@@ -376,19 +420,24 @@ fn pods_form_a_cluster_that_grows_and_shrinks_without_losing_a_key() {
         } else {
             pods.pods[1].http
         };
-        let answer = http::send(address, &Request::get(&path), REQUEST_MAX).expect("an answer");
+        let answer = pods.send(address, &path, &[]).expect("an answer");
         assert_eq!(answer.status, 200, "{path} on {port}");
+    }
+    let metrics = fs::read_to_string(pods.at("torc-metrics")).expect("the token");
+    for (token, status) in [(metrics.as_str(), 200), ("wrong", 401)] {
+        let response = pods.send(pods.pods[0].admin, "/metrics", &["--oauth2-bearer", token]);
+        assert_eq!(response.expect("a response").status, status);
     }
     let key = |number: usize| format!("/kv/default/key-{number}");
     for number in 0..50 {
-        let put = Request::put(&key(number), format!("value {number}"));
+        let value = format!("value {number}");
         let http = pods.pods[number % 3].http;
         // On a busy machine a node may refuse a request early, and says so; then it is made again.
         wait::until("a value to be stored", CHANGE_MAX, || {
-            let answer = http::send(http, &put, REQUEST_MAX).map_err(|error| error.to_string())?;
+            let answer = pods.send(http, &key(number), &["-X", "PUT", "-d", &value])?;
             match answer.status {
                 204 => Ok(()),
-                status => Err(format!("{status} {}", answer.text())),
+                status => Err(format!("{status} {}", answer.body)),
             }
         });
     }
@@ -427,12 +476,11 @@ fn pods_form_a_cluster_that_grows_and_shrinks_without_losing_a_key() {
     assert!(order.is_sorted(), "{asked:#?}");
     for number in 0..50 {
         let http = pods.pods[(number + 1) % 3].http;
-        let get = Request::get(&key(number));
         let found = wait::until("a value to be read", CHANGE_MAX, || {
-            let answer = http::send(http, &get, REQUEST_MAX).map_err(|error| error.to_string())?;
+            let answer = pods.send(http, &key(number), &[])?;
             match answer.status {
-                503 => Err(answer.text()),
-                _ => Ok(answer.text()),
+                503 => Err(answer.body),
+                _ => Ok(answer.body),
             }
         });
         assert_eq!(found, format!("value {number}"));
@@ -453,6 +501,7 @@ fn pods_form_a_cluster_that_grows_and_shrinks_without_losing_a_key() {
 #[test]
 fn a_pod_without_its_volume_makes_no_second_cluster() {
     let mut pods = Pods::new();
+    fs::write(pods.at("torc-admin"), "0123456789abcdef").expect("write");
     pods.start(0, "torc-0");
     pods.wait_ready(0);
     // bring-up.sh says "none" when it is done; the pod comes back with an empty volume.
@@ -472,10 +521,6 @@ fn a_pod_without_its_volume_makes_no_second_cluster() {
             Err(log)
         }
     });
-    let ready = http::send(
-        pods.pods[0].http,
-        &Request::get("/health/ready"),
-        REQUEST_MAX,
-    );
+    let ready = pods.send(pods.pods[0].http, "/health/ready", &[]);
     assert_eq!(ready.expect("an answer").status, 503);
 }

@@ -60,3 +60,5 @@ RUN find . -name '*.rs' -exec touch {} + \
 
 FROM base AS runtime
 COPY --from=build /torc /usr/local/bin/torc
+# For TLS to S3 and to managed side services.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/

@@ -5,7 +5,7 @@
 set -eu
 k() { kubectl --namespace "${NAMESPACE:-torc}" "$@"; }
 
-for token in admin:admin metrics:metrics; do
+for token in admin:admin metrics:metrics backup:admin; do
   name=${token%:*}
   case "$# ${1:-}" in
     "2 generate")

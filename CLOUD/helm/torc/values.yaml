@@ -44,3 +44,19 @@ serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
+
+# A CronJob that runs `torc backup create`, then `torc backup prune`.
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  keep: 14
+  # s3://bucket/prefix, or a directory under /backup, where `claimName` is mounted.
+  destination: ""
+  claimName: ""
+  # A Secret with environment variables, such as AWS_ACCESS_KEY_ID and TORC_BACKUP_RECIPIENT.
+  envSecret: ""
+  serviceAccountName: torc
+  timeoutSeconds: 21600
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+    limits: {memory: 512Mi}

@@ -42,6 +42,15 @@ spec:
       ports:
         - port: admin
           protocol: TCP
+    {{- if .Values.backup.enabled }}
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: torc-backup
+      ports:
+        - {port: http, protocol: TCP}
+        - {port: admin, protocol: TCP}
+    {{- end }}
   egress:
     - to:
         - podSelector:

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use torc_e2e::cluster::{Cluster, Options};
 
 use super::super::compose::stack::succeed;
 use super::super::shell::{fail, root, sh};
@@ -113,4 +114,41 @@ fn probes_follow_the_security_setting() {
         }
     }
     assert!(fail(&mut template("security.dnsNames={a b}")).contains("not a DNS name"));
+}
+
+#[test]
+fn the_backup_job_may_reach_the_nodes_and_writes_a_valid_backup() {
+    if !has_helm() {
+        return;
+    }
+    assert!(
+        fail(&mut template(
+            "backup.enabled=true,backup.destination=/backup"
+        ))
+        .contains("claimName")
+    );
+    let find = render(
+        "backup.enabled=true,backup.destination=/backup/kv,backup.claimName=c,backup.envSecret=s",
+    );
+    let pod = &find("CronJob")["spec"]["jobTemplate"]["spec"]["template"];
+    let allowed = &find("NetworkPolicy")["spec"]["ingress"][3]["from"][0];
+    assert_eq!(
+        allowed["podSelector"]["matchLabels"],
+        pod["metadata"]["labels"]
+    );
+
+    let cluster = Cluster::start(1, Options::default());
+    let job = pod["spec"]["containers"][0]["command"][2]
+        .as_str()
+        .expect("a script");
+    let script = format!(
+        "torc() {{ \"$BINARY\" \"$@\"; }}; torc put k v --node $NODES\n{job}torc backup verify $DESTINATION"
+    );
+    succeed(
+        sh(cluster.folder(), &script)
+            .env("BINARY", torc_e2e::binary::torc())
+            .env("DESTINATION", "backup")
+            .env("NODES", cluster.nodes[0].http.to_string())
+            .env("ADMINS", cluster.nodes[0].admin.to_string()),
+    );
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -51,6 +52,7 @@ pub(crate) fn find(kind: &str, name: &str) -> Value {
 pub(crate) fn faults(document: &Value) -> Vec<String> {
     match document["kind"].as_str() {
         Some("ConfigMap") => schema::faults::<ConfigMap>(document),
+        Some("CronJob") => schema::faults::<CronJob>(document),
         Some("Namespace") => schema::faults::<Namespace>(document),
         Some("NetworkPolicy") => schema::faults::<NetworkPolicy>(document),
         Some("PodDisruptionBudget") => schema::faults::<PodDisruptionBudget>(document),

@@ -1,0 +1,75 @@
+{{- if .Values.backup.enabled }}
+{{- $backup := .Values.backup }}
+{{- if not (or (hasPrefix "s3://" $backup.destination) (and $backup.claimName (regexMatch "^/backup(/|$)" $backup.destination))) }}
+{{- fail "backup.destination must be s3://..., or a directory under /backup with backup.claimName" }}
+{{- end }}
+{{- $peers := print "torc-peers." (include "torc.domain" .) }}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: torc-backup
+  namespace: {{ .Release.Namespace | quote }}
+spec:
+  schedule: {{ $backup.schedule | quote }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      activeDeadlineSeconds: {{ int $backup.timeoutSeconds }}
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/name: torc-backup
+        spec:
+          # A retry resumes the interrupted backup.
+          restartPolicy: OnFailure
+          serviceAccountName: {{ $backup.serviceAccountName | quote }}
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 10001
+            fsGroup: 10001
+            seccompProfile: {type: RuntimeDefault}
+          containers:
+            - name: backup
+              image: {{ .Values.image | quote }}
+              command:
+                - /bin/sh
+                - -ec
+                - |
+                  torc backup create "$DESTINATION" --node "$NODES" --admin "$ADMINS"
+                  torc backup prune "$DESTINATION" --keep {{ int $backup.keep }}
+              env:
+                - name: DESTINATION
+                  value: {{ $backup.destination | quote }}
+                {{- range $name, $port := dict "NODES" 8081 "ADMINS" 9081 }}
+                - name: {{ $name }}
+                  value: torc-0.{{ $peers }}:{{ $port }},torc-1.{{ $peers }}:{{ $port }},torc-2.{{ $peers }}:{{ $port }}
+                {{- end }}
+                {{- if .Values.security.enabled }}
+                - {name: TORC_TOKEN_FILE, value: /token/token}
+                - {name: TORC_CA, value: /token/ca.pem}
+                {{- end }}
+                {{- with $backup.envSecret }}
+              envFrom:
+                - secretRef: {name: {{ quote . }}}
+                {{- end }}
+              resources: {{ toJson $backup.resources }}
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities: {drop: [ALL]}
+              volumeMounts:
+                - {name: token, mountPath: /token, readOnly: true}
+                {{- if $backup.claimName }}
+                - {name: backup, mountPath: /backup}
+                {{- end }}
+          volumes:
+            - name: token
+              secret: {secretName: torc-backup, optional: {{ not .Values.security.enabled }}}
+            {{- with $backup.claimName }}
+            - name: backup
+              persistentVolumeClaim: {claimName: {{ quote . }}}
+            {{- end }}
+{{- end }}

@@ -159,7 +159,7 @@ pub(crate) struct WriteArgs {
     /// Wait until it is on disk, whatever the nodes' durability
     #[arg(long)]
     pub(crate) fsync: bool,
-    /// What an earlier read or write printed as its context: this write orders after it
+    /// What an earlier read or write printed as its context: this write orders after it, and replaces the siblings read
     #[arg(long, value_name = "CONTEXT")]
     pub(crate) context: Option<String>,
 }
@@ -429,7 +429,7 @@ pub(crate) struct BucketSettings {
     /// Replicas that a write waits for [a new bucket: quorum]
     #[arg(short, value_name = "REPLICAS")]
     pub(crate) w: Option<Quorum>,
-    /// How concurrent writes are resolved: lww or linearizable
+    /// How concurrent writes are resolved: lww, siblings or linearizable
     #[arg(long, value_name = "MODE")]
     pub(crate) conflict: Option<String>,
     /// Time after which values that name none are gone, such as 7d; `none` takes it away

@@ -31,7 +31,7 @@ use control::{Action, Control, Order, Request};
 use home::Home;
 
 /// Name and conflict mode of the buckets that a new demo has besides `default`.
-const BUCKETS: &[(&str, &str)] = &[("atomic", "linearizable")];
+const BUCKETS: &[(&str, &str)] = &[("atomic", "linearizable"), ("carts", "siblings")];
 /// How often nodes that ended by themselves are looked for.
 const LOOK: Duration = Duration::from_millis(250);
 

@@ -33,9 +33,23 @@ pub(crate) async fn get(args: GetArgs) -> anyhow::Result<ExitCode> {
         r: args.r,
         deadline: args.data.deadline,
     };
-    let (read, revision) = client
-        .get_with_revision(&args.data.bucket, args.key.as_bytes(), &options)
-        .await?;
+    let (bucket, key) = (&args.data.bucket, args.key.as_bytes());
+    let (read, revision) = match client.get_with_revision(bucket, key, &options).await {
+        Err(error) if error.has_siblings() => {
+            let mut siblings = client.get_siblings(bucket, key, &options).await?;
+            if siblings.values.len() > 1 {
+                return crate::siblings::show(&args, &siblings);
+            }
+            (
+                torc_client::Read {
+                    value: siblings.values.pop(),
+                    context: siblings.context,
+                },
+                None,
+            )
+        }
+        result => result?,
+    };
     let Some(value) = read.value else {
         let key = args.key.to_string_lossy();
         writeln!(

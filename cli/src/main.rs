@@ -27,6 +27,7 @@ mod recover;
 mod repair;
 mod ring;
 mod serve;
+mod siblings;
 mod status;
 mod token;
 mod upgrade;

@@ -45,6 +45,8 @@ pub(crate) struct Operation {
     pub(crate) repeat: Repeat,
     pub(crate) hedge_after: Option<Duration>,
     pub(crate) attempts_max: usize,
+    /// Whether the caller handles `300 Multiple Choices`.
+    pub(crate) takes_siblings: bool,
 }
 
 /// What one attempt means for the operation.
@@ -136,6 +138,13 @@ impl Operation {
         let node = node.authority().to_owned();
         match result {
             Ok(answer) if is_answer(answer.status) => Verdict::Done(answer),
+            Ok(answer) if answer.status == StatusCode::MULTIPLE_CHOICES => {
+                if self.takes_siblings {
+                    Verdict::Done(answer)
+                } else {
+                    Verdict::Final(crate::siblings::unexpected(answer))
+                }
+            }
             Ok(answer) => self.judge_refusal(&answer),
             Err(SendError::Unsendable(error)) => Verdict::Final(error.into()),
             Err(SendError::Failed(cause @ Cause::Connect(_))) => {

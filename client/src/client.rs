@@ -323,6 +323,7 @@ impl Client {
             repeat,
             hedge_after: hedge_after.filter(|_| repeat == Repeat::Freely),
             attempts_max: self.inner.config.attempts_max.max(1),
+            takes_siblings: false,
         }
     }
 

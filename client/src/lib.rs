@@ -39,6 +39,7 @@ mod options;
 mod problem;
 mod register;
 mod ring;
+mod siblings;
 mod status;
 mod text;
 mod tokens;
@@ -61,6 +62,7 @@ pub use register::{AtomicOptions, Committed, Condition};
 pub use ring::{
     CopyView, Owner, OwnersView, RingBucket, RingMember, RingTable, RingView, VerifyView,
 };
+pub use siblings::Siblings;
 pub use status::{ChangeStatus, NodeStatus, Status, Verdict};
 pub use text::Text;
 pub use torc_ring::Quorum;

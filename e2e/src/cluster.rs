@@ -205,9 +205,14 @@ impl Cluster {
 
     /// Creates a `linearizable` bucket, and waits until every node serves it.
     pub fn create_linearizable_bucket(&self, name: &str) {
+        self.create_bucket_in_mode(name, "linearizable");
+    }
+
+    /// Creates a bucket with this conflict mode, and waits until every node serves it.
+    pub fn create_bucket_in_mode(&self, name: &str, conflict: &str) {
         let create = Request::put(
             &format!("/buckets/{name}"),
-            r#"{"conflict":"linearizable"}"#,
+            format!(r#"{{"conflict":"{conflict}"}}"#),
         )
         .header("content-type", "application/json");
         let created = self.nodes[0].ask_admin(&create);

@@ -167,6 +167,8 @@ pub struct Metrics {
     /// `torc_hedged_reads_total`: reads that asked one replica more because another was slow. Pairs with
     /// `torc_coordinator_ops_total{op="get"}`.
     hedged: Counter,
+    /// `torc_siblings`: the values of a key after a write to a `siblings` bucket.
+    siblings: Histogram,
     /// `torc_consensus_steps_total{step}`, in the order of [`CONSENSUS_STEPS`].
     consensus: [Counter; CONSENSUS_STEPS.len()],
     /// `torc_read_repairs_total{mode}`: reads that found replicas that differ; pairs with the same.
@@ -226,6 +228,7 @@ impl Default for Metrics {
             guest_bytes: Default::default(),
             peer_refused: ByName::default(),
             hedged: Counter::default(),
+            siblings: Histogram::new(&[1, 2, 4, 9, 24, 49, 99]),
             consensus: Default::default(),
             read_repairs: Default::default(),
             hints_stored: Counter::default(),
@@ -363,6 +366,7 @@ impl Metrics {
                     self.consensus[at].add(1);
                 }
             }
+            Event::SiblingsWritten { count, .. } => self.siblings.observe(*count as u64),
             Event::Hedged => self.hedged.add(1),
             Event::ReadRepair { mode } => {
                 let at = match mode {

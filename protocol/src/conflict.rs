@@ -6,24 +6,15 @@ use torc_ring::ConflictMode;
 
 use crate::types::hlc::Hlc;
 use crate::types::record::{
-    HEADER_LEN, KIND_REGISTER, KIND_TOMBSTONE, KIND_VALUE, Kind, Outline, Record, RecordError,
-    check, digest, expiry, u64_at, value_range,
+    HEADER_LEN, KIND_REGISTER, KIND_SIBLINGS, KIND_TOMBSTONE, KIND_VALUE, Kind, Outline, Record,
+    RecordError, check, digest, expiry, u64_at, value_range,
 };
 use crate::types::siblings;
 use crate::types::version::Digest;
 
 pub(crate) mod lww;
 pub(crate) mod register;
-
-/// Whether clients can use buckets of this mode.
-pub(crate) fn is_served(mode: ConflictMode) -> bool {
-    mode != ConflictMode::Siblings
-}
-
-/// Whether buckets of this mode have floors, below which dead records are collected.
-pub(crate) fn is_collected(mode: ConflictMode) -> bool {
-    mode != ConflictMode::Siblings
-}
+pub(crate) mod sibling_set;
 
 /// Whether two replicas that differ each need the other's state, whichever digest is greater.
 pub(crate) fn needs_both_states(mode: ConflictMode) -> bool {
@@ -84,7 +75,7 @@ impl Record {
 
     /// The least floor at which this state is dead, so that it may be dropped: a tombstone once its version is
     /// not above the floor, a value once its expiry is not above it either. `None` for what never dies:
-    /// values without expiry, and siblings.
+    /// values without expiry, and sets that hold one.
     #[must_use]
     pub fn dead_at(&self) -> Option<Hlc> {
         dead_at(self.as_bytes())
@@ -110,10 +101,15 @@ pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
         return None;
     }
     let version = Hlc(u64_at(bytes, 2));
-    match (bytes[1], u64_at(bytes, 26)) {
-        (KIND_TOMBSTONE, _) => Some(version),
+    let expiry = if bytes[1] == KIND_SIBLINGS {
+        siblings::last_expiry(bytes)?
+    } else {
+        u64_at(bytes, 26)
+    };
+    match (bytes[1], expiry) {
+        (KIND_TOMBSTONE, _) | (KIND_SIBLINGS, 0) => Some(version),
         (KIND_REGISTER, at) if at != 0 => Some(Hlc(at)),
-        (KIND_VALUE, expiry) if expiry != 0 => {
+        (KIND_VALUE | KIND_SIBLINGS, expiry) if expiry != 0 => {
             // An expiry beyond what a timestamp can hold never comes.
             let expiry = (expiry <= u64::MAX >> crate::types::hlc::COUNTER_BITS)
                 .then(|| Hlc::from_micros(expiry))?;
@@ -127,6 +123,9 @@ pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
 /// that expires.
 #[must_use]
 pub fn last_expiry(bytes: &[u8]) -> Option<u64> {
+    if bytes[1] == KIND_SIBLINGS {
+        return siblings::last_expiry(bytes).filter(|at| *at != 0);
+    }
     crate::types::record::client_bytes(bytes).and_then(expiry)
 }
 

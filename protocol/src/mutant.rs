@@ -76,6 +76,10 @@ mutants! {
     TieByArrival = 27,
     /// A hint is removed when it is sent.
     HintRemovedBeforeAck = 28,
+    /// After a restart, an owner mints a key's last dot again.
+    DotCounterRestarts = 29,
+    /// A write without a context replaces all siblings.
+    BlindWriteReplaces = 30,
     /// A proposer whose accept phase was rejected goes on without a new prepare phase.
     PrepareSkipped = 31,
     /// A proposer keeps its ballots, and their acceptors, across ring versions.

@@ -276,6 +276,7 @@ impl Shard {
             Some(Owner::Handoff) => _ = self.hints.on_read(cx!(self), id, &result),
             Some(Owner::Repair) => self.repair.on_read(local!(self), id, result),
             Some(Owner::Gc) => self.gc.on_read(local!(self), id, result),
+            Some(Owner::Minter) => self.replica.minter.on_read(local!(self), id, result),
             Some(Owner::Acceptor) => self.replica.acceptor.on_read(local!(self), id, result),
             Some(Owner::Clock | Owner::Coordinator | Owner::Proposer) | None => {}
         }
@@ -296,6 +297,13 @@ impl Shard {
                     .on_committed(local!(self), &mut self.replica, id, result);
             }
             Some(Owner::Gc) => self.gc.on_committed(local!(self), &self.hints, id, ok),
+            Some(Owner::Minter) => {
+                if let Some((key, digest)) =
+                    self.replica.minter.on_committed(local!(self), id, result)
+                {
+                    self.replica.fire(local!(self), &key, Some(digest));
+                }
+            }
             Some(Owner::Acceptor) => {
                 if let Some((key, digest)) =
                     self.replica.acceptor.on_committed(local!(self), id, result)
@@ -313,7 +321,10 @@ impl Shard {
             Timer::Op(id, Owner::Handoff) => _ = self.hints.on_timer(cx!(self), id),
             Timer::Op(id, Owner::Repair) => self.repair.on_timer(local!(self), id),
             Timer::Op(id, Owner::Proposer) => self.proposer.on_timer(op!(self), id),
-            Timer::Op(_, Owner::Clock | Owner::Acceptor | Owner::Replica | Owner::Gc) => {}
+            Timer::Op(
+                _,
+                Owner::Clock | Owner::Acceptor | Owner::Minter | Owner::Replica | Owner::Gc,
+            ) => {}
             Timer::Housekeeping => self.housekeeping(),
             Timer::Trees => self.repair.on_pump(local!(self)),
             Timer::Hints => self.hints.housekeeping(cx!(self)),

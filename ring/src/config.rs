@@ -493,12 +493,12 @@ impl Config {
             }
         }
         self.buckets.iter().try_for_each(validate_bucket)?;
-        if self
-            .buckets
-            .iter()
-            .any(|bucket| bucket.conflict == ConflictMode::Linearizable)
-        {
-            self.require(crate::Feature::Linearizable)?;
+        for bucket in &self.buckets {
+            match bucket.conflict {
+                ConflictMode::Lww => {}
+                ConflictMode::Siblings => self.require(crate::Feature::Siblings)?,
+                ConflictMode::Linearizable => self.require(crate::Feature::Linearizable)?,
+            }
         }
         self.extensions.validate(self)?;
         self.validate_tables()

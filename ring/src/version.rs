@@ -67,6 +67,7 @@ features! {
     Tokens => "API tokens",
     Linearizable => "the `linearizable` conflict mode",
     ClockOffset => "recovering from clocks that were ahead",
+    Siblings => "the `siblings` conflict mode",
 }
 
 impl Feature {

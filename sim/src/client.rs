@@ -21,6 +21,7 @@ use crate::world::{BUCKET, Ev, Place, Slot, World, bucket_of, number_in, number_
 
 mod answers;
 mod registers;
+mod siblings;
 mod writes;
 
 pub(crate) use self::writes::Queued;
@@ -57,6 +58,7 @@ pub(crate) struct Clients {
     /// Keys that were ever deleted or given a time to live.
     mortal: BTreeSet<u64>,
     registers: registers::Registers,
+    siblings: siblings::Siblings,
 }
 
 /// A request that has no answer yet.
@@ -153,6 +155,7 @@ impl Clients {
     /// One owner has lost what it had not synced: what more than half of the owners have can be got back from
     /// the others, of all else one copy may be gone.
     pub(crate) fn forget_one(&mut self) {
+        self.siblings.forget_one();
         let waiting = self.waiting.values_mut().flat_map(|op| &mut op.floors);
         let waiting = waiting.map(|(_, floor)| floor);
         for floor in self.floors.values_mut().chain(waiting) {
@@ -190,6 +193,9 @@ impl World {
         self.clients.issued += 1;
         if self.has_registers() {
             return self.register_turn(client, node);
+        }
+        if self.has_siblings() {
+            return self.sibling_turn(client, node);
         }
         let key = self.some_key(node);
         let mix = self.plan.mix;
@@ -364,6 +370,9 @@ impl World {
         quorum: Quorum,
         ttl_ms: Option<u64>,
     ) -> RequestId {
+        if self.has_siblings() {
+            return self.write_sibling(None, node, key, Some(quorum), false);
+        }
         if self.has_registers() {
             return self.call_register(None, node, key, Some(Update::new(Action::Increment(1))));
         }
@@ -517,6 +526,12 @@ impl World {
             });
         }
         match (&op.what, reply) {
+            (What::Write(written), _) if self.has_siblings() => {
+                self.on_sibling_written(at, &op, written, reply)
+            }
+            (What::Read { key, r }, ClientReply::Found { record, .. }) if self.has_siblings() => {
+                self.on_siblings_found(at, &op, *key, *r, record.as_ref());
+            }
             (What::Register(attempt), _) => self.on_register_reply(*attempt, reply),
             (What::Write(written), ClientReply::Stored { digest, superseded }) => {
                 self.on_stored(at, &op, written, (*digest, *superseded));
@@ -634,6 +649,7 @@ fn refusal(error: ClientError) -> &'static str {
         ClientError::Quorum { .. } | ClientError::Refused { .. } => "refused: no quorum",
         ClientError::Unavailable { .. } => "refused: too few alive",
         ClientError::QuorumTooLarge { .. } => "refused: quorum too large",
+        ClientError::TooManySiblings => "op: too many siblings",
         ClientError::Mode => "refused: mode",
         ClientError::NoBucket => "refused: no bucket",
         ClientError::DiskFull { .. } => "refused: disk full",

@@ -64,12 +64,7 @@ impl World {
         } else {
             Quorum::Quorum
         };
-        for key in 0..self.plan.keys {
-            if self.goes_on() && self.stored_anywhere(key) {
-                let node = self.any_serving();
-                self.succeed("read", node, |world, node| world.read_at(node, key, quorum));
-            }
-        }
+        self.read_all(quorum);
         // Until its upgrade is finalized, a cluster cannot recover from a clock that was far ahead.
         let can_recover = self
             .agreed
@@ -88,6 +83,11 @@ impl World {
             }
         }
         self.pass(5 * SECOND);
+        if self.has_siblings() {
+            // Some owners merged the last writes into a dead set that others had collected.
+            self.read_all(quorum);
+            self.pass(SECOND);
+        }
         if self.goes_on() {
             self.check_converged();
         }
@@ -96,6 +96,15 @@ impl World {
             self.check_clock_recovery();
         }
         self.stop_all();
+    }
+
+    fn read_all(&mut self, quorum: Quorum) {
+        for key in 0..self.plan.keys {
+            if self.goes_on() && (self.stored_anywhere(key) || self.has_siblings()) {
+                let node = self.any_serving();
+                self.succeed("read", node, |world, node| world.read_at(node, key, quorum));
+            }
+        }
     }
 
     /// All nodes can be stopped in order, and what they then write down of their copies is looked at.

@@ -137,7 +137,7 @@ impl World {
     }
 
     fn records_of(&self, node: usize, partition: PartitionId) -> Vec<(RecordKey, Record)> {
-        if self.has_registers() {
+        if self.has_registers() || self.has_siblings() {
             // The checks of single records need one version for each write. Histories are checked instead.
             return Vec::new();
         }

@@ -12,9 +12,11 @@ use torc_ring::{ConflictMode, Quorum, ReadRepair};
 use crate::rng::Rng;
 
 mod registers;
+mod siblings;
 mod themes;
 
 pub use self::registers::LINEARIZABLE_SEEDS;
+pub use self::siblings::SIBLINGS_SEEDS;
 
 /// The seeds that draw long clock jumps. Every third has a `linearizable` bucket.
 pub const CLOCK_SEEDS: std::ops::Range<u64> = 3_000_000_000_000..4_000_000_000_000;
@@ -274,6 +276,9 @@ impl Plan {
         }
         if LINEARIZABLE_SEEDS.contains(&seed) {
             plan.draw_registers();
+        }
+        if SIBLINGS_SEEDS.contains(&seed) {
+            plan.draw_siblings();
         }
         plan
     }

@@ -86,6 +86,11 @@ Try, from a second terminal:
   curl -i -X POST '{one}/kv/atomic/visits?incr=1'
   {torc} lock -b atomic report{node_flag} -- printenv TORC_FENCING_TOKEN
 
+  # The bucket `carts` keeps siblings: a write replaces only the values that its author has read.
+  curl -i -X PUT {one}/kv/carts/42 -d milk
+  curl -i -X PUT {two}/kv/carts/42 -d bread
+  {torc} get -b carts 42 --output json{node_flag}
+
   # The same with torc itself, and the cluster from above.
   {torc} get hello{node_flag}
   echo 'good evening' | {torc} put hello{node_flag}

@@ -74,3 +74,26 @@ pub struct CacheStats {
     /// Reads that it did not.
     pub misses: u64,
 }
+
+/// The concurrent values of a key in a `siblings` bucket.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Siblings {
+    /// A write with this context replaces these values.
+    pub context: String,
+    /// The values, oldest first.
+    pub siblings: Vec<Sibling>,
+}
+
+/// One of several concurrent values.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Sibling {
+    /// The encoded value.
+    pub value: String,
+    /// Always `base64`.
+    pub encoding: String,
+    /// Empty if it was stored without one.
+    pub content_type: String,
+    /// Expiry in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_ms: Option<u64>,
+}

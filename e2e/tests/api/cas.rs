@@ -12,7 +12,7 @@ use torc_e2e::process::{spawn, torc};
 use torc_e2e::wait;
 
 /// Deleted keys are collected after about 9 s.
-const CONFIG: &str = "partition_bits = 2\ndeadline = \"5s\"\ndeadline_max = \"5s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n[floor]\ninterval = \"1s\"\n";
+pub(super) const CONFIG: &str = "partition_bits = 2\ndeadline = \"5s\"\ndeadline_max = \"5s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n[floor]\ninterval = \"1s\"\n";
 
 fn start(nodes: usize) -> Cluster {
     let cluster = Cluster::start(
@@ -27,7 +27,7 @@ fn start(nodes: usize) -> Cluster {
 }
 
 #[track_caller]
-fn expect(node: &Node, request: &Request, status: u16) -> Response {
+pub(super) fn expect(node: &Node, request: &Request, status: u16) -> Response {
     let response = node.ask(request).expect("a response");
     assert_eq!(response.status, status, "{request:?}: {}", response.text());
     response
@@ -37,7 +37,7 @@ fn post(target: &str) -> Request {
     Request::new("POST", target).body("")
 }
 
-fn etag(response: &Response) -> &str {
+pub(super) fn etag(response: &Response) -> &str {
     response.header("etag").expect("an ETag")
 }
 

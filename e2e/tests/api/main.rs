@@ -7,3 +7,4 @@ mod logs;
 mod older_clients;
 mod peers;
 mod security;
+mod siblings;

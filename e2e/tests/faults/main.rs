@@ -1,5 +1,6 @@
 //! Crashes, partitions, full disks and power cuts, with checked histories.
 
+mod carts;
 mod chaos;
 mod clocks;
 mod counters;

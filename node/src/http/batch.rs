@@ -20,8 +20,8 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use torc_client::api::QuorumSetting;
-use torc_protocol::client::{ClientError, ClientOp, ClientReply, Value};
-use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX, Kind};
+use torc_protocol::client::{ClientOp, ClientReply, Value};
+use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX, Record};
 use torc_protocol::register::{Outcome, revision};
 use torc_protocol::version::Digest;
 use torc_ring::auth::Role;
@@ -34,6 +34,7 @@ use super::path::parse_bucket;
 use super::problem::{Access, Problem, Refused};
 use super::query::{self, KeyQuery};
 use super::registers::{self, WriteGuard};
+use super::siblings::{self, Contexts};
 use super::{Call, keys, submit, tags};
 use crate::room::{self, Room};
 use crate::service::Handle;
@@ -64,6 +65,7 @@ struct Line<'a> {
     expires_ms: Option<u64>,
     r: Option<QuorumSetting>,
     w: Option<QuorumSetting>,
+    context: Option<String>,
     by: Option<i64>,
     if_match: Option<String>,
     if_none_match: Option<String>,
@@ -142,7 +144,12 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         return Err(Problem::too_many_lines(lines.len(), LINES_MAX));
     }
     let has_registers = call.handle().has_registers(bucket);
+    let contexts = call.handle().has_siblings(bucket).then(|| Contexts {
+        codec: call.facade.contexts(&view).clone(),
+        bucket,
+    });
     let rules = Rules {
+        contexts,
         has_registers,
         n,
         value_bytes: limits.value_bytes,
@@ -159,6 +166,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     };
     let planned = planned.into_iter().map(authorize).collect();
     let worker = Worker {
+        contexts: rules.contexts,
         has_registers,
         handle: call.handle().clone(),
         room: call.facade.room.clone(),
@@ -192,6 +200,8 @@ fn split(text: &Bytes) -> Vec<Bytes> {
 type Planned = Result<(Bytes, ClientOp), Refused>;
 
 struct Rules {
+    /// Only in a `siblings` bucket.
+    contexts: Option<Contexts>,
     n: u8,
     value_bytes: usize,
     has_registers: bool,
@@ -274,7 +284,22 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
             return Err(Problem::bad_json("only a put has a \"value\""));
         }
     };
-    Ok((key, guard.protect_line(op, rules.has_registers, rules.n)?))
+    let op = guard.protect_line(op, rules.has_registers, rules.n)?;
+    let op = with_context(op, line.context.as_deref(), rules)?;
+    Ok((key, op))
+}
+
+fn with_context(op: ClientOp, context: Option<&str>, rules: &Rules) -> Result<ClientOp, Refused> {
+    let Some(context) = context else {
+        return Ok(op);
+    };
+    let (ClientOp::Put { key, .. }, Some(contexts)) = (&op, &rules.contexts) else {
+        return Err(Problem::bad_json(
+            "only a put or delete in a `siblings` bucket has a \"context\"",
+        ));
+    };
+    let seen = contexts.decode(key, context.as_bytes())?;
+    Ok(op.replacing(seen))
 }
 
 fn write(key: Bytes, value: Option<Value>, w: Option<Quorum>) -> ClientOp {
@@ -321,6 +346,8 @@ fn quorum(
 
 /// What every operation of a batch has in common.
 struct Worker {
+    /// Only in a `siblings` bucket.
+    contexts: Option<Contexts>,
     has_registers: bool,
     handle: Handle,
     room: Room,
@@ -428,6 +455,18 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
         left.unwrap_or(worker.time),
     )
     .await;
+    if let (
+        ClientReply::Found {
+            record: Some(set),
+            now_micros,
+        },
+        Some(contexts),
+    ) = (&reply, &worker.contexts)
+    {
+        let mut line = siblings_line(worker, &key, set, *now_micros);
+        line["context"] = json!(contexts.encode(&key, set));
+        return line;
+    }
     let mut line = match reply {
         ClientReply::Stored { digest, superseded } => {
             let mut line = tagged(worker, json!({ "status": 204 }), digest);
@@ -440,17 +479,7 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
             record: Some(record),
             now_micros,
         } if record.is_visible(now_micros) => {
-            if record.kind() == Kind::Siblings {
-                failed(&Problem::client(ClientError::Mode, access, Ok(())))
-            } else {
-                let mut line = tagged(worker, json!({ "status": 200 }), record.digest());
-                line["content_type"] =
-                    json!(std::str::from_utf8(record.content_type()).unwrap_or_default());
-                if let Some(expiry) = record.expiry() {
-                    line["expires_ms"] = json!(expiry / 1_000);
-                }
-                return with_texts(line, &key, &record.value_bytes());
-            }
+            return value_line(worker, &key, &record, record.digest());
         }
         ClientReply::Updated(Outcome::Counted(digest, number)) => {
             let line = tagged(worker, json!({ "status": 200 }), digest);
@@ -469,6 +498,29 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
         | ClientReply::Prepared { .. } => failed(&Problem::internal()),
     };
     put_text(&mut line, "key", &key);
+    line
+}
+
+fn value_line(worker: &Worker, key: &[u8], value: &Record, digest: Digest) -> Json {
+    let mut line = tagged(worker, json!({ "status": 200 }), digest);
+    line["content_type"] = json!(std::str::from_utf8(value.content_type()).unwrap_or_default());
+    if let Some(expiry) = value.expiry() {
+        line["expires_ms"] = json!(expiry / 1_000);
+    }
+    with_texts(line, key, &value.value_bytes())
+}
+
+fn siblings_line(worker: &Worker, key: &[u8], set: &Record, now_micros: u64) -> Json {
+    let mut line = match &set.sibling_values(now_micros)[..] {
+        [] => failed(&Problem::no_key()),
+        [value] => return value_line(worker, key, value, set.digest()),
+        values => tagged(
+            worker,
+            json!({ "status": 300, "siblings": siblings::json_values(values) }),
+            set.digest(),
+        ),
+    };
+    put_text(&mut line, "key", key);
     line
 }
 

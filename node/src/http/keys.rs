@@ -11,10 +11,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::Incoming;
 use torc_client::api;
 use torc_protocol::client::{ClientOp, ClientReply, Value, update_of};
+use torc_protocol::context::Context;
 use torc_protocol::record::{CONTENT_TYPE_MAX, Kind, Record};
 use torc_protocol::register::revision;
 use torc_protocol::shard_io::View;
-use torc_protocol::version::{Digest, Version};
+use torc_protocol::version::Digest;
 use torc_ring::{Bucket, BucketId, ConflictMode, Quorum};
 
 use super::body::{self, Body};
@@ -24,6 +25,7 @@ use super::problem::{Access, Problem, Refused};
 use super::query::{self, KeyQuery};
 use super::range::{self, Asked};
 use super::response::Reply;
+use super::siblings::{self, Contexts};
 use super::tags::{self, Known, Scope, Tags, Texts};
 use super::{Call, registers, writes};
 
@@ -65,6 +67,13 @@ impl Target {
         self.conflict == ConflictMode::Linearizable
     }
 
+    fn sibling_contexts(&self, call: &Call<'_>) -> Option<Contexts> {
+        (self.conflict == ConflictMode::Siblings).then(|| Contexts {
+            codec: call.facade.contexts(&self.view).clone(),
+            bucket: self.bucket,
+        })
+    }
+
     pub(super) fn scope<'a>(&'a self, call: &'a Call<'_>) -> Scope<'a> {
         Scope {
             codec: call.facade.contexts(&self.view),
@@ -96,6 +105,7 @@ pub(super) fn refuse_path(error: KeyPathError, path: &str) -> Refused {
     responses(
         (status = 200, description = "The value", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
         (status = 206, description = "The requested range", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
+        (status = 300, description = "Concurrent values, in a `siblings` bucket", content((Binary = "multipart/mixed"), (api::Siblings = "application/json"))),
         (status = 304, description = "Unchanged"),
         (status = 404, description = "No such key or bucket"),
         (status = 416, description = "The range is outside the value"),
@@ -186,13 +196,25 @@ async fn read(
             let Some(record) = record else {
                 return Err(Problem::no_key());
             };
+            if let Some(contexts) = target.sibling_contexts(call) {
+                let context = contexts.encode(&target.key, &record);
+                return found_siblings(
+                    call,
+                    target,
+                    &record,
+                    now_micros,
+                    context,
+                    tags.as_ref(),
+                    known,
+                );
+            }
             let (digest, visible) = (record.digest(), record.is_visible(now_micros));
             // A watch whose time is over: nothing has changed, be it a value or a deletion.
             if known == Some(digest) && (visible || record.kind() == Kind::Tombstone) {
                 return Ok(unchanged(&target.scope(call), &digest));
             }
             if visible {
-                found(call, target, &record, tags.as_ref())
+                found(call, target, &record, digest, tags.as_ref())
             } else {
                 Ok(gone(&target.scope(call), &digest))
             }
@@ -208,21 +230,44 @@ async fn read(
     }
 }
 
+/// Responds with the live values of a sibling set. The ETag and the context are those of the whole set.
+fn found_siblings(
+    call: &Call<'_>,
+    target: &Target,
+    set: &Record,
+    now_micros: u64,
+    context: String,
+    known: Option<&Tags<'_>>,
+    watched: Option<Digest>,
+) -> Reply {
+    let (digest, scope) = (set.digest(), target.scope(call));
+    // Expiry changes the response but not the ETag, so it rules out a 304.
+    let is_current = !set.has_expired_sibling(now_micros);
+    let known = known.filter(|_| is_current);
+    let mut response = match &mut set.sibling_values(now_micros)[..] {
+        _ if is_current && watched == Some(digest) => unchanged(&scope, &digest),
+        [] => gone(&scope, &digest),
+        [value] => {
+            value.share(siblings::reserve(call, value.as_bytes().clone())?);
+            found(call, target, value, digest, known)?
+        }
+        values => siblings::multiple_choices(call, set, values, &context)?,
+    };
+    response.headers_mut().insert(
+        CONTEXT,
+        context.try_into().map_err(|_| Problem::internal())?,
+    );
+    Ok(response)
+}
+
 /// A value: whole, in part, or only the news that it is still the one that the client knows.
 fn found(
     call: &Call<'_>,
     target: &Target,
     record: &Record,
+    digest: Digest,
     known: Option<&Tags<'_>>,
 ) -> Result<Response<Body>, Refused> {
-    if record.kind() == Kind::Siblings {
-        return Err(Problem::client(
-            torc_protocol::client::ClientError::Mode,
-            Access::Read,
-            Ok(()),
-        ));
-    }
-    let digest = record.digest();
     let minted = tags::minted_at(
         call.handle()
             .physical_time_of(&target.view.config, digest.version),
@@ -351,6 +396,7 @@ pub(super) fn stamped(
         (status = 404, description = "No such bucket"),
         (status = 412, description = "The condition does not hold"),
         (status = 422, description = "The idempotency key was used for a different request"),
+        (status = 409, description = "The key has too many siblings"),
         (status = 413, description = "The value exceeds `limit` bytes"),
         (status = 503, description = "No quorum in time; `outcome` says whether the write may still take effect"),
         (status = 507, description = "A disk is full"),
@@ -396,7 +442,7 @@ async fn store(
     target: &Target,
     value: Option<Value>,
     query: &KeyQuery,
-    (time, context): (Duration, Option<Version>),
+    (time, context): (Duration, Option<Context>),
 ) -> Result<Response<Body>, Refused> {
     if target.has_registers() {
         return Box::pin(registers::write(
@@ -408,6 +454,15 @@ async fn store(
         ))
         .await;
     }
+    let has_siblings = target.conflict == ConflictMode::Siblings;
+    if has_siblings && writes::is_preferred(call) {
+        return Err(Problem::siblings_not_queued());
+    }
+    let (context, seen) = match context {
+        Some(Context::Version(version)) => (Some(version), None),
+        Some(Context::Dots(seen)) => (None, Some(seen)),
+        None => (None, None),
+    };
     if let Some(queue) = writes::wanted(call) {
         for (given, name) in [
             (query.fsync, "durability"),
@@ -436,12 +491,20 @@ async fn store(
         fsync: query.fsync,
         context,
     };
+    let op = match seen {
+        Some(seen) => op.replacing(seen),
+        None => op,
+    };
     match call.submit(target.bucket, op, time).await {
         ClientReply::Stored { digest, superseded } => {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NO_CONTENT;
             let headers = response.headers_mut();
             stamp(headers, &target.scope(call), &digest);
+            if has_siblings {
+                // The set may hold values that this client has not seen.
+                headers.remove(CONTEXT);
+            }
             if superseded {
                 headers.insert(SUPERSEDED, HeaderValue::from_static("true"));
             }
@@ -458,11 +521,14 @@ async fn store(
     }
 }
 
-fn context(call: &Call<'_>, target: &Target) -> Result<Option<Version>, Refused> {
-    call.heads
-        .context
-        .map(|value| target.scope(call).parse(value))
-        .transpose()
+fn context(call: &Call<'_>, target: &Target) -> Result<Option<Context>, Refused> {
+    let Some(header) = call.heads.context else {
+        return Ok(None);
+    };
+    Ok(Some(match target.sibling_contexts(call) {
+        Some(contexts) => Context::Dots(contexts.decode(&target.key, header.as_bytes())?),
+        None => Context::Version(target.scope(call).parse(header)?),
+    }))
 }
 
 /// A condition on a write is honest or refused: only consensus could keep it (protocol, section 2).

@@ -32,6 +32,7 @@ mod route;
 mod router;
 mod routes;
 mod server;
+mod siblings;
 mod storage;
 mod tags;
 #[cfg(test)]

@@ -7,6 +7,7 @@ mod access;
 mod operator;
 mod refusals;
 mod registers;
+mod siblings;
 mod storage;
 
 use std::borrow::Cow;
@@ -192,6 +193,7 @@ impl Problem {
                     false,
                 )
             }
+            ClientError::TooManySiblings => Self::too_many_siblings(),
             ClientError::ContextFromFuture => Self::bad("context", "Context from the future", text),
             ClientError::Overloaded => {
                 let problem = Self::new(unavailable, "overloaded", "Overloaded", text).retry(1);

@@ -144,6 +144,12 @@ impl Scrape {
             "step",
             &steps,
         )?;
+        out.histogram(
+            "torc_siblings",
+            "Concurrent values of a key after a write to a siblings bucket",
+            &m.siblings,
+            1.0,
+        )?;
         out.counter(
             "torc_hedged_reads",
             "Reads that asked one replica more because another was slow",

@@ -83,7 +83,7 @@ impl Backpressure {
         left: Duration,
     ) -> Result<Option<Permit<'_>>, ClientError> {
         let (bytes, w) = match op {
-            ClientOp::Put { key, value, w, .. } => {
+            ClientOp::Put { key, value, w, .. } | ClientOp::Replace { key, value, w, .. } => {
                 (key.len() + value.as_ref().map_or(0, |v| v.bytes.len()), *w)
             }
             ClientOp::Store { key, record, w } => (key.len() + record.len(), *w),

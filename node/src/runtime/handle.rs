@@ -235,6 +235,7 @@ impl RuntimeHandle {
             | ClientOp::Get { key, .. }
             | ClientOp::Watch { key, .. }
             | ClientOp::Update { key, .. }
+            | ClientOp::Replace { key, .. }
             | ClientOp::Verify { key } => {
                 Token::of(config.seed, request.bucket, key).partition(config.partition_bits)
             }

@@ -12,6 +12,7 @@ pub(crate) mod outbox;
 mod published;
 mod registers;
 pub(crate) mod shard_task;
+mod siblings;
 pub(crate) mod switchboard;
 pub(crate) mod tokens;
 mod values;

@@ -93,10 +93,13 @@ impl RuntimeHandle {
 
     async fn chosen_change(&self, change: Change) -> Result<Change, ClientError> {
         let (bucket, key) = (change.key.bucket, &change.key.key);
+        let deadline = self.now().mono.plus(CHANGE_TIMEOUT);
+        if self.has_siblings(bucket) {
+            return self.merged_change(change, deadline).await;
+        }
         if !self.has_registers(bucket) {
             return Ok(change);
         }
-        let deadline = self.now().mono.plus(CHANGE_TIMEOUT);
         let mut chosen = self.read_register(bucket, key.clone(), deadline).await?;
         if chosen
             .as_ref()

@@ -108,6 +108,7 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
         looked: Mono(0),
         commits: Commits::default(),
         quiet: Quiet::of(1),
+        sibling_warnings: Quiet::of(1),
     };
     let mut submissions = Vec::with_capacity(BATCH_MAX);
     let mut peers = Vec::with_capacity(BATCH_MAX);
@@ -224,6 +225,7 @@ struct Task {
     commits: Commits,
     /// Of warnings about dropped hints: with a full disk there is one for each write.
     quiet: Quiet,
+    sibling_warnings: Quiet,
 }
 
 /// What the committer has of this shard.
@@ -287,7 +289,7 @@ impl Task {
         let id = RequestId(self.next_request);
         let is_write = matches!(
             submission.request.op,
-            ClientOp::Put { .. } | ClientOp::Update { .. }
+            ClientOp::Put { .. } | ClientOp::Replace { .. } | ClientOp::Update { .. }
         );
         self.waiting.insert(
             id,
@@ -482,6 +484,22 @@ impl Task {
                 reason,
             } => {
                 debug!(%peer, partition = partition.0, reason, "a comparison with another owner ended early and is tried again");
+            }
+            Event::SiblingsWritten { bucket, count }
+                if *count >= torc_protocol::siblings::SIBLINGS_WARN =>
+            {
+                let second = handle.now().mono.0 / torc_protocol::time::SECOND;
+                if let Some(left_out) = self.sibling_warnings.admits(second)
+                    && let Some(view) = handle.view()
+                {
+                    let bucket = view.bucket(*bucket).map(|bucket| bucket.name.as_str());
+                    warn!(
+                        bucket,
+                        count,
+                        left_out,
+                        "a key has many siblings; writers should send the context of a read"
+                    );
+                }
             }
             Event::VersionCollision { partition } => {
                 error!(

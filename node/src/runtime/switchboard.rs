@@ -50,6 +50,7 @@ impl Routing {
                     RequestKind::Write { key, .. }
                     | RequestKind::StandIn { key, .. }
                     | RequestKind::Read { key, .. }
+                    | RequestKind::Mint { key, .. }
                     | RequestKind::Acceptor { key, .. }
                     | RequestKind::Proposer { key, .. }
                     | RequestKind::Watch { key, .. } => key.token.partition(bits),

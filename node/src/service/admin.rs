@@ -10,8 +10,7 @@ use torc_protocol::cluster_admin::{
 };
 use torc_ring::config::REPLICAS_MAX;
 use torc_ring::{
-    Bucket, BucketId, Config, ConfigError, ConfigVersion, ConflictMode, Member, NodeId, Plan,
-    Quorum, RingChange,
+    Bucket, BucketId, Config, ConfigError, ConfigVersion, Member, NodeId, Plan, Quorum, RingChange,
 };
 
 use super::{Handle, plans, registers, views};
@@ -31,7 +30,6 @@ pub(crate) enum Failure {
     },
     Invalid(String),
     UnknownNode(String),
-    UnsupportedConflictMode,
     /// A bug or a shutdown; the outcome is unknown.
     Internal,
 }
@@ -156,9 +154,6 @@ pub(crate) async fn put_bucket(
         .ttl
         .map(|ttl| ttl.map(|text| ttl_ms(&text)).transpose());
     let ttl = ttl.transpose()?;
-    if written.conflict == Some(ConflictMode::Siblings) {
-        return Err(Failure::UnsupportedConflictMode);
-    }
     let mut tries = 0;
     let (config, bucket, created, reply) = loop {
         // The newest config, which this node may not apply yet: what is left out is to stay as the last change left it.

@@ -32,6 +32,13 @@ impl Handle {
         if matches!(request.op, ClientOp::List { .. }) && self.has_registers(request.bucket) {
             return Box::pin(self.list_registers(request)).await;
         }
+        if matches!(request.op, ClientOp::Put { .. } | ClientOp::List { .. })
+            && self.has_siblings(request.bucket)
+        {
+            return Box::pin(self.dispatch_siblings(request))
+                .await
+                .unwrap_or_else(ClientReply::Failed);
+        }
         match &self.side().cache {
             None => self.dispatch(request).await,
             // In a box, or requests without a cache would carry the room for it.

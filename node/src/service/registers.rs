@@ -20,6 +20,11 @@ pub(super) fn check_settings(
             "`revision_floor` is for `linearizable` buckets, and at most {REVISION_FLOOR_MAX}"
         )));
     }
+    if bucket.conflict == ConflictMode::Siblings {
+        config
+            .require(Feature::Siblings)
+            .map_err(AdminError::from)?;
+    }
     if !is_linearizable {
         return Ok(());
     }

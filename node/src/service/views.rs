@@ -268,6 +268,7 @@ fn reason(refusal: Refusal) -> &'static str {
         | Refusal::Overloaded
         | Refusal::ClockDrift
         | Refusal::Closed
+        | Refusal::TooManySiblings
         | Refusal::Inheriting => "not_ready",
     }
 }

@@ -597,6 +597,7 @@ impl Written {
             | ClientOp::Get { .. }
             | ClientOp::Watch { .. }
             | ClientOp::Update { .. }
+            | ClientOp::Replace { .. }
             | ClientOp::Verify { .. }
             | ClientOp::List { .. } => return None,
         };

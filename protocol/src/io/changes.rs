@@ -15,7 +15,7 @@ use torc_ring::{BucketId, NodeId, Token};
 
 use crate::io::shard::View;
 use crate::types::hlc::Hlc;
-use crate::types::record::{KEY_LEN_MAX, Kind, Record};
+use crate::types::record::{KEY_LEN_MAX, Record};
 use crate::types::version::{Digest, Version};
 use crate::wire::message::RecordKey;
 
@@ -122,7 +122,7 @@ impl Change {
             noted_micros: now_micros,
             key: key.clone(),
             digest: record.digest(),
-            deleted: record.kind() == Kind::Tombstone,
+            deleted: record.is_deletion(),
             value_len: record.value_bytes().len() as u64,
             expiry: record.expiry().unwrap_or(0),
         }

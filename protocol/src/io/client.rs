@@ -6,6 +6,7 @@ use torc_ring::{BucketId, NodeId, PartitionId, Quorum};
 use crate::conflict::register::{Action, Expiry, Outcome, Update};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Parts, Record};
+use crate::types::siblings::Causal;
 use crate::types::time::Mono;
 use crate::types::version::{Digest, Version};
 use crate::wire::message::{Cursor, Refusal};
@@ -108,6 +109,46 @@ pub enum ClientOp {
         /// The update.
         update: Box<Update>,
     },
+    /// Replace the values that the client has seen in a `siblings` bucket.
+    Replace {
+        /// 1..=1024 bytes.
+        key: Bytes,
+        /// The new value; `None` to delete.
+        value: Option<Value>,
+        /// Replicas to wait for; the bucket's default otherwise.
+        w: Option<Quorum>,
+        /// Whether stand-ins count; the bucket's default otherwise.
+        sloppy: Option<bool>,
+        /// Fsync on each replica before it counts.
+        fsync: bool,
+        /// The context of the client's read; empty to add a value.
+        seen: Causal,
+    },
+}
+
+impl ClientOp {
+    /// Turns a `Put` into a `Replace` of the values in `seen`. Returns other operations unchanged.
+    #[must_use]
+    pub fn replacing(self, seen: Causal) -> Self {
+        match self {
+            Self::Put {
+                key,
+                value,
+                w,
+                sloppy,
+                fsync,
+                ..
+            } => Self::Replace {
+                key,
+                value,
+                w,
+                sloppy,
+                fsync,
+                seen,
+            },
+            other => other,
+        }
+    }
 }
 
 /// A value to be stored.
@@ -328,4 +369,7 @@ pub enum ClientError {
         /// Why others refused.
         reasons: super::refusals::Refusals,
     },
+    /// The write would grow a sibling set beyond its limits; nothing was written.
+    #[error("the key has too many concurrent values")]
+    TooManySiblings,
 }

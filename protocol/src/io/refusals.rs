@@ -34,6 +34,8 @@ fn bit(refusal: Refusal) -> u8 {
         Refusal::Overloaded => 3,
         Refusal::Expired => 4,
         Refusal::Closed => 5,
+        // It has an error of its own.
+        Refusal::TooManySiblings => return 0,
         Refusal::RingVersion { .. } | Refusal::NotOwner | Refusal::Inheriting => 6,
     }
 }

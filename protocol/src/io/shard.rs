@@ -306,6 +306,13 @@ pub enum Event {
         /// `fast_read`, `slow_read`, `prepare`, `accept`, `confirm`, `conflict`, `failover`.
         step: &'static str,
     },
+    /// This owner applied writes to a sibling set.
+    SiblingsWritten {
+        /// The key's bucket.
+        bucket: BucketId,
+        /// Values that the set has now.
+        count: usize,
+    },
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use crate::types::time::{Mono, Now};
 use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
 mod caller;
+mod forward;
 mod get;
 mod latency;
 mod list;
@@ -127,6 +128,7 @@ impl Coordinator {
         }
         let mut outcome = None;
         let step = match op {
+            Op::Forward(_) => return self.on_forward_reply(cx, from, reply),
             Op::Put(put) => put.on_reply(cx, from, &reply.kind),
             Op::Get(get) => {
                 let (step, result) = get.on_reply(cx, from, reply.floor, reply.kind);
@@ -159,6 +161,7 @@ impl Coordinator {
         let before = op.waiting_client();
         let mut outcome = None;
         let step = match op {
+            Op::Forward(_) => return self.on_forward_timer(cx, id),
             Op::Put(put) => put.on_timer(cx),
             Op::Get(get) => {
                 let (step, result) = get.on_timer(cx);
@@ -226,7 +229,8 @@ impl Coordinator {
                 }
             }
             Some(Op::Watch(_)) => self.update_watch(cx, id, |watch, cx| watch.restart(cx.now.mono)),
-            None => {}
+            // A forwarded write still waits for the owner that was asked.
+            Some(Op::Forward(_)) | None => {}
         }
     }
 
@@ -333,6 +337,10 @@ impl Coordinator {
         if let Op::Register(op) = &mut op {
             self.open_updates.close(op);
             op.fail(cx);
+            return;
+        }
+        if let Op::Forward(forward) = &mut op {
+            forward.fail(cx);
             return;
         }
         if let Op::Put(put) = &mut op {

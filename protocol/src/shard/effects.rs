@@ -34,6 +34,7 @@ pub(crate) enum Owner {
     Coordinator,
     Acceptor,
     Proposer,
+    Minter,
 }
 
 impl Owner {
@@ -47,6 +48,7 @@ impl Owner {
         Self::Coordinator,
         Self::Acceptor,
         Self::Proposer,
+        Self::Minter,
     ];
 
     /// Returns the owner of a read or commit id.

@@ -7,7 +7,7 @@
 //! version up to the receiver's floor is taken only from an owner whose floor is at least as high.
 //! What is dead by the floor is left out of everything that is read as soon as the floor is there, and is
 //! dropped from disk afterwards, page by page: so a raise is one small durable write.
-//! Source: protocol, section 7. `siblings` and `linearizable` buckets have no floor yet.
+//! Source: protocol, section 7.
 
 mod collect;
 mod inherit;

@@ -52,6 +52,7 @@ impl Shard {
             RequestKind::Write { key, .. }
             | RequestKind::StandIn { key, .. }
             | RequestKind::Read { key, .. }
+            | RequestKind::Mint { key, .. }
             | RequestKind::Acceptor { key, .. }
             | RequestKind::Proposer { key, .. }
             | RequestKind::Watch { key, .. } => key.key.len(),

@@ -41,6 +41,7 @@ mod bulk;
 mod diff;
 mod mutants;
 mod receive;
+mod reconcile;
 mod save;
 mod serve;
 mod session;
@@ -102,6 +103,8 @@ enum Reader {
     Push(OpId),
     /// Another node.
     Answer(Asker),
+    /// Sibling sets that are compared with the local ones before they are stored.
+    Reconcile(Box<reconcile::Reconcile>),
 }
 
 /// Another node that asked something.
@@ -262,6 +265,11 @@ impl Repair {
         if let Some(reader) = self.shared.reads.remove(&id) {
             let push = matches!(reader, Reader::Push(_));
             match reader {
+                Reader::Reconcile(page) => {
+                    if let Err(then) = page.on_read(cx!(self, cx), result) {
+                        self.report_stored(cx, then, Err(StoreError::Failed));
+                    }
+                }
                 Reader::Answer(asker) => serve::on_read(cx!(self, cx), &asker, result),
                 Reader::Ours(session) | Reader::Push(session) => {
                     self.drive(cx, session, |session, cx| session.on_read(cx, push, result));
@@ -328,21 +336,25 @@ impl Repair {
                 cx.note_full(cx.topo.tree_of(key), digest.version.hlc);
             }
         }
-        let holds = storing.ring == cx.topo.ring_version();
-        match storing.then {
-            Then::Answer(asker) if holds => {
+        if storing.ring == cx.topo.ring_version() {
+            self.report_stored(cx, storing.then, result);
+        }
+        self.go_on(cx);
+    }
+
+    fn report_stored(&mut self, cx: &mut LocalCx<'_>, then: Then, result: Result<(), StoreError>) {
+        match then {
+            Then::Answer(asker) => {
                 let answer = match result {
                     Ok(()) => SyncAnswer::Stored,
                     Err(_) => SyncAnswer::Refused(SyncRefusal::Failed),
                 };
                 asker.answer(cx, answer);
             }
-            Then::Session(session) | Then::Filling(session) if holds => {
+            Then::Session(session) | Then::Filling(session) => {
                 self.drive(cx, session, |session, cx| session.on_stored(cx, result));
             }
-            Then::Answer(_) | Then::Session(_) | Then::Filling(_) => {}
         }
-        self.go_on(cx);
     }
 
     /// Handles a session's timer.
@@ -629,6 +641,10 @@ impl Reader {
         match self {
             Self::Ours(id) | Self::Push(id) => Some(*id),
             Self::Answer(_) => None,
+            Self::Reconcile(page) => match page.then {
+                Then::Session(id) | Then::Filling(id) => Some(id),
+                Then::Answer(_) => None,
+            },
         }
     }
 }

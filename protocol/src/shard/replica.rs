@@ -12,7 +12,7 @@ use torc_ring::{NodeId, RingVersion};
 
 use crate::conflict;
 use crate::io::shard::Event;
-use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
+use crate::io::store::{CommitId, Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
@@ -30,8 +30,10 @@ use crate::wire::message::{
 
 mod acceptor;
 pub(crate) mod early;
+mod minter;
 mod mutants;
 mod watches;
+mod write;
 
 /// Questions to the disk that may be open at a time; more are refused.
 const READS_MAX: usize = 1 << 14;
@@ -48,6 +50,7 @@ pub(crate) struct Replica {
     watches: BTreeMap<RecordKey, Vec<Watch>>,
     watch_count: usize,
     pub(super) acceptor: acceptor::Acceptor,
+    pub(super) minter: minter::Minter,
     /// What a deliberate bug answers too early.
     mutant: mutants::Uncommitted,
 }
@@ -119,6 +122,7 @@ impl Replica {
             watches: BTreeMap::new(),
             watch_count: 0,
             acceptor: acceptor::Acceptor::default(),
+            minter: minter::Minter::default(),
             mutant: mutants::Uncommitted::default(),
         }
     }
@@ -140,6 +144,9 @@ impl Replica {
             deadline,
             trace: trace.0,
         };
+        if matches!(kind, RequestKind::Mint { .. }) && self.minter.is_duplicate(node, op) {
+            return;
+        }
         let name = name_of(&kind);
         if self.reads.len() >= READS_MAX {
             refuse(cx, &from, name, Refusal::Overloaded);
@@ -202,6 +209,7 @@ impl Replica {
                 };
                 self.look(cx, from, Why::List, (bucket, partition), query);
             }
+            RequestKind::Mint { key, write } => self.minter.on_request(cx, from, key, write),
             RequestKind::Acceptor { key, request } => {
                 self.acceptor.on_request(cx, from, key, request)
             }
@@ -209,42 +217,6 @@ impl Replica {
             RequestKind::StandIn { .. } | RequestKind::Proposer { .. } => {
                 refuse(cx, &from, name, Refusal::NotOwner)
             }
-        }
-    }
-
-    /// Commits at once when the version is certainly the newest, else looks first.
-    fn write(&mut self, cx: &mut LocalCx<'_>, from: From, why: Why) {
-        let Why::BeforeWrite {
-            key,
-            record,
-            purpose,
-            fsync,
-            floor,
-        } = why
-        else {
-            return;
-        };
-        let tree = cx.topo.tree_of(&key);
-        let stored = record.version();
-        if cx.newest.is_above(&key, &record) {
-            let commit = Commit {
-                from,
-                key,
-                digest: record.digest(),
-                stored,
-                purpose,
-            };
-            self.commit(cx, commit, record, fsync);
-        } else {
-            let query = Query::Record(key.clone());
-            let why = Why::BeforeWrite {
-                key,
-                record,
-                purpose,
-                fsync,
-                floor,
-            };
-            self.look(cx, from, why, tree, query);
         }
     }
 
@@ -261,30 +233,6 @@ impl Replica {
                 floor,
             },
         );
-    }
-
-    fn commit(&mut self, cx: &mut LocalCx<'_>, commit: Commit, record: Record, fsync: bool) {
-        // The open commit will respond. Writing every retransmission would multiply the load on a slow disk.
-        let request = (commit.from.node, commit.from.op);
-        let open = self
-            .committing
-            .get(&request)
-            .and_then(|id| self.commits.get(id));
-        if open.is_some_and(|open| {
-            open.from.ring == commit.from.ring
-                && open.digest == commit.digest
-                && open.key == commit.key
-        }) {
-            return;
-        }
-        let fsync = fsync && !cx.topo.has(Mutant::FsyncUnheard);
-        let sync = if fsync { Sync::Fsync } else { Sync::Policy };
-        self.mutant.before_commit(cx, &commit, &record);
-        let key = commit.key.clone();
-        cx.floors.touch(cx.topo.tree_of(&key), &key, &record);
-        let id = cx.commit(Owner::Replica, vec![Write::merge(key, record)], sync);
-        self.committing.insert(request, id);
-        self.commits.insert(id, commit);
     }
 
     /// Handles the result of a read.
@@ -324,6 +272,11 @@ impl Replica {
                 if cx.topo.over_budget && from.node != cx.topo.node() =>
             {
                 refuse(cx, &from, name, Refusal::Overloaded);
+            }
+            (Ok(Found::Record(found)), why @ Why::BeforeWrite { .. })
+                if cx.topo.has_siblings(tree.0) =>
+            {
+                self.merge_siblings(cx, from, why, found.as_ref());
             }
             (Ok(Found::Record(found)), Why::Read { digest_only }) => {
                 let found = cx.alive(tree, found);
@@ -444,12 +397,14 @@ impl Replica {
     pub(crate) fn has_commits_below(&self, ring: RingVersion) -> bool {
         self.commits.values().any(|commit| commit.from.ring < ring)
             || self.acceptor.has_commits_below(ring)
+            || self.minter.has_commits_below(ring)
     }
 
     /// Whether any write is on its way to disk or about to be.
     pub(crate) fn has_writes(&self) -> bool {
         !self.commits.is_empty()
             || self.acceptor.has_writes()
+            || self.minter.has_writes()
             || self
                 .reads
                 .values()
@@ -490,7 +445,7 @@ fn name_of(kind: &RequestKind) -> &'static str {
         RequestKind::List { .. } => "list",
         RequestKind::Watch { .. } => "watch",
         RequestKind::Acceptor { request, .. } => acceptor::name_of(request),
-        RequestKind::Proposer { .. } => "write",
+        RequestKind::Mint { .. } | RequestKind::Proposer { .. } => "write",
     }
 }
 
@@ -510,6 +465,7 @@ fn admit(cx: &mut LocalCx<'_>, from: &From, kind: &RequestKind) -> Result<(), Re
     let (bucket, partition) = match kind {
         RequestKind::Write { key, .. }
         | RequestKind::Read { key, .. }
+        | RequestKind::Mint { key, .. }
         | RequestKind::Acceptor { key, .. }
         | RequestKind::Proposer { key, .. }
         | RequestKind::Watch { key, .. } => {
@@ -586,6 +542,7 @@ pub(crate) fn outcome_of(refusal: Refusal) -> &'static str {
         Refusal::Storage => "storage",
         Refusal::Closed => "closed",
         Refusal::Inheriting => "inheriting",
+        Refusal::TooManySiblings => "too_many_siblings",
     }
 }
 

@@ -195,20 +195,24 @@ impl Topology {
         (key.bucket, self.partition(key))
     }
 
-    /// The owners of a partition of an `lww` bucket that does not move, if this node is one of them, and none of
+    pub(crate) fn has_siblings(&self, bucket: BucketId) -> bool {
+        let bucket = self.view.as_ref().and_then(|view| view.bucket(bucket));
+        bucket.is_some_and(|bucket| conflict::needs_both_states(bucket.conflict))
+    }
+
+    /// The owners of a partition that does not move, if this node is one of them, and none of
     /// them may lack what it had stored.
     pub(crate) fn steady_owners(&self, (bucket, partition): TreeId) -> Option<&[NodeId]> {
         let view = self.view.as_ref()?;
         let bucket = view.bucket(bucket)?;
         let owners = view.ring.owners_of(bucket, partition);
         let steady = owners.target.is_none()
-            && conflict::is_collected(bucket.conflict)
             && owners.current.contains(&self.node())
             && !owners.current.iter().any(|&o| view.config.recovers(o));
         steady.then_some(owners.current)
     }
 
-    /// This shard's trees of `lww` buckets that this node owns.
+    /// This shard's trees that this node owns.
     pub(crate) fn own_trees(&self) -> Arc<[TreeId]> {
         Arc::clone(&self.own)
     }
@@ -232,9 +236,6 @@ impl Topology {
         let step = usize::from(self.settings.count);
         let mut trees = Vec::new();
         for bucket in &view.config.buckets {
-            if !conflict::is_collected(bucket.conflict) {
-                continue;
-            }
             for index in (first..view.ring.partitions()).step_by(step) {
                 let partition = PartitionId(index as u16);
                 if view.ring.owners_of(bucket, partition).contains(node) {

@@ -19,7 +19,7 @@
 //! The version in the shared header is the greatest of the context's dots, so it never falls. There is one
 //! encoding of each set, so equal sets have equal digests.
 //!
-//! A forwarder that tries again may make two dots of one write. **Both stay in the set, and a reader is
+//! Coordinators give a write one dot. Should a write ever have two, **both stay in the set, and a reader is
 //! shown one** (the greatest dot). To drop the lower dot in a merge would break associativity: with
 //! a = {d}, b = {d' of the same write} and c = a set that replaced d', (a ∪ b) ∪ c would lack d and
 //! a ∪ (b ∪ c) hold it. A client's context covers both dots, so its next write replaces both.
@@ -49,8 +49,10 @@ const FLAG_TOMBSTONE: u8 = 1;
 pub const ENTRIES_MAX: usize = u16::MAX as usize;
 /// From this many siblings on a warning is due.
 pub const SIBLINGS_WARN: usize = 25;
-/// From this many siblings on blind writes are refused.
+/// No write may grow a set beyond this many siblings.
 pub const SIBLINGS_REFUSE: usize = 100;
+/// No write may grow a set's values beyond this many bytes, so that the merged sets of all replicas fit in a message.
+pub const SIBLINGS_BYTES_MAX: usize = 8 << 20;
 
 /// Names one write of one key.
 #[derive(
@@ -64,6 +66,17 @@ pub struct Dot {
     pub epoch: u64,
     /// When.
     pub hlc: Hlc,
+}
+
+impl Dot {
+    /// Returns the dot without its epoch.
+    #[must_use]
+    pub fn version(self) -> Version {
+        Version {
+            hlc: self.hlc,
+            node: self.node,
+        }
+    }
 }
 
 /// What a set, or a reader of it, has seen: the highest dot per (node, epoch).
@@ -118,12 +131,17 @@ impl Causal {
     /// The greatest version among the dots.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
-        self.dots()
-            .map(|dot| Version {
-                hlc: dot.hlc,
-                node: dot.node,
-            })
-            .max()
+        self.dots().map(Dot::version).max()
+    }
+}
+
+impl FromIterator<Dot> for Causal {
+    fn from_iter<I: IntoIterator<Item = Dot>>(dots: I) -> Self {
+        let mut seen = Self::new();
+        for dot in dots {
+            seen.insert(dot);
+        }
+        seen
     }
 }
 
@@ -196,6 +214,27 @@ impl Siblings {
     pub fn visible(&self, micros: u64) -> impl Iterator<Item = (Dot, &Sibling)> {
         self.siblings()
             .filter(move |(_, sibling)| sibling.is_visible(micros))
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.dots.len()
+    }
+
+    pub(crate) fn value_bytes(&self) -> usize {
+        self.dots
+            .values()
+            .filter_map(|sibling| sibling.content.as_ref())
+            .map(|content| content.value.len())
+            .sum()
+    }
+
+    pub(crate) fn has_dot(&self, dot: Dot) -> bool {
+        self.dots.contains_key(&dot)
+    }
+
+    /// Removes siblings. The context still covers them, so merges remove them everywhere.
+    pub(crate) fn retain(&mut self, keep: impl Fn(Dot, &Sibling) -> bool) {
+        self.dots.retain(|dot, sibling| keep(*dot, sibling));
     }
 
     /// Whether this write is in the set: a retry of it changes nothing.
@@ -484,6 +523,20 @@ pub(crate) fn check(bytes: &[u8]) -> Result<(), RecordError> {
 /// the greatest counts, as in [`Siblings::visible`].
 pub(crate) fn is_visible(bytes: &Bytes, micros: u64) -> bool {
     decode(bytes).is_ok_and(|set| set.visible(micros).next().is_some())
+}
+
+/// Returns when the last value of an encoded set expires: 0 if it has none, `None` if one never does.
+pub(crate) fn last_expiry(bytes: &[u8]) -> Option<u64> {
+    let mut last = Some(0);
+    let on_sibling = |sibling: Framed| {
+        if !sibling.tombstone {
+            last = last
+                .filter(|_| sibling.expiry != 0)
+                .map(|last| sibling.expiry.max(last));
+        }
+    };
+    walk(bytes, |_| {}, on_sibling).ok()?;
+    last
 }
 
 pub(crate) fn merge(a: &Bytes, b: &Bytes) -> Result<Record, RecordError> {

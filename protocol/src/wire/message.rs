@@ -9,6 +9,7 @@ use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, RingVersion, Token
 
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
+use crate::types::siblings::Dot;
 use crate::types::version::{Digest, Version};
 use crate::wire::Blob;
 use crate::wire::cluster::ClusterMessage;
@@ -134,7 +135,8 @@ pub enum RequestKind {
         purpose: WritePurpose,
         /// Fsync before the ack, whatever the node's durability says.
         fsync: bool,
-        /// For a read's write-back: the highest floor that the read has seen. 0 for everything else.
+        /// For a read's write-back: the highest floor that the read has seen. For a new sibling set: its
+        /// minter's floor. 0 for everything else.
         floor: Hlc,
     },
     /// Keep this write for `target`, which is dead, and count as a replica of it (sloppy quorum).
@@ -190,6 +192,25 @@ pub enum RequestKind {
         /// The request.
         request: ProposerRequest,
     },
+    /// Apply a client's write to the key's sibling set. The reply is [`ReplyKind::Full`] with the new, durable set.
+    Mint {
+        /// The key.
+        key: RecordKey,
+        /// The write.
+        write: SiblingWrite,
+    },
+}
+
+/// A client's write to a `siblings` bucket.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub struct SiblingWrite {
+    /// A value or a tombstone, whose version identifies the write.
+    pub record: Record,
+    /// The client's context.
+    pub seen: Vec<Dot>,
+    /// Fsync before the reply, whatever the node's durability setting is.
+    pub fsync: bool,
 }
 
 /// A place in a bucket's order of keys.
@@ -300,6 +321,8 @@ pub enum Refusal {
     Closed,
     /// It owns the partition newly, and does not know yet how far the others have closed it.
     Inheriting,
+    /// The write would grow a sibling set beyond its limits.
+    TooManySiblings,
 }
 
 impl ReplyKind {

@@ -20,6 +20,7 @@ mod recovery;
 mod registers;
 mod ring_changes;
 mod shard;
+mod siblings;
 mod transfer;
 mod verify;
 mod world;

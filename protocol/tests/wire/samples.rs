@@ -576,6 +576,21 @@ fn syncs() -> Vec<(&'static str, PeerBody)> {
     ]
 }
 
+fn sibling_writes() -> Vec<(&'static str, PeerBody)> {
+    let write = torc_protocol::message::SiblingWrite {
+        record: Record::tombstone(siblings().version()),
+        seen: siblings().sibling_context().dots().collect(),
+        fsync: true,
+    };
+    vec![
+        ("mint", request(RequestKind::Mint { key: key(), write })),
+        (
+            "refused too many siblings",
+            reply(ReplyKind::Refused(Refusal::TooManySiblings)),
+        ),
+    ]
+}
+
 fn registers() -> Vec<(&'static str, PeerBody)> {
     use torc_protocol::register::{
         AcceptorRequest as A, Action, Outcome, ProposerRequest as P, RegisterReply as R,
@@ -669,7 +684,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(cluster)
         .chain(syncs())
         .chain(floors())
-        .chain(registers());
+        .chain(registers())
+        .chain(sibling_writes());
     bodies
         .map(|(name, body)| {
             (

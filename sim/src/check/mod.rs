@@ -13,6 +13,7 @@ pub mod mint;
 pub mod order;
 pub mod register;
 pub mod rounds;
+pub mod siblings;
 pub mod trees;
 
 use std::fmt;

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use torc_protocol::cluster_io::ClusterInput;
 use torc_protocol::message::RecordKey;
+use torc_protocol::record::Record;
 use torc_protocol::shard_io::Input;
+use torc_protocol::siblings::Siblings;
 use torc_protocol::store::{Batch, CommitId, Hint, Query, ReadId, StateKey, StoreError, Write};
 use torc_protocol::time::MS;
 use torc_protocol::version::Version;
@@ -167,6 +169,9 @@ impl World {
         let partition = key.token.partition(self.plan.bits);
         let floor = self.nodes[node].disk.visible.floor(key.bucket, partition);
         let number = number_of_bytes(&key.key);
+        if self.has_siblings() {
+            return version.hlc <= floor;
+        }
         self.deleted.is_gone(number, version, floor)
     }
 
@@ -199,7 +204,7 @@ impl World {
         let has = |id: NodeId| {
             self.index_of(id).is_some_and(|at| {
                 let stored = self.nodes[at].disk.visible.records.get(&hint.key);
-                stored.is_some_and(|stored| stored.digest() >= hint.record.digest())
+                stored.is_some_and(|stored| includes(stored, &hint.record))
                     || self.is_collected(at, &hint.key, hint.record.version())
             })
         };
@@ -252,5 +257,16 @@ impl World {
             let after = self.rng.tailed(100 * MS);
             self.schedule(after, Ev::Sync { node, life });
         }
+    }
+}
+
+/// Returns whether a stored state has seen the newest write in `record`.
+fn includes(stored: &Record, record: &Record) -> bool {
+    match (Siblings::read(stored), Siblings::read(record)) {
+        (Ok(stored), Ok(set)) => set
+            .context()
+            .dots()
+            .any(|dot| dot.version() == record.version() && stored.context().covers(dot)),
+        _ => stored.digest() >= record.digest(),
     }
 }

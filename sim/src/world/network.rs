@@ -189,6 +189,8 @@ impl World {
                     ReplyKind::Written { stored: told } => {
                         exchanges::acked(*told, stored.map(|digest| digest.version))
                     }
+                    // Sibling sets are not ordered by their digests.
+                    _ if self.has_siblings() => Ok(()),
                     ReplyKind::Full {
                         record: Some(record),
                     } => exchanges::served(record.digest(), stored),
@@ -219,6 +221,10 @@ impl World {
             RequestKind::StandIn { key, record, .. } => (key, record, WritePurpose::Client),
             _ => return,
         };
+        if self.has_siblings() {
+            // Different sets can share a version.
+            return;
+        }
         let write = write_of(record);
         self.saw(key, record);
         let seen = self
@@ -239,6 +245,7 @@ fn partition_of(request: &Request, bits: u8) -> u16 {
         RequestKind::Write { key, .. }
         | RequestKind::StandIn { key, .. }
         | RequestKind::Read { key, .. }
+        | RequestKind::Mint { key, .. }
         | RequestKind::Acceptor { key, .. }
         | RequestKind::Proposer { key, .. }
         | RequestKind::Watch { key, .. } => key.token.partition(bits).0,

@@ -261,7 +261,7 @@ impl World {
         (bucket.n, bucket.r, bucket.w) = (self.plan.n, self.plan.r, self.plan.w);
         bucket.read_repair = self.plan.repair;
         bucket.conflict = self.plan.conflict;
-        if self.has_registers() {
+        if self.has_registers() || self.has_siblings() {
             config.cluster_version = torc_ring::ClusterVersion::LATEST;
         }
         let value = wire::encode_config(&config).expect("a small config");

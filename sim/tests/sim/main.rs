@@ -7,6 +7,7 @@ mod minimise;
 mod mutants;
 mod registers;
 mod regressions;
+mod siblings;
 mod swarm;
 
 /// Reads a numeric setting of the test run from the environment.

@@ -20,7 +20,7 @@ use torc_e2e::{process, wait};
 use super::{TIMEOUT, batch, ok, report, start, torc};
 
 /// Each bucket is named after its conflict mode.
-const MODES: &[&str] = &["lww", "linearizable"];
+const MODES: &[&str] = &["lww", "siblings", "linearizable"];
 const QUIET_KEYS: usize = 120;
 const BUSY_KEYS: usize = 3;
 

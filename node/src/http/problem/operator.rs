@@ -18,7 +18,6 @@ impl From<Failure> for Refused {
             }
             Failure::Invalid(detail) => Problem::bad_json(detail),
             Failure::UnknownNode(name) => Problem::no_node(&name),
-            Failure::UnsupportedConflictMode => Problem::conflict_mode_to_come(),
             Failure::Internal => Problem::operator_unanswered(),
         }
     }
@@ -124,11 +123,5 @@ impl Problem {
             shorten(given)
         );
         Self::bad("node", "No such node", detail).boxed()
-    }
-
-    /// A bucket of a mode that is not there yet.
-    pub(in crate::http) fn conflict_mode_to_come() -> Refused {
-        let detail = "buckets of this version resolve conflicts by `lww` or `linearizable` only";
-        Self::bad("conflict-mode", "Conflict mode not supported", detail).boxed()
     }
 }

@@ -120,7 +120,10 @@ async fn run(mut submissions: mpsc::Receiver<Submission>, shared: Arc<Shared>, h
             | ClientOp::Store { key, .. }
             | ClientOp::Get { key, .. } => key.starts_with(HELD),
             ClientOp::Watch { .. } => true,
-            ClientOp::List { .. } | ClientOp::Update { .. } | ClientOp::Verify { .. } => false,
+            ClientOp::List { .. }
+            | ClientOp::Update { .. }
+            | ClientOp::Replace { .. }
+            | ClientOp::Verify { .. } => false,
         };
         if !held {
             let _ = reply.send(answer(&shared, &handle, request.op, request.bucket));
@@ -221,7 +224,9 @@ fn answer(shared: &Shared, handle: &Handle, op: ClientOp, bucket: BucketId) -> C
                 now_micros,
             }
         }
-        ClientOp::Update { .. } => ClientReply::Failed(ClientError::Mode),
+        ClientOp::Update { .. } | ClientOp::Replace { .. } => {
+            ClientReply::Failed(ClientError::Mode)
+        }
         ClientOp::Verify { key } => {
             let at = (bucket, Token::of(SEED, bucket, &key), key);
             let digest = records.get(&at).map(Record::digest);

@@ -369,7 +369,7 @@ async fn what_changes_the_cluster_says_to_be_json_and_is_refused_where_it_makes_
     let siblings = admin
         .ask("PUT", "/buckets/new", &json, br#"{"conflict":"siblings"}"#)
         .await;
-    assert_eq!(siblings.problem(), "conflict-mode");
+    assert_eq!(siblings.status, 503);
     // They reach the cluster, which this node has none of.
     let again = admin.ask("GET", "/buckets/default", &[], b"").await.body;
     for (path, body) in [("/buckets/new", &b"{}"[..]), ("/buckets/default", &again)] {

@@ -65,6 +65,7 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
             E::Unavailable { .. } => "unavailable",
             E::QuorumTooLarge { .. } | E::Mode | E::NoBucket | E::ContextFromFuture => "invalid",
             E::DiskFull { .. } => "disk_full",
+            E::TooManySiblings => "too_many_siblings",
             E::ClockDrift => "clock",
             E::Overloaded => "overloaded",
             E::NotReady => "not_ready",

@@ -21,6 +21,7 @@ use crate::types::time::Mono;
 use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
 
+mod floors;
 mod mutants;
 mod no_room;
 
@@ -282,7 +283,7 @@ impl Get {
                     self.restart(cx, self.ask.ring, plan);
                     return;
                 }
-                Refusal::RingVersion { .. } => self.retry.push(from),
+                Refusal::RingVersion { .. } | Refusal::Inheriting => self.retry.push(from),
                 _ => tally.fail(from),
             }
             self.arm(cx);
@@ -411,48 +412,6 @@ impl Get {
         }
     }
 
-    /// The highest floor that an answer was read at. One that was put aside, to be asked for as a whole, says
-    /// nothing any more: what its owner held at that floor is not known here.
-    fn floor(&self, cx: &OpCx<'_>) -> Hlc {
-        if cx.topo.has(Mutant::ReadIgnoresFloor) {
-            return Hlc(0);
-        }
-        let aside = cx.topo.has(Mutant::FloorOfNoAnswer);
-        let counts = |answer: &Answer| aside || answer.digest().is_some();
-        let answers = self.answers.iter().filter(|(_, answer)| counts(answer));
-        let floors = answers.filter_map(|(node, _)| self.floor_of(*node));
-        floors.max().unwrap_or_default()
-    }
-
-    /// The floor at which that owner's last answer was read.
-    fn floor_of(&self, node: NodeId) -> Option<Hlc> {
-        let known = self.floors.iter().find(|(of, _)| *of == node);
-        known.map(|(_, floor)| *floor)
-    }
-
-    /// What each answer counts for: versions up to the highest floor seen that only owners with lower floors
-    /// hold count for nothing, since there absence is information.
-    fn judged(&self, cx: &OpCx<'_>) -> Vec<(NodeId, Option<Digest>)> {
-        let highest = self.floor(cx);
-        let floor = |node: &NodeId| self.floor_of(*node).unwrap_or_default();
-        let answers = || {
-            let digest = |(node, answer): &(NodeId, Answer)| Some((*node, answer.digest()?));
-            self.answers.iter().filter_map(digest)
-        };
-        let held = |digest: &Digest| {
-            let mut highest_only = answers().filter(|(node, _)| floor(node) >= highest);
-            highest_only.any(|(_, held)| held.as_ref() == Some(digest))
-        };
-        answers()
-            .map(|(node, digest)| {
-                let counts = |digest: &Digest| {
-                    floor(&node) >= highest || digest.version.hlc > highest || held(digest)
-                };
-                (node, digest.filter(counts))
-            })
-            .collect()
-    }
-
     /// The records among the whole answers that count.
     fn fulls<'a>(
         &'a self,
@@ -488,12 +447,18 @@ impl Get {
         self.caller.mended = true;
         let mut merged: Option<Record> = None;
         let judged = self.judged(cx);
-        let fulls: Vec<Record> = self.fulls(&judged).collect();
+        let fulls: Vec<Record> = self
+            .fulls(&judged)
+            .map(|record| self.without_collected(cx, &record))
+            .collect();
         for record in fulls {
             merged = Some(match merged {
                 None => record,
                 Some(so_far) => {
-                    if so_far.version() == record.version() && so_far.digest() != record.digest() {
+                    if conflict::greatest_wins(&record)
+                        && so_far.version() == record.version()
+                        && so_far.digest() != record.digest()
+                    {
                         let partition = cx.topo.partition(&self.key);
                         cx.fx.event(Event::VersionCollision { partition });
                     }

@@ -2,6 +2,7 @@
 
 use torc_ring::{BucketId, RingVersion};
 
+use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::get::Get;
 use crate::shard::coordinator::list::List;
 use crate::shard::coordinator::put::Put;
@@ -19,6 +20,7 @@ pub(super) enum Op {
     Watch(Box<Watch>),
     Verify(Box<Verify>),
     Register(Box<RegisterOp>),
+    Forward(Box<Forward>),
 }
 
 impl Op {
@@ -30,6 +32,7 @@ impl Op {
             Self::Watch(watch) => watch.ask.ring,
             Self::Verify(verify) => verify.ask.ring,
             Self::Register(op) => op.ask.ring,
+            Self::Forward(op) => op.ask.ring,
         }
     }
 
@@ -41,6 +44,7 @@ impl Op {
             Self::Watch(watch) => watch.key.bucket,
             Self::Verify(verify) => verify.key.bucket,
             Self::Register(op) => op.key.bucket,
+            Self::Forward(op) => op.key.bucket,
         }
     }
 
@@ -52,6 +56,7 @@ impl Op {
             Self::Watch(watch) => watch.clients() > 0,
             Self::Verify(verify) => verify.caller.request.is_some(),
             Self::Register(op) => op.caller.request.is_some(),
+            Self::Forward(op) => op.caller.request.is_some(),
         }
     }
 
@@ -64,6 +69,7 @@ impl Op {
             Self::Watch(_) => return None,
             Self::Verify(verify) => (&verify.ask, &mut verify.caller),
             Self::Register(op) => (&op.ask, &mut op.caller),
+            Self::Forward(op) => (&op.ask, &mut op.caller),
         })
     }
 
@@ -75,6 +81,7 @@ impl Op {
             Self::Watch(watch) => watch.disarm(cx),
             Self::Verify(verify) => verify.disarm(cx),
             Self::Register(op) => op.disarm(cx),
+            Self::Forward(op) => op.disarm(cx),
         }
     }
 }

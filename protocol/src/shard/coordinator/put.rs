@@ -45,6 +45,8 @@ pub(crate) struct Put {
     /// Somebody may have the write although no ack of the present ring says so: it was sent under an
     /// earlier ring, or a disk failed in the middle of it.
     doubt: bool,
+    /// The floor at which a sibling set was read; 0 for other records.
+    floor: Hlc,
     hint_at: Mono,
     /// When silent owners are asked again, and how long after they were last.
     again: (Mono, u64),
@@ -77,6 +79,34 @@ impl Put {
         plan: Plan,
         choice: PutChoice,
     ) -> Self {
+        let mut put = Self::new(cx, ask, caller, key, record, &plan, choice);
+        put.send_all(cx, plan.stand_ins, None);
+        put.arm(cx);
+        put
+    }
+
+    /// Sends a sibling set that one owner has stored already; `acked` is that owner if its ack still counts.
+    pub(super) fn replicate(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        plan: Plan,
+        acked: Option<NodeId>,
+        floor: Hlc,
+    ) {
+        (self.doubt, self.floor) = (true, floor);
+        self.send_all(cx, plan.stand_ins, acked);
+        self.arm(cx);
+    }
+
+    pub(super) fn new(
+        cx: &OpCx<'_>,
+        ask: Ask,
+        caller: Caller,
+        key: RecordKey,
+        record: Record,
+        plan: &Plan,
+        choice: PutChoice,
+    ) -> Self {
         let hint_at = cx
             .now
             .mono
@@ -84,7 +114,7 @@ impl Put {
             .min(ask.deadline);
         let stored = record.version();
         let tally = plan.need.tally();
-        let mut put = Self {
+        Self {
             ask,
             caller,
             key,
@@ -98,22 +128,22 @@ impl Put {
             stored,
             disk_full: false,
             doubt: false,
+            floor: Hlc(0),
             hint_at,
             wake: None,
-        };
-        put.send_all(cx, plan.stand_ins);
-        put.arm(cx);
-        put
+        }
     }
 
-    fn send_all(&mut self, cx: &mut OpCx<'_>, stand_ins: Vec<NodeId>) {
+    fn send_all(&mut self, cx: &mut OpCx<'_>, stand_ins: Vec<NodeId>, acked: Option<NodeId>) {
         let mut free = stand_ins
             .into_iter()
             .filter(|node| !cx.topo.dead.contains(node))
             .collect::<Vec<_>>()
             .into_iter();
         for owner in self.tally.nodes().to_vec() {
-            if !cx.topo.dead.contains(&owner) {
+            if acked == Some(owner) {
+                self.tally.ack(owner);
+            } else if !cx.topo.dead.contains(&owner) {
                 self.send_to(cx, owner);
             } else if let Some(node) = free.next() {
                 self.stand_ins.push((owner, node));
@@ -142,7 +172,7 @@ impl Put {
                 record,
                 purpose: WritePurpose::Client,
                 fsync: self.choice.fsync,
-                floor: Hlc(0),
+                floor: self.floor,
             },
         };
         cx.fx.request(cx.now, node, &self.ask, kind);
@@ -162,7 +192,7 @@ impl Put {
         self.stand_ins.clear();
         self.retry.clear();
         self.disk_full = false;
-        self.send_all(cx, plan.stand_ins);
+        self.send_all(cx, plan.stand_ins, None);
         self.again = ask_again(cx, &self.tally);
         self.arm(cx);
     }
@@ -224,6 +254,7 @@ impl Put {
             | Refusal::Expired
             | Refusal::Overloaded
             | Refusal::ClockDrift
+            | Refusal::TooManySiblings
             | Refusal::Closed => {
                 self.tally.fail(owner);
             }

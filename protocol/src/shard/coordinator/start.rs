@@ -11,6 +11,7 @@ use crate::io::client::{
 };
 use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
+use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::get::{For, Get, Outcome};
 use crate::shard::coordinator::list::{List, What};
 use crate::shard::coordinator::op::Op;
@@ -25,7 +26,7 @@ use crate::types::record::Record;
 use crate::types::time::{Mono, Wall};
 use crate::types::version::Version;
 use crate::wire::Blob;
-use crate::wire::message::{OpId, RecordKey};
+use crate::wire::message::{OpId, RecordKey, SiblingWrite};
 
 impl Coordinator {
     pub(crate) fn on_client(
@@ -103,11 +104,9 @@ impl Coordinator {
         let Some(bucket) = view.bucket(request.bucket) else {
             return Err(ClientError::NoBucket);
         };
-        if !conflict::is_served(bucket.conflict) {
-            return Err(ClientError::Mode);
-        }
+        let has_siblings = conflict::needs_both_states(bucket.conflict);
         let quorum = match &request.op {
-            ClientOp::Put { w, .. } | ClientOp::Store { w, .. } => *w,
+            ClientOp::Put { w, .. } | ClientOp::Replace { w, .. } | ClientOp::Store { w, .. } => *w,
             ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } | ClientOp::List { r, .. } => *r,
             ClientOp::Prepare { .. } | ClientOp::Update { .. } | ClientOp::Verify { .. } => None,
         };
@@ -121,7 +120,16 @@ impl Coordinator {
                 return Err(ClientError::Mode);
             }
             ClientOp::Update { .. } if !has_registers(bucket) => return Err(ClientError::Mode),
-            ClientOp::Update { .. } | ClientOp::Put { .. } | ClientOp::Prepare { .. } => true,
+            ClientOp::Put { .. } | ClientOp::Prepare { .. } | ClientOp::Store { .. }
+                if has_siblings =>
+            {
+                return Err(ClientError::Mode);
+            }
+            ClientOp::Replace { .. } if !has_siblings => return Err(ClientError::Mode),
+            ClientOp::Replace { .. }
+            | ClientOp::Update { .. }
+            | ClientOp::Put { .. }
+            | ClientOp::Prepare { .. } => true,
             ClientOp::Store { record, .. } if !conflict::accepts(bucket.conflict, record) => {
                 return Err(ClientError::Mode);
             }
@@ -224,8 +232,8 @@ impl Coordinator {
 
 fn name_of(op: &ClientOp) -> &'static str {
     match op {
-        ClientOp::Put { value: Some(_), .. } => "put",
-        ClientOp::Put { value: None, .. } => "delete",
+        ClientOp::Put { value: Some(_), .. } | ClientOp::Replace { value: Some(_), .. } => "put",
+        ClientOp::Put { value: None, .. } | ClientOp::Replace { value: None, .. } => "delete",
         ClientOp::Prepare { .. } => "prepare",
         ClientOp::Store { .. } => "store",
         ClientOp::Update { .. } => "update",
@@ -283,6 +291,28 @@ impl OpCx<'_> {
                     fsync: *fsync,
                 };
                 self.start_put(ask, caller, key, record, bucket, choice)?
+            }
+            ClientOp::Replace {
+                key,
+                value,
+                w,
+                sloppy,
+                fsync,
+                seen,
+            } => {
+                let key = self.record_key(bucket.id, key.clone());
+                let record = self.mint(bucket, caller.started, value.as_ref(), None)?;
+                let write = SiblingWrite {
+                    record,
+                    seen: seen.dots().collect(),
+                    fsync: *fsync,
+                };
+                let choice = PutChoice {
+                    w: *w,
+                    sloppy: *sloppy,
+                    fsync: *fsync,
+                };
+                Forward::start(self, ask, caller, bucket, key, write, choice)?
             }
             ClientOp::Prepare { value, context, .. } => {
                 let record = self.mint(bucket, caller.started, value.as_ref(), *context)?;

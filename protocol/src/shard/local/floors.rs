@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{BufMut, Bytes, BytesMut};
 use torc_ring::NodeId;
 
+use crate::conflict::sibling_set::{may_die_at, without_collected};
 use crate::io::store::{CommitId, StateKey, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
@@ -378,7 +379,7 @@ impl Floors {
     pub(crate) fn touch(&mut self, tree: TreeId, key: &RecordKey, record: &Record) {
         let dead_at = self.dead_at(record);
         let place = self.place_mut(tree);
-        if let Some(dead_at) = dead_at {
+        if let Some(dead_at) = dead_at.or_else(|| may_die_at(record)) {
             let earliest = place.dying.earliest.unwrap_or(dead_at);
             place.dying.earliest = Some(earliest.min(dead_at));
             place.ages.add(dead_at, 1);
@@ -403,6 +404,28 @@ impl LocalCx<'_> {
     /// The record, unless it is dead by the floor.
     pub(crate) fn alive(&self, tree: TreeId, record: Option<Record>) -> Option<Record> {
         record.filter(|record| !self.floors.is_dead(tree, self.floors.dead_at(record)))
+    }
+
+    /// Merges a sibling set that was read at `floor` into the stored one, without the values that were
+    /// collected here. `None` during a rebuild that cannot tell yet whether a value was.
+    pub(crate) fn merge_siblings(
+        &self,
+        tree: TreeId,
+        stored: Option<&Record>,
+        incoming: &Record,
+        floor: Hlc,
+    ) -> Option<Record> {
+        let mut merged = match stored {
+            Some(stored) => stored.clone().merge(incoming.clone()).ok()?,
+            None => incoming.clone(),
+        };
+        let (own, intake) = (self.floors.floor(tree), self.intake(tree));
+        if floor < own.min(intake) {
+            merged = without_collected(&merged, own, stored);
+        }
+        let is_certain =
+            floor.max(own) >= intake || without_collected(&merged, intake, stored) == merged;
+        is_certain.then_some(merged)
     }
 
     /// Stores the mark of a partition as it is now in memory.

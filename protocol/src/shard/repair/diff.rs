@@ -1,6 +1,6 @@
 //! Comparing keys and digests of two owners, range by range, both sides page by page.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use torc_ring::{BucketId, Token};
@@ -10,6 +10,7 @@ use crate::io::store::{DigestEntry, Query};
 use crate::shard::effects::Owner;
 use crate::shard::local::floors::{DOOMED_MAX, Doom, Doomed};
 use crate::types::hlc::Hlc;
+use crate::types::record::Record;
 use crate::types::version::Digest;
 use crate::wire::Blob;
 use crate::wire::message::{Cursor, OpId, RecordKey};
@@ -218,6 +219,13 @@ impl Diff {
             }
             let merge = self.both && left.is_some() && right.is_some();
             let floors = self.floors;
+            if self.reconciles()
+                && let Some((at, digest, _)) = &ours
+            {
+                // The peer's set, or its absence, tells which of the local values are gone.
+                self.want(Way::Pull, digest.version.hlc, at.clone());
+                continue;
+            }
             // A state that will be dead at the new floor need not be dropped by name.
             let doomed = ours.as_ref().is_some_and(|(_, digest, dead_at)| {
                 let dies = dead_at.is_some_and(|at| floors.dooms(at)) && theirs.is_none();
@@ -374,6 +382,28 @@ impl Diff {
                 done,
             };
         }
+    }
+
+    /// Whether this rebuilds sibling sets, which are not dropped as a whole.
+    pub(super) fn reconciles(&self) -> bool {
+        self.both && self.floors.rebuild.is_some()
+    }
+
+    /// Returns each key that the last pull has answered, with the peer's record if it has one.
+    pub(super) fn pulled(&self, entries: Vec<SyncEntry>) -> Vec<(RecordKey, Option<Record>)> {
+        let Moving::Keys { done, .. } = self.moving else {
+            return Vec::new();
+        };
+        let mut records: BTreeMap<_, _> = entries
+            .into_iter()
+            .map(|entry| (entry.at, entry.record))
+            .collect();
+        self.needed
+            .pull
+            .iter()
+            .take(done)
+            .map(|at| (record_key(self.bucket, at), records.remove(at)))
+            .collect()
     }
 
     /// Keeps what will take the place of a greater state that is to be dropped, until that is dropped: a merge

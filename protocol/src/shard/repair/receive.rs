@@ -72,14 +72,32 @@ impl SessionCx<'_, '_> {
             return Step::Done;
         }
         let bytes: usize = entries.iter().map(SyncEntry::weight).sum();
-        let mut keys = Vec::with_capacity(entries.len());
-        let mut writes = Vec::with_capacity(entries.len());
+        let taken = entries
+            .into_iter()
+            .filter(|entry| self.local.takes(tree, entry.record.version(), floor))
+            .map(|entry| (diff::record_key(bucket, &entry.at), entry.record));
+        if conflict::needs_both_states(mode) && floor < self.local.intake(tree) {
+            let states = taken.map(|(key, record)| (key, Some(record))).collect();
+            self.reconcile(tree, from, floor, transfer, states, then);
+        } else {
+            let records = taken.collect();
+            self.commit(tree, from, transfer, records, bytes, then);
+        }
+        Step::Wait
+    }
 
-        for SyncEntry { at, record } in entries {
-            let key = diff::record_key(bucket, &at);
-            if !self.local.takes(tree, record.version(), floor) {
-                continue;
-            }
+    pub(super) fn commit(
+        &mut self,
+        tree: TreeId,
+        from: NodeId,
+        transfer: bool,
+        records: Vec<(RecordKey, Record)>,
+        bytes: usize,
+        then: Then,
+    ) {
+        let mut keys = Vec::with_capacity(records.len());
+        let mut writes = Vec::with_capacity(records.len());
+        for (key, record) in records {
             self.local.floors.touch(tree, &key, &record);
             keys.push((key.clone(), record.digest()));
             writes.push(Write::merge(key, record));
@@ -97,7 +115,6 @@ impl SessionCx<'_, '_> {
                 then,
             },
         );
-        Step::Wait
     }
 }
 

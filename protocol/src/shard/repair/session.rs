@@ -260,6 +260,11 @@ impl Session {
             }
             (SyncAnswer::Records { entries, reached }, Stage::Diff(diff)) => {
                 diff.on_records(reached.as_ref());
+                if diff.reconciles() {
+                    let (tree, then) = ((diff.bucket, self.partition), Then::Session(self.id));
+                    cx.reconcile(tree, self.peer, floor, false, diff.pulled(entries), then);
+                    return Flow::Going;
+                }
                 let entries = diff.keep_replacements(entries);
                 self.store(cx, floor, entries)
             }
@@ -400,7 +405,12 @@ impl Session {
                 theirs: Hlc(u64::MAX),
                 ours: cx.local.floors.floor(tree),
                 rebuild: self.purpose.rebuilds(),
-                upto: self.purpose.upto(),
+                // A set's version is that of its newest write; it may hold older values.
+                upto: if both {
+                    Hlc(u64::MAX)
+                } else {
+                    self.purpose.upto()
+                },
             };
             let what = (both, push_too);
             self.stage = Stage::Diff(Box::new(Diff::new(bucket, ranges, what, floors)));

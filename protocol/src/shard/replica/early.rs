@@ -85,6 +85,7 @@ impl Early {
 fn weight(request: &Request) -> usize {
     match &request.kind {
         RequestKind::Write { record, .. } | RequestKind::StandIn { record, .. } => record.len(),
+        RequestKind::Mint { write, .. } => write.record.len(),
         RequestKind::Acceptor { request, .. } => request.weight(),
         RequestKind::Proposer { request, .. } => request.weight(),
         RequestKind::Read { .. } | RequestKind::Watch { .. } | RequestKind::List { .. } => 0,

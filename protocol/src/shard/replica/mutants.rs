@@ -6,6 +6,7 @@ use super::{Commit, accept, purpose_name};
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
 use crate::types::record::Record;
+use crate::types::siblings::{Causal, Dot, Siblings};
 use crate::wire::message::{RecordKey, ReplyKind};
 
 /// Records that are served before their commit ends. Empty unless that mutant is active.
@@ -38,5 +39,21 @@ impl Uncommitted {
             let record = Some(record.clone());
             ReplyKind::Full { record }
         })
+    }
+}
+
+pub(super) fn before_sibling_write(
+    cx: &LocalCx<'_>,
+    set: &Siblings,
+    seen: &mut Causal,
+    dot: &mut Dot,
+) {
+    if cx.topo.has(Mutant::BlindWriteReplaces) && seen.is_empty() {
+        seen.extend(set.context());
+    }
+    if cx.topo.has(Mutant::DotCounterRestarts) {
+        let is_of_earlier_run =
+            |old: &Dot| old.node == dot.node && old.hlc < cx.topo.settings.durable_bound;
+        *dot = set.context().dots().find(is_of_earlier_run).unwrap_or(*dot);
     }
 }

@@ -59,6 +59,9 @@ impl Record {
     /// Returns whether the record holds no value, so that a nearly full disk may still take it.
     #[must_use]
     pub fn is_deletion(&self) -> bool {
+        if self.kind() == Kind::Siblings {
+            return crate::types::siblings::last_expiry(&self.0) == Some(0);
+        }
         client_bytes(&self.0).is_none_or(|bytes| bytes[1] == KIND_TOMBSTONE)
     }
 

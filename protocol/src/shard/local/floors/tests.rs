@@ -155,7 +155,7 @@ fn a_floor_is_raised_by_owners_that_lack_nothing() {
     crate::fixture::edit(&mut cx.topo, |topo| {
         topo.view = Some(View::new(siblings));
     });
-    assert!(cx.topo.steady_owners(mine).is_none());
+    assert!(cx.topo.steady_owners(mine).is_some());
 }
 
 #[test]

@@ -1,0 +1,128 @@
+//! Contexts and `300 Multiple Choices` responses of `siblings` buckets.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, VARY};
+use http::{HeaderValue, Method, Response, StatusCode};
+use serde_json::json;
+use torc_client::api;
+use torc_protocol::context::{Context, ContextError, ContextKey};
+use torc_protocol::record::Record;
+use torc_protocol::siblings::Causal;
+use torc_ring::BucketId;
+
+use super::body::Body;
+use super::problem::{Problem, Refused};
+use super::request::accepts;
+use super::response::Reply;
+use super::{Call, tags};
+use crate::room;
+
+const JSON: &str = "application/json";
+
+/// Signs and verifies the contexts of one bucket.
+#[derive(Clone)]
+pub(super) struct Contexts {
+    pub(super) codec: ContextKey,
+    pub(super) bucket: BucketId,
+}
+
+impl Contexts {
+    pub(super) fn encode(&self, key: &[u8], set: &Record) -> String {
+        // `sibling_context` respects the only limit that could make this fail.
+        self.codec
+            .encode(self.bucket, key, &Context::Dots(set.sibling_context()))
+            .unwrap_or_default()
+    }
+
+    pub(super) fn decode(&self, key: &[u8], text: &[u8]) -> Result<Causal, Refused> {
+        match self
+            .codec
+            .decode(self.bucket, key, text)
+            .map_err(Problem::bad_context)?
+        {
+            Context::Dots(seen) => Ok(seen),
+            Context::Version(_) => Err(Problem::bad_context(ContextError::Forged)),
+        }
+    }
+}
+
+pub(super) fn json_values(values: &[Record]) -> Vec<api::Sibling> {
+    let sibling = |value: &Record| api::Sibling {
+        value: STANDARD.encode(value.value_bytes()),
+        encoding: "base64".to_owned(),
+        content_type: String::from_utf8_lossy(value.content_type()).into_owned(),
+        expires_ms: value.expiry().map(|at| at / 1_000),
+    };
+    values.iter().map(sibling).collect()
+}
+
+pub(super) fn multiple_choices(
+    call: &Call<'_>,
+    set: &Record,
+    values: &[Record],
+    context: &str,
+) -> Reply {
+    let (media, body) = if accepts(call.heads.accept, &["multipart/mixed", JSON]) == Some(1) {
+        let document = api::Siblings {
+            context: context.to_owned(),
+            siblings: json_values(values),
+        };
+        (JSON.to_owned(), json!(document).to_string().into_bytes())
+    } else {
+        // Random, so that no stored value can contain it.
+        let boundary = format!("{:032x}", rand::random::<u128>());
+        (
+            format!("multipart/mixed; boundary={boundary}"),
+            multipart(values, &boundary),
+        )
+    };
+    Response::builder()
+        .status(StatusCode::MULTIPLE_CHOICES)
+        .header(CONTENT_TYPE, media)
+        .header(CONTENT_LENGTH, body.len())
+        .header(ETAG, tags::etag_header(&set.digest()))
+        .header(VARY, "Accept")
+        // Browsers otherwise cache a 300 indefinitely.
+        .header(CACHE_CONTROL, "no-store")
+        .header("x-torc-siblings", values.len())
+        .body(if call.parts.method == Method::HEAD { Body::empty() } else { Body::full(reserve(call, body.into())?) })
+        .map_err(|_| Problem::internal())
+}
+
+/// Counts bytes copied out of a set against the memory for bodies, until they are dropped.
+pub(super) fn reserve(call: &Call<'_>, bytes: Bytes) -> Result<Bytes, Refused> {
+    if bytes.len() <= room::SMALL {
+        return Ok(bytes);
+    }
+    let share = call
+        .facade
+        .room
+        .take(bytes.len())
+        .ok_or_else(Problem::no_room_for_body)?;
+    Ok(share.hold(bytes))
+}
+
+fn multipart(values: &[Record], boundary: &str) -> Vec<u8> {
+    let mut body = Vec::new();
+    for value in values {
+        let stored = HeaderValue::from_bytes(value.content_type())
+            .ok()
+            .filter(|media| !media.is_empty());
+        body.extend(format!("--{boundary}\r\nContent-Type: ").bytes());
+        body.extend(
+            stored
+                .unwrap_or(HeaderValue::from_static("application/octet-stream"))
+                .as_bytes(),
+        );
+        if let Some(at) = value.expiry() {
+            body.extend(format!("\r\nX-Torc-Expires: {}", at / 1_000).bytes());
+        }
+        body.extend(b"\r\n\r\n");
+        body.extend_from_slice(&value.value_bytes());
+        body.extend(b"\r\n");
+    }
+    body.extend(format!("--{boundary}--\r\n").bytes());
+    body
+}

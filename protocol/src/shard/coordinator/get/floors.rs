@@ -1,0 +1,68 @@
+//! Discards the values in a read's responses that a replica with a higher floor has collected.
+
+use torc_ring::NodeId;
+
+use super::{Answer, Get};
+use crate::conflict;
+use crate::mutant::Mutant;
+use crate::shard::coordinator::OpCx;
+use crate::types::hlc::Hlc;
+use crate::types::record::Record;
+use crate::types::version::Digest;
+
+impl Get {
+    /// The highest floor that an answer was read at. One that was put aside, to be asked for as a whole, says
+    /// nothing any more: what its owner held at that floor is not known here.
+    pub(super) fn floor(&self, cx: &OpCx<'_>) -> Hlc {
+        if cx.topo.has(Mutant::ReadIgnoresFloor) {
+            return Hlc(0);
+        }
+        let aside = cx.topo.has(Mutant::FloorOfNoAnswer);
+        let counts = |answer: &Answer| aside || answer.digest().is_some();
+        let answers = self.answers.iter().filter(|(_, answer)| counts(answer));
+        let floors = answers.filter_map(|(node, _)| self.floor_of(*node));
+        floors.max().unwrap_or_default()
+    }
+
+    /// The floor at which that owner's last answer was read.
+    fn floor_of(&self, node: NodeId) -> Option<Hlc> {
+        let known = self.floors.iter().find(|(of, _)| *of == node);
+        known.map(|(_, floor)| *floor)
+    }
+
+    /// What each answer counts for: versions up to the highest floor seen that only owners with lower floors
+    /// hold count for nothing, since there absence is information.
+    pub(super) fn judged(&self, cx: &OpCx<'_>) -> Vec<(NodeId, Option<Digest>)> {
+        let highest = self.floor(cx);
+        let floor = |node: &NodeId| self.floor_of(*node).unwrap_or_default();
+        let answers = || {
+            let digest = |(node, answer): &(NodeId, Answer)| Some((*node, answer.digest()?));
+            self.answers.iter().filter_map(digest)
+        };
+        let held = |digest: &Digest| {
+            let mut highest_only = answers().filter(|(node, _)| floor(node) >= highest);
+            highest_only.any(|(_, held)| held.as_ref() == Some(digest))
+        };
+        answers()
+            .map(|(node, digest)| {
+                let counts = |digest: &Digest| {
+                    floor(&node) >= highest || digest.version.hlc > highest || held(digest)
+                };
+                (node, digest.filter(counts))
+            })
+            .collect()
+    }
+
+    /// Applies the rule of `judged` to each value of a sibling set.
+    pub(super) fn without_collected(&self, cx: &OpCx<'_>, record: &Record) -> Record {
+        let highest = self.floor(cx);
+        let witnesses = self
+            .answers
+            .iter()
+            .filter_map(|(node, answer)| match answer {
+                Answer::Full(held) if self.floor_of(*node) == Some(highest) => held.as_ref(),
+                _ => None,
+            });
+        conflict::sibling_set::without_collected(record, highest, witnesses)
+    }
+}

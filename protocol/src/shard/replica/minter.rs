@@ -1,0 +1,265 @@
+//! Applies clients' writes to sibling sets, giving each its dot.
+//!
+//! A context entry covers all earlier dots of its node and epoch, so each dot must be minted on a state
+//! that has seen those. Therefore the writes of a key are served in batches, one at a time, and a set
+//! is committed before it is sent anywhere. The epoch is the ring version, which changes whenever a
+//! node gains a partition or may have lost records.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use torc_ring::{NodeId, RingVersion};
+
+use super::{From, admit_write, did, mutants, refusal_of, refuse, stale};
+use crate::conflict::sibling_set::{after_write, set_of};
+use crate::io::shard::Event;
+use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
+use crate::shard::effects::Owner;
+use crate::shard::local::{LocalCx, trees};
+use crate::types::hlc::Hlc;
+use crate::types::record::Record;
+use crate::types::siblings::{Causal, Dot, Siblings};
+use crate::types::version::Digest;
+use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, SiblingWrite, WritePurpose};
+
+/// Maximum size of all queued writes in bytes, and what each counts besides its record.
+const QUEUED_BYTES_MAX: usize = 128 << 20;
+const REQUEST_BYTES: usize = 8 << 10;
+/// Requests that are remembered to detect duplicates.
+const RECENT_MAX: usize = 4_096;
+const OP: &str = "write";
+
+/// The sibling writes in progress in a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Minter {
+    /// The next batch of each key that has a load or a commit in flight.
+    queues: BTreeMap<RecordKey, Vec<(From, SiblingWrite)>>,
+    queued_bytes: usize,
+    loads: BTreeMap<ReadId, Load>,
+    commits: BTreeMap<CommitId, Batch>,
+    recent: BTreeSet<(NodeId, OpId)>,
+    recent_order: VecDeque<(NodeId, OpId)>,
+}
+
+#[derive(Debug)]
+struct Load {
+    key: RecordKey,
+    ring: RingVersion,
+    floor: Hlc,
+}
+
+#[derive(Debug)]
+struct Batch {
+    load: Load,
+    record: Record,
+    writers: Vec<From>,
+}
+
+impl Minter {
+    /// Remembers a request, and returns whether it arrived before.
+    pub(super) fn is_duplicate(&mut self, node: NodeId, op: OpId) -> bool {
+        if !self.recent.insert((node, op)) {
+            return true;
+        }
+        self.recent_order.push_back((node, op));
+        if self.recent_order.len() > RECENT_MAX
+            && let Some(oldest) = self.recent_order.pop_front()
+        {
+            self.recent.remove(&oldest);
+        }
+        false
+    }
+
+    pub(super) fn on_request(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: From,
+        key: RecordKey,
+        write: SiblingWrite,
+    ) {
+        if !cx.topo.has_siblings(key.bucket) {
+            return refuse(cx, &from, OP, Refusal::NotOwner);
+        }
+        if self.queued_bytes >= QUEUED_BYTES_MAX {
+            return refuse(cx, &from, OP, Refusal::Overloaded);
+        }
+        self.queued_bytes += REQUEST_BYTES + write.record.len();
+        if !self.queues.contains_key(&key) {
+            self.load(cx, key.clone());
+        }
+        self.queues.entry(key).or_default().push((from, write));
+    }
+
+    fn load(&mut self, cx: &mut LocalCx<'_>, key: RecordKey) {
+        let id = cx.fx.read(Owner::Minter, Query::Record(key.clone()));
+        let (ring, floor) = (
+            cx.topo.ring_version(),
+            cx.floors.floor(cx.topo.tree_of(&key)),
+        );
+        self.loads.insert(id, Load { key, ring, floor });
+    }
+
+    pub(crate) fn on_read(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        id: ReadId,
+        result: Result<Found, StoreError>,
+    ) {
+        let Some(load) = self.loads.remove(&id) else {
+            return;
+        };
+        let tree = cx.topo.tree_of(&load.key);
+        if load.ring != cx.topo.ring_version() || load.floor != cx.floors.floor(tree) {
+            return self.load(cx, load.key);
+        }
+        let queue = self.queues.remove(&load.key).unwrap_or_default();
+        self.queued_bytes -= queue
+            .iter()
+            .map(|(_, write)| REQUEST_BYTES + write.record.len())
+            .sum::<usize>();
+        let Ok(Found::Record(stored)) = result else {
+            for (from, _) in queue {
+                // Not `Storage`, which means that the write may have been stored.
+                refuse(cx, &from, OP, Refusal::Overloaded);
+            }
+            return;
+        };
+        let mut set = set_of(stored.as_ref());
+        set.retain(|_, sibling| sibling.expiry.is_none_or(|at| at > cx.topo.physical.0));
+        let (mut writers, mut fsync) = (Vec::new(), false);
+        for (from, write) in queue {
+            match apply(cx, &load, &set, &from, &write) {
+                Ok(after) => {
+                    set = after;
+                    fsync |= write.fsync;
+                    writers.push(from);
+                }
+                Err(refusal) => refuse(cx, &from, OP, refusal),
+            }
+        }
+        if !writers.is_empty() {
+            self.commit(
+                cx,
+                load,
+                &set,
+                writers,
+                if fsync { Sync::Fsync } else { Sync::Policy },
+            );
+        }
+    }
+
+    fn commit(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        load: Load,
+        set: &Siblings,
+        writers: Vec<From>,
+        sync: Sync,
+    ) {
+        let Ok(record) = set.to_record() else {
+            for from in writers {
+                refuse(cx, &from, OP, Refusal::TooManySiblings);
+            }
+            return;
+        };
+        let key = load.key.clone();
+        cx.fx.event(Event::SiblingsWritten {
+            bucket: key.bucket,
+            count: set.count(),
+        });
+        cx.floors.touch(cx.topo.tree_of(&key), &key, &record);
+        let id = cx.commit(
+            Owner::Minter,
+            vec![Write::merge(key.clone(), record.clone())],
+            sync,
+        );
+        self.queues.insert(key, Vec::new());
+        self.commits.insert(
+            id,
+            Batch {
+                load,
+                record,
+                writers,
+            },
+        );
+    }
+
+    /// Sends the replies of a batch. Returns the key and its new digest, for watches.
+    pub(crate) fn on_committed(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        id: CommitId,
+        result: Result<(), StoreError>,
+    ) -> Option<(RecordKey, Digest)> {
+        let Batch {
+            load: Load { key, floor, .. },
+            record,
+            writers,
+        } = self.commits.remove(&id)?;
+        trees::wrote(cx, &key);
+        for from in writers {
+            match result {
+                Ok(()) => did(
+                    cx,
+                    &from,
+                    floor,
+                    OP,
+                    ReplyKind::Full {
+                        record: Some(record.clone()),
+                    },
+                ),
+                Err(error) => refuse(cx, &from, OP, refusal_of(error)),
+            }
+        }
+        if self.queues.get(&key).is_some_and(Vec::is_empty) {
+            self.queues.remove(&key);
+        } else {
+            self.load(cx, key.clone());
+        }
+        result.is_ok().then(|| (key, record.digest()))
+    }
+
+    pub(super) fn has_commits_below(&self, ring: RingVersion) -> bool {
+        self.commits.values().any(|batch| batch.load.ring < ring)
+    }
+
+    pub(super) fn has_writes(&self) -> bool {
+        !self.commits.is_empty()
+    }
+}
+
+/// Returns the set after one write.
+fn apply(
+    cx: &LocalCx<'_>,
+    load: &Load,
+    set: &Siblings,
+    from: &From,
+    write: &SiblingWrite,
+) -> Result<Siblings, Refusal> {
+    if from.ring != load.ring {
+        return Err(stale(cx));
+    }
+    if cx.now.mono >= from.deadline {
+        return Err(Refusal::Expired);
+    }
+    // The write's timestamp is then above the close, and so above every collected dot.
+    admit_write(
+        cx,
+        cx.topo.tree_of(&load.key),
+        &write.record,
+        WritePurpose::Client,
+        Hlc(0),
+    )?;
+    let mut seen: Causal = write.seen.iter().copied().collect();
+    let next = set
+        .context()
+        .version()
+        .max(seen.version())
+        .map_or(0, |newest| newest.hlc.0.saturating_add(1));
+    let mut dot = Dot {
+        node: cx.topo.node(),
+        epoch: load.ring.0,
+        hlc: write.record.version().hlc.max(Hlc(next)),
+    };
+    mutants::before_sibling_write(cx, set, &mut seen, &mut dot);
+    after_write(set, &seen, dot, &write.record).ok_or(Refusal::TooManySiblings)
+}

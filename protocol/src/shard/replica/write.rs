@@ -1,0 +1,122 @@
+//! Merges replicated records into the store.
+
+use super::{Commit, From, Replica, Why, accept, admit_write, purpose_name, refuse};
+use crate::io::store::{Query, Sync, Write};
+use crate::mutant::Mutant;
+use crate::shard::effects::Owner;
+use crate::shard::local::LocalCx;
+use crate::types::record::Record;
+use crate::wire::message::{Refusal, ReplyKind};
+
+impl Replica {
+    /// Commits at once when the version is certainly the newest, else looks first.
+    pub(super) fn write(&mut self, cx: &mut LocalCx<'_>, from: From, why: Why) {
+        let Why::BeforeWrite {
+            key,
+            record,
+            purpose,
+            fsync,
+            floor,
+        } = why
+        else {
+            return;
+        };
+        let tree = cx.topo.tree_of(&key);
+        let stored = record.version();
+        if cx.newest.is_above(&key, &record) {
+            let commit = Commit {
+                from,
+                key,
+                digest: record.digest(),
+                stored,
+                purpose,
+            };
+            self.commit(cx, commit, record, fsync);
+        } else {
+            let query = Query::Record(key.clone());
+            let why = Why::BeforeWrite {
+                key,
+                record,
+                purpose,
+                fsync,
+                floor,
+            };
+            self.look(cx, from, why, tree, query);
+        }
+    }
+
+    /// Merges a replicated sibling set into the stored one.
+    pub(super) fn merge_siblings(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: From,
+        why: Why,
+        found: Option<&Record>,
+    ) {
+        let Why::BeforeWrite {
+            key,
+            record,
+            purpose,
+            fsync,
+            floor,
+        } = why
+        else {
+            return;
+        };
+        let (tree, name, stored) = (
+            cx.topo.tree_of(&key),
+            purpose_name(purpose),
+            record.version(),
+        );
+        let merged = admit_write(cx, tree, &record, purpose, floor).and_then(|()| {
+            cx.merge_siblings(tree, found, &record, floor)
+                .ok_or(Refusal::Inheriting)
+        });
+        match merged {
+            Err(refusal) => refuse(cx, &from, name, refusal),
+            Ok(merged) if Some(&merged) == found && !fsync => {
+                accept(cx, &from, name, ReplyKind::Written { stored })
+            }
+            Ok(merged) => {
+                let commit = Commit {
+                    from,
+                    key,
+                    digest: merged.digest(),
+                    stored,
+                    purpose,
+                };
+                self.commit(cx, commit, merged, fsync);
+            }
+        }
+    }
+
+    pub(super) fn commit(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        commit: Commit,
+        record: Record,
+        fsync: bool,
+    ) {
+        // The open commit will respond. Writing every retransmission would multiply the load on a slow disk.
+        let request = (commit.from.node, commit.from.op);
+        let open = self
+            .committing
+            .get(&request)
+            .and_then(|id| self.commits.get(id));
+        if open.is_some_and(|open| {
+            open.from.ring == commit.from.ring
+                && open.digest == commit.digest
+                && open.key == commit.key
+        }) {
+            return;
+        }
+        let fsync = fsync && !cx.topo.has(Mutant::FsyncUnheard);
+        let sync = if fsync { Sync::Fsync } else { Sync::Policy };
+        self.mutant.before_commit(cx, &commit, &record);
+        let key = commit.key.clone();
+        cx.floors.touch(cx.topo.tree_of(&key), &key, &record);
+        let id = cx.commit(Owner::Replica, vec![Write::merge(key, record)], sync);
+        self.committing.insert(request, id);
+        self.commits.insert(id, commit);
+    }
+}

@@ -1,0 +1,227 @@
+//! Sibling sets: concurrent writes, hints, limits, and floors that cut through a set.
+
+use torc_protocol::client::{ClientError, ClientOp, ClientReply};
+use torc_protocol::message::WritePurpose;
+use torc_protocol::record::Record;
+use torc_protocol::shard_io::View;
+use torc_protocol::siblings::{Causal, SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE};
+use torc_protocol::time::{MS, SECOND};
+use torc_ring::{ClusterVersion, ConflictMode, NodeId, Quorum};
+
+use crate::nodes::{Cluster, delete, put, put_with, stored};
+
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
+const C: NodeId = NodeId(3);
+
+fn cluster(nodes: u64) -> Cluster {
+    let mut cluster = Cluster::build(nodes, 0, |_, settings| {
+        settings.floor_interval = 4 * SECOND;
+        settings.floor_margin = 5 * SECOND;
+    });
+    let mut config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
+    config.buckets[0].conflict = ConflictMode::Siblings;
+    let view = View::new(config);
+    for node in cluster.ids() {
+        cluster.apply_view(node, &view);
+    }
+    cluster.settle();
+    cluster
+}
+
+fn run(cluster: &mut Cluster, node: NodeId, op: ClientOp) -> Option<ClientReply> {
+    let request = cluster.client(node, op);
+    cluster.advance(250 * MS);
+    cluster.reply(request)
+}
+
+fn blind(value: &str) -> ClientOp {
+    put_with(b"k", value.as_bytes(), Quorum::One).replacing(Causal::new())
+}
+
+fn read(cluster: &mut Cluster) -> Record {
+    match run(
+        cluster,
+        A,
+        ClientOp::Get {
+            key: "k".into(),
+            r: Some(Quorum::All),
+        },
+    ) {
+        Some(ClientReply::Found {
+            record: Some(set), ..
+        }) => set,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn texts(set: &Record) -> Vec<String> {
+    set.sibling_values(0)
+        .iter()
+        .map(|value| String::from_utf8_lossy(&value.value_bytes()).into())
+        .collect()
+}
+
+#[track_caller]
+fn assert_stored(cluster: &Cluster, nodes: &[NodeId], expected: &[&str]) {
+    for &node in nodes {
+        assert_eq!(
+            texts(&cluster.stored(node, b"k").expect("a set")),
+            expected,
+            "{node}"
+        );
+    }
+}
+
+#[test]
+fn the_mode_needs_a_finalized_cluster() {
+    let mut config = Cluster::new(3).view(A).config.clone();
+    config.buckets[0].conflict = ConflictMode::Siblings;
+    assert!(
+        config
+            .validate()
+            .is_err_and(|error| error.to_string().contains("siblings"))
+    );
+    assert!(config.finalized(ClusterVersion::LATEST).validate().is_ok());
+}
+
+#[test]
+fn hints_merge_the_writes_of_both_sides_of_a_partition() {
+    let mut cluster = cluster(3);
+    run(&mut cluster, A, blind("base"));
+    let seen = read(&mut cluster).sibling_context();
+    cluster.isolate(A);
+    for (node, value) in [(A, b"a"), (B, b"b")] {
+        let op = put_with(b"k", value, Quorum::One).replacing(seen.clone());
+        assert!(stored(run(&mut cluster, node, op)).is_some());
+    }
+    cluster.advance(3 * SECOND);
+    assert_eq!([A, B].map(|node| cluster.hints_on_disk(node)), [2, 1]);
+    cluster.heal();
+    cluster.advance(30 * SECOND);
+    assert_stored(&cluster, &[A, B, C], &["a", "b"]);
+}
+
+#[test]
+fn a_write_goes_to_another_owner_only_after_a_refusal() {
+    let mut cluster = cluster(4);
+    let (owners, outsider) = cluster.placement(b"k");
+    for &owner in &owners[..2] {
+        cluster.fill_disk(owner, true);
+    }
+    assert!(stored(run(&mut cluster, outsider, blind("v"))).is_some());
+    assert_stored(&cluster, &owners[2..], &["v"]);
+
+    let mut cluster = self::cluster(4);
+    cluster.isolate(outsider);
+    let request = cluster.client(outsider, blind("v"));
+    cluster.advance(10 * SECOND);
+    assert!(matches!(
+        cluster.reply(request),
+        Some(ClientReply::Failed(ClientError::Quorum {
+            maybe_applied: true,
+            ..
+        }))
+    ));
+    assert_eq!(cluster.lost_requests(outsider).len(), 1);
+}
+
+#[test]
+fn a_full_set_takes_only_writes_that_do_not_grow_it() {
+    let mut cluster = cluster(3);
+    let refused = Some(ClientReply::Failed(ClientError::TooManySiblings));
+    for _ in 0..SIBLINGS_REFUSE {
+        cluster.client(A, blind("v"));
+    }
+    assert_eq!(run(&mut cluster, A, blind("v")), refused);
+    let full = read(&mut cluster);
+    assert_eq!(texts(&full).len(), SIBLINGS_REFUSE);
+    run(
+        &mut cluster,
+        B,
+        put(b"k", b"merged").replacing(full.sibling_context()),
+    );
+    assert_eq!(
+        run(&mut cluster, A, blind(&"v".repeat(SIBLINGS_BYTES_MAX))),
+        refused
+    );
+    assert_stored(&cluster, &[A, B, C], &["merged"]);
+}
+
+#[test]
+fn a_context_stays_short_and_covers_old_values_after_many_ring_changes() {
+    let mut cluster = cluster(3);
+    for _ in 0..150 {
+        for node in [A, B, C] {
+            cluster.raise_ring(node);
+        }
+        let seen = cluster
+            .stored(A, b"k")
+            .map(|set| set.sibling_context())
+            .unwrap_or_default();
+        let of_a = seen.dots().filter(|dot| dot.node == A).collect();
+        let (node, value) = if seen.is_empty() {
+            (B, b"old")
+        } else {
+            (A, b"new")
+        };
+        run(&mut cluster, node, put(b"k", value).replacing(of_a));
+    }
+    assert_stored(&cluster, &[C], &["old", "new"]);
+    let seen = read(&mut cluster).sibling_context();
+    assert_eq!(seen.len(), 17);
+    run(&mut cluster, C, put(b"k", b"last").replacing(seen));
+    assert_stored(&cluster, &[A, B, C], &["last"]);
+}
+
+/// Deletes and collects "old". It then reappears on C, which is isolated and adds "new" to it.
+fn with_a_stale_value() -> Cluster {
+    let mut cluster = cluster(3);
+    run(&mut cluster, A, blind("old"));
+    let old = read(&mut cluster);
+    run(
+        &mut cluster,
+        B,
+        delete(b"k").replacing(old.sibling_context()),
+    );
+    cluster.advance(30 * SECOND);
+    assert_eq!([A, B, C].map(|node| cluster.records(node).len()), [0; 3]);
+    cluster.isolate(C);
+    cluster.plant(C, b"k", old);
+    cluster.lose_floor(C);
+    cluster.restart(C);
+    cluster.advance(4 * SECOND);
+    run(&mut cluster, C, blind("new"));
+    assert_stored(&cluster, &[C], &["old", "new"]);
+    cluster
+}
+
+#[test]
+fn a_hint_does_not_bring_back_a_collected_value() {
+    let mut cluster = with_a_stale_value();
+    let set = cluster.stored(C, b"k").expect("a set");
+    cluster.ask_write(A, C, b"k", set, WritePurpose::Hint);
+    assert_stored(&cluster, &[A], &["new"]);
+}
+
+#[test]
+fn a_read_does_not_bring_back_a_collected_value() {
+    let mut cluster = with_a_stale_value();
+    cluster.heal();
+    assert_eq!(texts(&read(&mut cluster)), ["new"]);
+    assert_stored(&cluster, &[A, B, C], &["new"]);
+}
+
+#[test]
+fn anti_entropy_does_not_bring_back_a_collected_value() {
+    let mut cluster = with_a_stale_value();
+    // Forgets the write before it leaves hints.
+    cluster.restart(C);
+    cluster.heal();
+    for _ in 0..2 {
+        cluster.repair();
+        cluster.advance(30 * SECOND);
+    }
+    assert_stored(&cluster, &[A, B, C], &["new"]);
+    assert_eq!(cluster.mark(C).floor, cluster.mark(A).floor);
+}

@@ -1,0 +1,200 @@
+//! Clients of a `siblings` bucket: they write with fresh, stale and no contexts.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf as _, Bytes};
+use torc_protocol::client::{ClientError, ClientReply, RequestId, Value};
+use torc_protocol::record::Record;
+use torc_protocol::siblings::Causal;
+use torc_protocol::version::Version;
+use torc_ring::{ConflictMode, Quorum};
+
+use super::{Op, What, Written};
+use crate::check::order::Floor;
+use crate::check::siblings::{History, Write};
+use crate::world::{BUCKET, EPOCH, Place, World};
+
+/// The writes and reads of each key.
+#[derive(Debug, Default)]
+pub(super) struct Siblings {
+    histories: BTreeMap<u64, History>,
+    /// The context and the write ids that each read returned.
+    reads: BTreeMap<u64, Vec<(Causal, Vec<u64>)>>,
+}
+
+impl Siblings {
+    /// One owner has lost what it had not synced.
+    pub(super) fn forget_one(&mut self) {
+        let writes = self
+            .histories
+            .values_mut()
+            .flat_map(|history| history.0.values_mut());
+        for (_, quorums) in writes.filter_map(|write| write.acknowledged.as_mut()) {
+            quorums.forget_one();
+        }
+    }
+}
+
+impl World {
+    pub(crate) fn has_siblings(&self) -> bool {
+        self.plan.conflict == ConflictMode::Siblings
+    }
+
+    fn sibling_history(&mut self, key: u64) -> &mut History {
+        self.clients.siblings.histories.entry(key).or_default()
+    }
+
+    /// Sends a client's next request.
+    pub(super) fn sibling_turn(&mut self, client: usize, node: usize) {
+        let key = self.rng.below(self.plan.keys);
+        let [_, puts, deletes, watches, ..] = self.plan.mix;
+        if self.rng.chance(500) {
+            let watch = self.rng.chance(50 * watches);
+            return self.ask_read(client, node, key, watch);
+        }
+        let (w, delete) = (
+            self.own_quorum(),
+            self.rng.below(puts + 2 * deletes + 1) >= puts,
+        );
+        self.write_sibling(Some(client), node, key, w, delete);
+    }
+
+    pub(super) fn write_sibling(
+        &mut self,
+        client: Option<usize>,
+        node: usize,
+        key: u64,
+        w: Option<Quorum>,
+        delete: bool,
+    ) -> RequestId {
+        let reads = self.clients.siblings.reads.entry(key).or_default();
+        let read = match self.rng.below(8) {
+            0 if client.is_some() => None,
+            1 if client.is_some() => reads.get(self.rng.below(reads.len() as u64 + 1) as usize),
+            _ => reads.last(),
+        };
+        let (seen, replaces) = read.cloned().unwrap_or_default();
+        let expires_ms = (self.plan.ttl && self.rng.chance(300))
+            .then(|| (EPOCH + self.now) / 1_000 + self.rng.between(1, 3_000));
+        let write = self.clients.next;
+        let value = (!delete).then(|| Value {
+            bytes: Bytes::copy_from_slice(&write.to_be_bytes()),
+            content_type: Bytes::new(),
+            ttl_ms: None,
+            expires_ms,
+        });
+        let lives_until = if delete {
+            0
+        } else {
+            expires_ms.map_or(u64::MAX, |at| at * 1_000 - EPOCH)
+        };
+        self.sibling_history(key).0.insert(
+            write,
+            Write {
+                replaces,
+                lives_until,
+                acknowledged: None,
+            },
+        );
+        let sloppy = Some(client.is_some() && self.plan.sloppy && self.rng.chance(500));
+        let written = Written {
+            write,
+            key,
+            w,
+            sloppy,
+            fsync: self.rng.chance(50),
+            context: None,
+            queued: false,
+        };
+        let op = written.op(self.record_key(key).key, value).replacing(seen);
+        self.ask((client, node), op, What::Write(written))
+    }
+
+    pub(super) fn on_sibling_written(
+        &mut self,
+        at: Place,
+        op: &Op,
+        written: &Written,
+        reply: &ClientReply,
+    ) {
+        match reply {
+            ClientReply::Stored { digest, .. } => {
+                self.acknowledge_sibling(at, op, written, digest.version)
+            }
+            ClientReply::Failed(
+                ClientError::Quorum {
+                    maybe_applied: true,
+                    ..
+                }
+                | ClientError::DiskFull {
+                    maybe_applied: true,
+                    ..
+                },
+            ) => {}
+            _ => _ = self.sibling_history(written.key).0.remove(&written.write),
+        }
+    }
+
+    fn acknowledge_sibling(&mut self, at: Place, op: &Op, written: &Written, version: Version) {
+        let Some(placed) = self.placed_at(at) else {
+            return;
+        };
+        let sets = placed.sets(&self.record_key(written.key));
+        let parts = self.asked(op, (&placed, &sets), BUCKET, |bucket, of| {
+            // Stand-ins may have counted for every owner but the one that minted the dot.
+            if written.sloppy == Some(true) {
+                usize::from(op.since == placed.view.config.version)
+            } else {
+                written.w.unwrap_or(bucket.w).required(of)
+            }
+        });
+        let (now, mut quorums) = (self.now, Floor::default());
+        quorums.raise(&self.shaken(op.begun, parts), version);
+        if let Some(write) = self.sibling_history(written.key).0.get_mut(&written.write) {
+            write.acknowledged = Some((now, quorums));
+        }
+    }
+
+    pub(super) fn on_siblings_found(
+        &mut self,
+        at: Place,
+        op: &Op,
+        key: u64,
+        r: Option<Quorum>,
+        record: Option<&Record>,
+    ) {
+        let Some(placed) = self.placed_at(at) else {
+            return;
+        };
+        let values = record.map(|set| set.sibling_values(0)).unwrap_or_default();
+        let shown: Vec<u64> = values
+            .iter()
+            .map(|value| value.value_bytes().get_u64())
+            .collect();
+        if shown.len() > 1 {
+            self.count("rare: siblings read");
+        }
+        let sets = placed.sets(&self.record_key(key));
+        let asked = self.asked(op, (&placed, &sets), BUCKET, |bucket, of| {
+            r.unwrap_or(bucket.r).required(of)
+        });
+        let asked = if self.plan.forgets() {
+            Vec::new()
+        } else {
+            self.whole(asked, &sets)
+        };
+        let latest_clock =
+            self.now + self.ahead_max + self.now / 1_000 * self.plan.faults.drift_ppm / 1_000;
+        let checked =
+            self.sibling_history(key)
+                .check_read(key, op.begun, latest_clock, &asked, &shown);
+        self.check(checked);
+        let context = record.map(Record::sibling_context).unwrap_or_default();
+        self.clients
+            .siblings
+            .reads
+            .entry(key)
+            .or_default()
+            .push((context, shown));
+    }
+}

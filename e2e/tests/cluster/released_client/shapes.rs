@@ -153,7 +153,7 @@ traits! {
         Problem, RingTable, RingBucket, OwnersView, Owner, VerifyView, CopyView, Verdict, ChangeStatus, Text,
         Quorum;
     Copy: ProgressView, Decided, Outcome, Routing, Verdict, Quorum;
-    Default: ProgressView, BucketWish, Meta, Read, Written, ListOptions, Routing, ReadOptions, WriteOptions,
+    Default: ProgressView, BucketWish, Meta, Read<Meta>, Written, ListOptions, Routing, ReadOptions, WriteOptions,
         Problem;
     std::error::Error: Cause, Error;
     Hash: Quorum;

@@ -93,3 +93,20 @@ fn a_batch_may_be_an_array_with_numeric_quorums() {
     pipe(torc(&cluster, "batch"), &array);
     assert_eq!(ok(&cluster, "ls").lines().count(), 2);
 }
+
+#[test]
+fn siblings_survive_an_export_and_importing_twice_adds_none() {
+    let cluster = start(1);
+    ok(&cluster, "bucket create carts --conflict siblings");
+    ok(&cluster, "put -b carts cart tea --ttl 1h");
+    ok(&cluster, "put -b carts cart milk --content-type text/plain");
+    ok(&cluster, "export -b carts --file carts");
+    let exported = export(&cluster, "carts");
+    assert!(exported[0].contains("tea") && exported[0].contains("milk"));
+    fails(&cluster, "import carts", "--conflict siblings");
+    ok(&cluster, "put -b carts cart later");
+    for _ in 0..2 {
+        pipe(torc(&cluster, "import - -b carts"), &exported[0]);
+        assert_eq!(export(&cluster, "carts"), exported);
+    }
+}

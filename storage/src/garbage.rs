@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use rocksdb::Range;
-use torc_protocol::record::Kind;
 use torc_protocol::store::{StateKey, Write};
 use torc_ring::{BucketId, Token};
 
@@ -35,7 +34,7 @@ impl Scope {
         match write {
             Write::Drop(range) => Some(Self::Bucket(range.bucket)),
             Write::Remove { key } => Some(Self::Bucket(key.bucket)),
-            Write::Merge { key, record, .. } if record.kind() == Kind::Tombstone => {
+            Write::Merge { key, record, .. } if record.is_deletion() => {
                 Some(Self::Bucket(key.bucket))
             }
             Write::HintDelete { .. } => Some(Self::Family(HINTS)),

@@ -138,6 +138,8 @@ class TestGuide:
         assert "--ca" in cluster.run("HOME=$PWD/none torc get k --node https://localhost:8081", 3)
         assert (cluster.home / ".config/torc/contexts.toml").stat().st_mode & 0o777 == 0o600
         cluster.run("printf 'key,value\\na,b\\n' > rows.csv; torc import rows.csv")
+        cluster.run("torc backup create backups")
+        assert "403" in cluster.run(f"TORC_TOKEN={token} torc backup create denied", 1)
         for target in ["torc", "torc-client"]:
             load = "--records 5 --connections 1 --warm-up 100ms --duration 300ms"
             cluster.run(f"torc bench run --target {target} {load}")
@@ -313,3 +315,16 @@ class TestSideServices:
         assert site.status(cached, prefix) == site.status(cached, bucket) == 403
         site.run("torc pki init --out other")
         assert "certificate" in site.run("TORC_QUEUE_CA=other/ca.pem torc worker --redrive", 1)
+
+    def test_sentinels(self, site):
+        tls = (
+            "--bind 127.0.0.1 --port 0 --tls-auth-clients no --tls-replication yes"
+            " --tls-ca-cert-file pki/ca.pem"
+            " --tls-cert-file pki/node-1.pem --tls-key-file pki/node-1.key"
+        )
+        site.run("echo sentinel monitor torc 127.0.0.1 6082 1 > sentinel.conf")
+        site.start(f"redis-server --tls-port 6082 {tls} > redis.log")
+        site.start(f"redis-server sentinel.conf --sentinel --tls-port 6083 {tls} > sentinel.log")
+        cache = "--set cache.sentinels=127.0.0.1:6083 --set cache.ca=pki/ca.pem"
+        site.serve(f"--bootstrap {TLS} {cache}")
+        until(lambda: "torc_cache_connected 1" in site.http("GET", "9081/metrics").text)

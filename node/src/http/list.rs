@@ -398,6 +398,7 @@ impl Walk {
             // A cursor must not reveal a skipped key. Its token alone resumes just before that key.
             if let Some(at) = &mut self.reached
                 && self.source.is_scoped
+                && &at.key.0[..] != PROMISE_KEY
                 && !at.key.0.starts_with(&self.source.prefix)
             {
                 at.key = Blob(Bytes::new());

@@ -2,6 +2,8 @@
 
 use std::num::NonZeroU32;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::Value;
 use torc_protocol::shard_io::View;
 use torc_ring::auth::{ApiToken, Auth, Role, SecretHash};
@@ -314,4 +316,49 @@ async fn a_listener_beyond_loopback_needs_tokens_unless_it_is_declared_insecure(
             (!insecure, false)
         );
     }
+}
+
+#[tokio::test]
+async fn a_cursor_reveals_no_key_outside_the_scope() {
+    let facade = Facade::start().await;
+    for number in 0..200 {
+        facade
+            .put(&format!("/kv/default/hidden-{number}"), b"")
+            .await;
+    }
+    let facade = secure(facade);
+    // A listing that fails part-way returns the position that it had reached.
+    for replies in 1..=20 {
+        facade.backend.lists(Some(replies));
+        let page = get(&facade, "scoped", "/kv/default?prefix=app/")
+            .await
+            .json();
+        let cursor = URL_SAFE_NO_PAD.decode(page["cursor"].as_str().unwrap());
+        assert!(!String::from_utf8_lossy(&cursor.unwrap()).contains("hidden"));
+    }
+}
+
+#[tokio::test]
+async fn revocation_ends_a_running_batch() {
+    let facade = secure(Facade::start().await);
+    let headers = [
+        ("authorization", "Bearer read"),
+        ("content-type", "application/x-ndjson"),
+    ];
+    let lines = "{\"op\":\"get\",\"key\":\"held\"}\n".repeat(2);
+    let mut client = facade.client().await;
+    client
+        .send(request(
+            "POST",
+            "/kv/default/_batch",
+            &headers,
+            lines.as_bytes(),
+        ))
+        .await;
+    until("the first line", || facade.backend.count() > 0).await;
+    tokio::task::yield_now().await;
+    edit(&facade, |auth| auth.revoke("read", 2).unwrap());
+    facade.backend.release();
+    assert_eq!(client.answer(false).await.json()["error"]["status"], 401);
+    assert_eq!(facade.backend.count(), 1);
 }

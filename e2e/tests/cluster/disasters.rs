@@ -46,6 +46,17 @@ fn a_restarted_survivor_recovers_and_the_excluded_are_refused() {
     const RECOVER: &str = "ring recover --keep node-1 --unsafe --yes";
     let mut cluster = filled(3);
     cluster.nodes[0].assert_command(RECOVER, 1, "majority of the members is reachable");
+    cluster.nodes[0].assert_command("bucket create locks --conflict linearizable", 0, "locks");
+    let revision = |node: &Node| {
+        wait::until("a linearizable write", READY_MAX, || {
+            let response = node.ask(&Request::put("/kv/locks/leader", "me"))?;
+            let revision = response
+                .header("x-torc-revision")
+                .and_then(|text| text.parse::<u64>().ok());
+            revision.ok_or_else(|| response.text())
+        })
+    };
+    let fencing_token = revision(&cluster.nodes[0]);
     cluster.kill_all();
     let survivor = &mut cluster.nodes[0];
     survivor.launch(&Formation::Known);
@@ -67,6 +78,10 @@ fn a_restarted_survivor_recovers_and_the_excluded_are_refused() {
     survivor.assert_command("ring recover --keep node-1 --unsafe", 2, "--yes");
     survivor.assert_command(RECOVER, 0, "Keep the excluded nodes stopped");
     cluster.wait_members(1);
+    assert!(
+        revision(&cluster.nodes[0]) > fencing_token + 1_000_000_000,
+        "revisions are bumped"
+    );
     assert_serves(&cluster.nodes[0], keys());
 
     cluster.nodes[0].kill();

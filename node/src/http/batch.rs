@@ -564,6 +564,8 @@ mod tests {
     fn a_value_stays_where_it_is_and_a_key_does_not() {
         let line = Bytes::from_static(br#"{"op":"put","key":"k","value":"as it is"}"#);
         let rules = Rules {
+            contexts: None,
+            has_registers: false,
             n: 3,
             value_bytes: 100,
         };

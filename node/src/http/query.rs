@@ -248,6 +248,7 @@ mod tests {
             deadline: Some(Duration::from_millis(250)),
             fsync: true,
             wait: None,
+            incr: 0,
         };
         assert_eq!(query.ok(), Some(expected));
         assert_eq!(

@@ -14,6 +14,7 @@ use torc_protocol::wire::{self, WireError};
 use torc_ring::{BucketId, Config, NodeId, Token};
 
 use crate::check::agreed::Agreed;
+use crate::check::ballots::Ballots;
 use crate::check::deleted::Deleted;
 use crate::check::exchanges::Exchanges;
 use crate::check::floors::Marks;
@@ -232,6 +233,7 @@ pub(crate) struct World {
     pub(crate) asked: BTreeSet<(usize, u32, OpId, NodeId)>,
     pub(crate) rounds: Rounds,
     pub(crate) exchanges: Exchanges,
+    ballots: Ballots,
     pub(crate) counts: Tally,
     pub(crate) violation: Option<(u64, Violation)>,
     /// Something has happened that is outside the fault model: what follows says nothing.
@@ -287,6 +289,7 @@ impl World {
             asked: BTreeSet::new(),
             rounds: Rounds::default(),
             exchanges: Exchanges::default(),
+            ballots: Ballots::default(),
             counts: Tally::default(),
             violation: None,
             void: false,

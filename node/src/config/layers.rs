@@ -37,6 +37,7 @@ const FOREIGN_VARIABLES: &[&str] = &[
     "TORC_CONFIG",
     "TORC_CONTEXT",
     "TORC_CXX",
+    "TORC_FENCING_TOKEN",
     "TORC_LOG",
     "TORC_LONG",
     "TORC_NODE_URL",

@@ -1,6 +1,7 @@
 //! Checkers of the invariants. Each is a small machine that is told what happened and says what is wrong.
 
 pub mod agreed;
+pub mod ballots;
 pub mod books;
 pub mod causal;
 pub mod converge;

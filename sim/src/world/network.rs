@@ -160,6 +160,10 @@ impl World {
             _ => None,
         };
         self.exchanges.asked(exchange, ring, key);
+        if let RequestKind::Acceptor { key, request } = &request.kind {
+            let prepared = self.ballots.asked(exchange, key, request);
+            self.check(prepared);
+        }
     }
 
     /// A replica answers: with what it was asked for at its ring version, and with what its disk holds.
@@ -201,6 +205,13 @@ impl World {
                 }
             });
         self.check(result);
+        if let ReplyKind::Register(reply) = &reply.kind {
+            let (disk, bits) = (&self.nodes[node].disk.visible, self.plan.bits);
+            let kept = self.ballots.replied(exchange, reply, |key| {
+                disk.close(key.bucket, key.token.partition(bits))
+            });
+            self.check(kept);
+        }
     }
 
     /// Learns from what goes over the wire: which version a write got, and what exchange carries it.

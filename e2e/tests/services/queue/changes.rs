@@ -46,6 +46,27 @@ fn every_applied_change_is_told_though_broker_and_nodes_are_away_meanwhile() {
             .any(|event| event["op"] == "delete")
     );
 
+    // Of a linearizable bucket only decided values are published: no promise, no failed write.
+    cluster.create_linearizable_bucket("atomic");
+    let decided = listen(rabbit.addresses()[0], "atomic.#");
+    let first = cluster.nodes[0].put("/kv/atomic/k", "value");
+    decided.wait_versions("k", 1);
+    let refused =
+        cluster.nodes[1].ask(&Request::put("/kv/atomic/k", "no").header("if-none-match", "*"));
+    assert_eq!(refused.map(|answer| answer.status), Ok(412));
+    let second = cluster.nodes[2].put("/kv/atomic/k", "other");
+    decided.wait_versions("k", 2);
+    for event in decided.events("k") {
+        assert!(
+            [first.header("etag"), second.header("etag")].contains(&event["etag"].as_str()),
+            "{event}"
+        );
+        assert!(
+            event["length"] == 5 && event["revision"].is_u64(),
+            "{event}"
+        );
+    }
+
     // The broker is away: writes go on, and are told when it is back, also by nodes that were killed.
     rabbit.stop(0);
     let mut written = Vec::new();

@@ -106,11 +106,14 @@ fn the_settings_are_valid_and_the_variables_are_settings() {
     says(&["config", "check", file.to_str().expect("a path")]);
 
     let settings = says(&["config", "default"]);
-    let known: BTreeSet<&str> = settings
-        .lines()
-        .filter_map(|line| line.trim_start_matches(['#', ' ']).split_once(" = "))
-        .map(|(name, _)| name)
-        .collect();
+    let (mut known, mut prefix) = (BTreeSet::new(), String::new());
+    for line in settings.lines() {
+        if let Some(section) = line.strip_prefix('[') {
+            prefix = section.replace(']', "_");
+        } else if let Some((name, _)) = line.trim_start_matches(['#', ' ']).split_once(" = ") {
+            known.insert(format!("{prefix}{name}"));
+        }
+    }
     let containers = [
         &pod["spec"]["containers"][0],
         &pod["spec"]["initContainers"][0],

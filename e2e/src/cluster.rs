@@ -219,7 +219,7 @@ impl Cluster {
         assert!(
             created
                 .as_ref()
-                .is_ok_and(|response| response.status == 200),
+                .is_ok_and(|response| response.status == 201),
             "{}",
             shown(created)
         );

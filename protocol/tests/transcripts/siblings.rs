@@ -177,6 +177,7 @@ fn a_context_stays_short_and_covers_old_values_after_many_ring_changes() {
 /// Deletes and collects "old". It then reappears on C, which is isolated and adds "new" to it.
 fn with_a_stale_value() -> Cluster {
     let mut cluster = cluster(3);
+    cluster.repair();
     run(&mut cluster, A, blind("old"));
     let old = read(&mut cluster);
     run(

@@ -81,7 +81,8 @@ impl World {
             bytes: Bytes::copy_from_slice(&write.to_be_bytes()),
             content_type: Bytes::new(),
             ttl_ms: None,
-            expires_ms,
+            // Overrides the bucket's TTL, which operators change.
+            expires_ms: expires_ms.or(Some(0)),
         });
         let lives_until = if delete {
             0

@@ -4,7 +4,7 @@
 //! streaming", Ma et al. 2013): one number per peer, no samples kept. Hedging at the p95 is from Dean and
 //! Barroso, "The Tail at Scale" (2013).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use torc_ring::NodeId;
 
@@ -23,8 +23,8 @@ const IN_VAIN: u32 = 2;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Latencies {
     peers: BTreeMap<NodeId, Peer>,
-    /// Who has answered anything.
-    heard: BTreeSet<NodeId>,
+    /// The number of replies from each peer that has sent any.
+    heard: BTreeMap<NodeId, u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +75,7 @@ impl Latencies {
         if self.heard.len() >= PEERS_MAX {
             self.heard.clear();
         }
-        self.heard.insert(node);
+        *self.heard.entry(node).or_default() += 1;
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.in_vain = 0;
         }
@@ -93,7 +93,12 @@ impl Latencies {
 
     /// Whether `node` has answered anything yet.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
-        self.heard.contains(&node)
+        self.heard.contains_key(&node)
+    }
+
+    /// Returns a count that changes with every reply from `node`.
+    pub(crate) fn replies(&self, node: NodeId) -> u64 {
+        self.heard.get(&node).copied().unwrap_or(0)
     }
 
     /// Whether `node` seems to have gone away, long before it is believed dead. Each time that it is waited for, the

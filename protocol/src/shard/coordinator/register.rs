@@ -64,7 +64,9 @@ enum Phase {
     Forwarded {
         to: NodeId,
         since: Mono,
-        probed: bool,
+
+        /// While a probe is unanswered: the count of replies from `to` when it was sent.
+        probed: Option<u64>,
     },
     /// No owner could take the request; all are tried again shortly.
     Paused,
@@ -229,7 +231,7 @@ impl RegisterOp {
             self.phase = Phase::Forwarded {
                 to,
                 since: now,
-                probed: false,
+                probed: None,
             };
             self.arm(cx, now.plus(PROBE_AFTER));
         } else if self.failure.is_some() {
@@ -277,7 +279,7 @@ impl RegisterOp {
             }
             (kind, Phase::Forwarded { to, probed, .. }) if *to == from => match kind {
                 ReplyKind::Register(RegisterReply::InProgress(in_progress)) => {
-                    if std::mem::take(probed) && !in_progress {
+                    if probed.take().is_some() && !in_progress {
                         self.send(cx, from, self.request.clone());
                     }
                     WAIT
@@ -334,9 +336,8 @@ impl RegisterOp {
                 let count = votes.on_timer(cx, &self.ask, &self.key);
                 return self.on_count(cx, count);
             }
-            Phase::Forwarded {
-                to, probed: true, ..
-            } => {
+            // A proposer that replies to other requests is only busy, and a rival would add to its load.
+            Phase::Forwarded { to, probed, .. } if probed == Some(cx.latency.replies(to)) => {
                 cx.latency.mark_silent(to);
                 return self.forward(cx);
             }
@@ -346,7 +347,7 @@ impl RegisterOp {
             Phase::Forwarded {
                 to, ref mut probed, ..
             } => {
-                *probed = true;
+                *probed = Some(cx.latency.replies(to));
                 self.send(cx, to, ProposerRequest::Probe);
                 self.arm(cx, now.plus(PROBE_TIMEOUT.max(cx.latency.hedge_after(to))));
             }

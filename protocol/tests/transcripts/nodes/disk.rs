@@ -6,7 +6,7 @@ use bytes::Bytes;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::memory_store::PageLimits;
 use torc_protocol::message::{OpId, WritePurpose};
-use torc_protocol::record::{Kind, Parts, Record};
+use torc_protocol::record::{Parts, Record};
 use torc_protocol::shard_io::{Event, Input};
 use torc_protocol::store::{
     Found, HintCounter, HintTotal, Query, StateKey, StoreError, Sync, Write,
@@ -204,7 +204,7 @@ impl Node {
     /// Whether the oldest batch on its way finds room.
     pub(super) fn room_for_next(&self) -> Result<(), StoreError> {
         let is_large = |write: &Write| match write {
-            Write::Merge { record, .. } => record.kind() == Kind::Value,
+            Write::Merge { record, .. } => !record.is_deletion(),
             Write::HintPut { .. } => true,
             _ => false,
         };

@@ -391,7 +391,8 @@ impl Connection {
         while self.buffered.len() < length {
             self.fill_some(until, timeout)?;
         }
-        Ok(self.buffered.drain(..length).collect())
+        let rest = self.buffered.split_off(length);
+        Ok(std::mem::replace(&mut self.buffered, rest))
     }
 
     fn fill_some(&mut self, until: Instant, timeout: Duration) -> Result<(), HttpError> {

@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value};
 use torc_protocol::message::{Cursor, OpId, RecordKey};
 use torc_protocol::record::{Kind, Record};
-use torc_protocol::register::{Action, Update};
+use torc_protocol::register::{Action, Expiry, Update};
 use torc_protocol::time::{MS, Mono, SECOND};
 use torc_protocol::version::{Digest, Version};
 use torc_ring::{Bucket, BucketId, ConfigVersion, PartitionId, Quorum, RingVersion};
@@ -362,7 +362,7 @@ impl World {
         self.write_expiring_at(node, key, quorum, None)
     }
 
-    /// The same with a time to live, which a register ignores.
+    /// The same with a time to live, which siblings ignore.
     pub(crate) fn write_expiring_at(
         &mut self,
         node: usize,
@@ -374,7 +374,11 @@ impl World {
             return self.write_sibling(None, node, key, Some(quorum), false);
         }
         if self.has_registers() {
-            return self.call_register(None, node, key, Some(Update::new(Action::Increment(1))));
+            let update = Update {
+                expiry: ttl_ms.map_or(Expiry::Default, Expiry::After),
+                ..Update::new(Action::Increment(1))
+            };
+            return self.call_register(None, node, key, Some(update));
         }
         let write = self.clients.next;
         let value = Value {

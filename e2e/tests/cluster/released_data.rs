@@ -148,14 +148,20 @@ fn a_cluster_whose_clocks_were_ahead_under_the_first_release_recovers_by_finaliz
     let _addresses = lock_addresses();
     let mut cluster = released_cluster(REOPENED_AT - 24 * 3_600);
     cluster.restart_all();
-    let status = cluster.nodes[0].wait_command(
+    cluster.nodes[0].wait_command(
         "status",
         "node-2 cannot write because it has issued timestamps far ahead",
     );
-    assert!(!status.contains("healthy"), "{status}");
+    let health = cluster.nodes[1]
+        .ask(&Request::get("/health"))
+        .unwrap()
+        .json();
+    assert_eq!(health["status"], "degraded");
 
     cluster.nodes[0].assert_command("upgrade finalize --yes", 0, ": finalized");
-    cluster.nodes[0].wait_command("status", "healthy");
+    for node in &cluster.nodes {
+        node.wait_metric("torc_clock_trusted", &[], |trusted| trusted > 0.0);
+    }
     for node in &cluster.nodes {
         node.put("/kv/default/key-0", node.name.clone());
         assert_eq!(

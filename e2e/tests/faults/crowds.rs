@@ -34,7 +34,7 @@ mod heavy {
 
     #[test]
     fn nine_hundred_watchers_of_a_large_value_are_all_notified() {
-        let cluster = start(3, "");
+        let cluster = start(3, "[limits]\nbody_timeout = \"2m\"\n");
         let node = &cluster.nodes[0];
         let stored = node.put("/kv/default/k?w=all", vec![1; MB]);
         let watch = |wait| {

@@ -82,7 +82,7 @@ fn watchers_of_a_key_share_their_checks_and_do_not_reread_an_unchanged_value() {
     // No owner reports this change; the next digest check finds it.
     let changed = cluster.record(1, b"2");
     for node in [A, B, C] {
-        cluster.plant_behind_the_back(node, KEY, changed.clone());
+        cluster.plant(node, KEY, changed.clone());
     }
     cluster.advance(3 * SECOND);
     for id in watchers {

@@ -165,4 +165,10 @@ mutants! {
     RetryAppliedTwice = 80,
     /// A coordinator judges the expiry of a register by its own clock alone.
     ExpiryWithoutConsensus = 81,
+    /// A shard stores a clock bound before the clock has been compared with the members'.
+    BoundBeforeClockCheck = 90,
+    /// The clock offset is never raised.
+    OffsetNotRaised = 91,
+    /// Floors collect values whose expiry has passed in ordering time.
+    CollectedByOrderingTime = 92,
 }

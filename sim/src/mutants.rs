@@ -100,6 +100,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::RoleWithoutCloses
         | Mutant::FloorOverwritten => &[I::Floors],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash => &[I::Converge],
+        Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],
+        Mutant::OffsetNotRaised => &[I::Progress],
+        Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],
         Mutant::FloorOfNoAnswer => &[I::Order, I::Readable],
     }
 }
@@ -118,6 +121,9 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::DotCounterRestarts | Mutant::BlindWriteReplaces => {
             crate::plan::SIBLINGS_SEEDS.start
         }
+        Mutant::BoundBeforeClockCheck
+        | Mutant::OffsetNotRaised
+        | Mutant::CollectedByOrderingTime => crate::plan::CLOCK_SEEDS.start,
         _ => 0,
     }
 }

@@ -1,6 +1,6 @@
 //! A clock that was wrong leaves no lasting damage. The simulator checks the 15 s bound exactly.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use serde_json::json;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
@@ -106,6 +106,7 @@ fn a_cluster_recovers_when_all_its_clocks_were_an_hour_ahead() {
     );
 
     clock.set_ms(0).unwrap();
+    let corrected = Instant::now();
     let mut check = |cluster: &Cluster| {
         for node in cluster.nodes.iter().rev() {
             write(node, "/kv/default/k", &node.name);
@@ -121,6 +122,10 @@ fn a_cluster_recovers_when_all_its_clocks_were_an_hour_ahead() {
         }
     };
     check(&cluster);
+    println!(
+        "all nodes wrote {:?} after the correction",
+        corrected.elapsed()
+    );
     cluster.kill_all();
     cluster.restart_all();
     check(&cluster);

@@ -3,6 +3,7 @@
 use torc_ring::Feature;
 
 use super::Cluster;
+use crate::mutant::Mutant;
 use crate::types::hlc::{Hlc, Pace};
 use crate::types::time::{Now, Wall};
 
@@ -43,6 +44,7 @@ impl Cluster {
             return;
         }
         if let Some(latest) = self.acting()
+            && !self.has(Mutant::OffsetNotRaised)
             && latest.supports(Feature::ClockOffset)
             && let Some(majority) = self.majority_time(now)
             && majority.wall.0.abs_diff(now.wall.0) <= self.settings.drift_max

@@ -118,7 +118,7 @@ impl ClockGuard {
     /// Asks for the clock's next durable bound when it is time. Not while the clock is off: a bound far in
     /// the future would outlive the clock's repair, and the node could mint nothing that others accept.
     pub(crate) fn renew_bound(&mut self, cx: &mut Cx<'_>) {
-        if !cx.topo.clock_fit {
+        if !cx.topo.clock_fit && (cx.topo.serving || !cx.topo.has(Mutant::BoundBeforeClockCheck)) {
             return;
         }
         if let Some(bound) = cx.fx.clock.renewal(cx.now.wall) {

@@ -3,6 +3,7 @@
 use super::Floors;
 use crate::conflict::delayed;
 use crate::io::store::Found;
+use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
@@ -36,6 +37,9 @@ impl LocalCx<'_> {
     /// Takes over the config's offset. A higher one revives expired records that were not collected yet, and
     /// that trees built under an earlier config have left out.
     pub(crate) fn apply_clock_offset(&mut self, had_config: bool) {
+        if self.topo.has(Mutant::CollectedByOrderingTime) {
+            return;
+        }
         let offset = self.topo.clock_offset();
         if std::mem::replace(&mut self.floors.clock_offset, offset) == offset || !had_config {
             return;

@@ -34,6 +34,7 @@ const CONSUL_FIELDS: [&str; 9] = [
 ];
 /// The limits of a node.
 const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 const CONTENT_TYPE_MAX: usize = 256;
 
 pub(crate) fn next_entry(
@@ -144,6 +145,9 @@ impl Fields {
         let expiry = match (self.take("ttl"), self.parse("expires_ms")?) {
             (None, None) => Expiry::BucketDefault,
             (None, Some(0)) => Expiry::Never,
+            (None, Some(at)) if at > EXPIRES_MS_MAX => {
+                return Err("`expires_ms` is after the year 9999".to_owned());
+            }
             (None, Some(at)) => Expiry::At(at),
             (Some(ttl), None) => Expiry::After(parse_ttl(ttl.get())?),
             (Some(_), Some(_)) => return Err("give `ttl` or `expires_ms`, not both".to_owned()),

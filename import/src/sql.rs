@@ -123,6 +123,9 @@ impl<R: BufRead> Statements<R> {
 
     fn copy_line(&mut self) -> Result<Option<Vec<u8>>, String> {
         let line = self.scanner.line()?.ok_or_else(|| truncated("COPY"))?;
+        if line.len() > 2 && line.trim_ascii() == b"\\." {
+            return Err("the end marker of COPY has spaces around it, so the rows may have been altered too".to_owned());
+        }
         Ok((line != b"\\.").then_some(line))
     }
 
@@ -144,6 +147,9 @@ impl<R: BufRead> Statements<R> {
             None => return Ok(false),
             Some(Token::Symbol(b';')) => return Ok(true),
             Some(Token::Symbol(b'\\')) => return self.psql_command().map(|()| true),
+            Some(Token::Symbol(byte)) if byte.is_ascii_control() => {
+                return Err("the dump has control characters, such as terminal colour codes, between statements".to_owned());
+            }
             Some(first) => first,
         };
         let tokens = self.statement_head(first)?;
@@ -232,7 +238,7 @@ impl<R: BufRead> Statements<R> {
         };
         match setting.as_str() {
             "client_encoding" | "names" if !self.dialect.is_decoded => {
-                self.scanner.charset = Charset::from_name(&value)?;
+                self.scanner.charset = Charset::from_name(&value);
             }
             "standard_conforming_strings" => self.scanner.backslash_escapes = value == "off",
             "search_path" => self.catalog.schema = Some(value).filter(|name| !name.is_empty()),
@@ -282,7 +288,8 @@ impl<R: BufRead> Statements<R> {
             .catalog
             .name(rest)
             .ok_or("INSERT or COPY lacks a table name")?;
-        let declared = &mut self.catalog.table(&name)?.columns;
+        let table = self.catalog.table(&name)?;
+        let declared = &mut table.columns;
         let listed = list(rest)
             .into_iter()
             .filter_map(|item| item.first()?.name());
@@ -295,7 +302,7 @@ impl<R: BufRead> Statements<R> {
             .collect();
         if declared.is_empty() {
             declared.clone_from(&columns);
-        } else if columns.is_empty() && declared[0].kind.is_some() {
+        } else if columns.is_empty() && table.is_defined {
             columns.clone_from(declared);
         }
         let is_wanted = match &self.dialect.tables {
@@ -435,7 +442,7 @@ fn decode(
             let decoded = bytea(text).ok();
             if decoded.is_some() {
                 warnings.add(format!(
-                    "the dump does not declare the type of the {what}: \\x and hex digits are read as bytea, all else as text; see --{what}-type"
+                    "the dump does not settle the type of the {what}: \\x and hex digits are read as bytea, all else as text; see --{what}-type"
                 ));
             }
             decoded

@@ -78,7 +78,7 @@ impl<R: BufRead> JsonObjects<R> {
                 self.container = Container::None;
                 continue;
             } else if !std::mem::take(&mut self.is_first_element) {
-                self.expect(b',')?;
+                self.comma()?;
             }
             self.expect(b'{')?;
             let container = self.container;
@@ -106,7 +106,7 @@ impl<R: BufRead> JsonObjects<R> {
         let mut object = Object::new();
         while !self.accept(b'}')? {
             if !std::mem::take(&mut is_first) {
-                self.expect(b',')?;
+                self.comma()?;
             }
             let name: String = serde_json::from_str(&self.value()?)
                 .map_err(|error| format!("invalid JSON field name: {error}"))?;
@@ -191,11 +191,23 @@ impl<R: BufRead> JsonObjects<R> {
         if self.accept(byte)? {
             return Ok(());
         }
-        let found = self.peek()?.unwrap_or_default().escape_ascii();
-        Err(format!(
-            "invalid JSON: expected `{}`, found `{found}`",
-            char::from(byte)
-        ))
+        Err(match self.peek()?.unwrap_or_default() {
+            b'/' | b'#' => "invalid JSON: comments are not allowed".to_owned(),
+            b'`' => "invalid JSON: remove the Markdown code fence".to_owned(),
+            found => format!(
+                "invalid JSON: expected `{}`, found `{}`",
+                char::from(byte),
+                found.escape_ascii()
+            ),
+        })
+    }
+
+    fn comma(&mut self) -> Result<(), String> {
+        self.expect(b',')?;
+        match self.peek()? {
+            Some(b']' | b'}') => Err("invalid JSON: trailing comma".to_owned()),
+            _ => Ok(()),
+        }
     }
 }
 

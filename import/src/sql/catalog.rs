@@ -54,13 +54,15 @@ impl TableName {
 #[derive(Clone)]
 pub(super) struct Column {
     pub(super) name: String,
-    /// `None` if the dump has no `CREATE TABLE` for it.
+    /// `None` if only the literals can tell.
     pub(super) kind: Option<ColumnType>,
 }
 
 #[derive(Default)]
 pub(super) struct Table {
     pub(super) columns: Vec<Column>,
+    /// Whether the columns come from `CREATE TABLE`, and so are complete and in order.
+    pub(super) is_defined: bool,
     /// The table of which this is a partition or an inheriting child.
     parent: Option<TableName>,
 }
@@ -142,6 +144,7 @@ impl Catalog {
                 .chain(own)
                 .filter(|column| seen.insert(column.name.clone()))
                 .collect(),
+            is_defined: true,
             parent: parents.first().cloned(),
         }
     }
@@ -160,7 +163,9 @@ impl Catalog {
         }
         Some(Column {
             name: first.name()?,
-            kind: Some(self.column_type(rest)),
+            // CockroachDB's literals show their own type: text with a backslash is always written as e'...'.
+            kind: (!rest.first().is_some_and(|kind| kind.is("string")))
+                .then(|| self.column_type(rest)),
         })
     }
 

@@ -308,6 +308,9 @@ impl<R: BufRead> Scanner<R> {
             | b"- PostgreSQL database cluster dump complete" => {
                 self.open_dumps = self.open_dumps.saturating_sub(1);
             }
+            text if text.contains(&b'\r') => {
+                return Err("the dump has CR line endings; convert them to LF".to_owned());
+            }
             _ => {}
         }
         Ok(())

@@ -24,14 +24,16 @@ pub(super) enum Charset {
     /// Separate, because `encoding_rs` treats this label as Windows-1252.
     Latin1,
     Other(&'static Encoding),
+    /// Only ASCII can be read, which all of PostgreSQL's encodings share.
+    Unsupported,
 }
 
 impl Charset {
-    pub(super) fn from_name(name: &str) -> Result<Self, String> {
+    pub(super) fn from_name(name: &str) -> Self {
         let plain = name.to_ascii_lowercase().replace(['_', '-'], "");
         let label = match plain.as_str() {
-            "utf8" | "unicode" | "sqlascii" | "default" => return Ok(Self::Raw),
-            "latin1" | "iso88591" => return Ok(Self::Latin1),
+            "utf8" | "unicode" | "sqlascii" | "default" => return Self::Raw,
+            "latin1" | "iso88591" => return Self::Latin1,
             "latin7" => "iso-8859-13",
             "latin8" => "iso-8859-14",
             "latin9" => "iso-8859-15",
@@ -45,24 +47,28 @@ impl Charset {
             other => &other.replace("windows", "win").replace("win", "windows-"),
         };
         let encoding = Encoding::for_label_no_replacement(label.as_bytes());
-        encoding.map(Self::Other).ok_or_else(|| {
-            format!("the dump's encoding {name} is not supported; run pg_dump with --encoding UTF8")
-        })
+        encoding.map_or(Self::Unsupported, Self::Other)
     }
 
     pub(super) fn decode(self, text: Vec<u8>) -> Result<Vec<u8>, String> {
-        let decoded = match self {
-            Self::Raw => return Ok(text),
-            Self::Latin1 => encoding_rs::mem::decode_latin1(&text),
-            Self::Other(encoding) => encoding
-                .decode_without_bom_handling_and_without_replacement(&text)
-                .ok_or_else(|| {
-                    format!(
-                        "the text is not {} as the dump declares; see --encoding",
-                        encoding.name()
-                    )
-                })?,
-        };
+        let decoded =
+            match self {
+                Self::Raw => return Ok(text),
+                Self::Unsupported if text.is_ascii() => return Ok(text),
+                Self::Unsupported => return Err(
+                    "the dump's client_encoding is not supported; run pg_dump with --encoding UTF8"
+                        .to_owned(),
+                ),
+                Self::Latin1 => encoding_rs::mem::decode_latin1(&text),
+                Self::Other(encoding) => encoding
+                    .decode_without_bom_handling_and_without_replacement(&text)
+                    .ok_or_else(|| {
+                        format!(
+                            "the text is not {} as the dump declares; see --encoding",
+                            encoding.name()
+                        )
+                    })?,
+            };
         Ok(decoded.into_owned().into_bytes())
     }
 }

@@ -143,6 +143,19 @@ fn refusals_name_their_cause() {
         ("key,value\nx,\"open\ny,\"2\"\n", "quote opened on line 2"),
         ("key,value,value\nx,1,2\n", "more than one column"),
         ("title\nkey,value\nx,1,5\n", "line 3 has 3 field"),
+        (r#"[{"key":"x","value":"1"},]"#, "trailing comma"),
+        (
+            "-- rows\rCOPY kv (key, value) FROM stdin;\rx\t1\r\\.\r",
+            "CR line endings",
+        ),
+        (
+            "COPY kv (key, value) FROM stdin; \nx\t1 \n\\. \n",
+            "has spaces",
+        ),
+        (
+            "SET client_encoding = 'EUC_TW'; INSERT INTO kv (key, value) VALUES ('é', '');",
+            "client_encoding",
+        ),
         ("PK\x03\x04", "zip"),
         (r#"{"kvs":[{"key":"eA=="}],"more":true}"#, "--limit"),
         (r#"{"key":"x","value":"1","ttl":"soon"}"#, "`ttl`"),

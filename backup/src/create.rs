@@ -224,7 +224,6 @@ impl Backup<'_> {
             let differs = r.required(settings.number("n") as usize) != settings.replicas("r");
             source.request.r = differs.then_some(r);
         }
-        source.request.token_order = settings.is_set("ordered");
         Arc::new(source)
     }
 

@@ -52,6 +52,8 @@ pub struct Restored {
     pub expired: u64,
     /// Keys of the backup that an interrupted run had already processed.
     pub resumed: u64,
+    /// Keys, as `bucket/key`, with more siblings than a cluster accepts. They hold those that fit.
+    pub truncated: Vec<String>,
 }
 
 /// A restore that is planned, but has changed nothing yet.
@@ -174,11 +176,12 @@ impl<'a> Restore<'a> {
                         batch.items,
                     );
                     Task::after(pacer.delay(batch.bytes, Instant::now()), async move {
-                        write.await.map(|()| keys)
+                        write.await.map(|truncated| (keys, truncated))
                     })
                 });
                 let mut writes = writes.buffer_unordered(in_flight);
-                while let Some(keys) = writes.try_next().await? {
+                while let Some((keys, truncated)) = writes.try_next().await? {
+                    restored.truncated.extend(truncated);
                     restored.keys += keys;
                     processed += keys;
                     let fraction = Some(processed as f64 / (total - restored.resumed as f64));

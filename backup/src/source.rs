@@ -26,7 +26,7 @@ pub(crate) struct Listed {
 pub(crate) struct Source {
     pub(crate) client: Client,
     pub(crate) bucket: String,
-    /// The prefix, the order and the read quorum.
+    /// The prefix and the read quorum.
     pub(crate) request: PageRequest,
     /// Whether the listed ETag identifies the state that a quorum read returns.
     pub(crate) is_lww: bool,

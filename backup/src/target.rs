@@ -78,11 +78,15 @@ pub(crate) async fn update(admin: &Admin, name: &str, settings: Value) -> Result
 }
 
 /// Writes entries to at least a majority of replicas, and retries those that fail.
+///
+/// Returns the keys that got only some of their siblings. Replicas can merge to a set above the limit
+/// for writes, and such a key must not block the rest of a restore.
 pub(crate) async fn write(
     client: Client,
     bucket: Arc<Settings>,
     mut entries: Vec<Entry>,
-) -> Result<(), Error> {
+) -> Result<Vec<String>, Error> {
+    let mut truncated = Vec::new();
     let keeps_siblings = bucket.text("conflict") == "siblings";
     let w = (bucket.replicas("w") < bucket.majority()).then_some(Quorum::Quorum);
     let mut backoff = Backoff::new();
@@ -94,7 +98,14 @@ pub(crate) async fn write(
         {
             Ok(results) => {
                 for (entry, result) in std::mem::take(&mut entries).into_iter().zip(results) {
-                    if let Err(problem) = result {
+                    let Err(problem) = result else { continue };
+                    if problem.kind.ends_with("too-many-siblings") {
+                        truncated.push(format!(
+                            "{}/{}",
+                            bucket.text("name"),
+                            entry.key.escape_ascii()
+                        ));
+                    } else {
                         failure = Some(key_error(&entry.key, problem));
                         entries.push(entry);
                     }
@@ -103,7 +114,7 @@ pub(crate) async fn write(
             Err(error) => failure = Some(error),
         }
         match failure {
-            None => return Ok(()),
+            None => return Ok(truncated),
             Some(error) => backoff.retry(error).await?,
         }
     }

@@ -23,7 +23,9 @@ use crate::repository::State;
 use crate::writer::SegmentWriter;
 use crate::{Identities, Recipients, Repository, prune, records};
 
-const RECORD: &[u8] = include_bytes!("../../fuzz/seeds/backup_records/siblings");
+const RECORD: &[u8] = b"\0\0\0\x04cart\0\0\0\0\0\0\0\x07\0\x02\
+    \0\0\0\0\0\0\0\x09\0\0\0\x0atext/plain\0\0\0\x03tea\
+    \0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
 /// Version of each one-byte key.
 type Model = BTreeMap<u8, u8>;

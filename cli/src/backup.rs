@@ -290,7 +290,13 @@ pub(crate) async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
     parts.extend((restored.expired > 0).then(|| format!("{} more had expired", restored.expired)));
     parts
         .extend((restored.resumed > 0).then(|| format!("resumed after {} keys", restored.resumed)));
-    print(transfer.admin.output, &restored, parts.join("; "))
+    let printed = print(transfer.admin.output, &restored, parts.join("; "));
+    anyhow::ensure!(
+        restored.truncated.is_empty(),
+        "these keys exceed the sibling limit and lack some values; all others were restored: {}",
+        restored.truncated.join(", ")
+    );
+    printed
 }
 
 pub(crate) async fn export(args: ExportArgs) -> anyhow::Result<()> {

@@ -95,8 +95,6 @@ pub struct PageRequest {
     pub limit: Option<usize>,
     /// Replicas to read; the bucket's default otherwise.
     pub r: Option<Quorum>,
-    /// Ask for token order even if the bucket sorts its keys.
-    pub token_order: bool,
 }
 
 impl Entry {
@@ -261,7 +259,6 @@ impl Client {
         query.push_some("cursor", request.cursor.as_ref());
         query.push_some("limit", request.limit);
         query.push_some("r", request.r);
-        query.push_some("order", request.token_order.then_some("token"));
         found(self.run(&operation, None).await?)?.json("a list of keys")
     }
 

@@ -59,7 +59,8 @@ def cluster(torc: str) -> Iterator[Path]:
             command += ["--join", peer[0]] if i else ["--bootstrap"]
             node = stack.enter_context(subprocess.Popen(command, env=environment))
             stack.callback(node.kill)
-            measure(torc, "status", "--admin", admin[i], "--until", "healthy")
+        for address in admin:
+            measure(torc, "status", "--admin", address, "--until", "healthy")
         yield root / "0"
 
 

@@ -307,7 +307,8 @@ fn backups_work_on_an_s3_server() {
         ])
         .envs(environment)
         .env("MOTO_SERVICE", "s3")
-        .stdout(Stdio::null());
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     let _server = Running(process::spawn(server));
     let cluster = start(1);
     let send = |request: Request| {

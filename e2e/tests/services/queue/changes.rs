@@ -19,6 +19,33 @@ fn followed() -> (Rabbit, Cluster, Heard) {
     (rabbit, cluster, heard)
 }
 
+/// An event describes all values of the key, and is a delete only if none remains.
+fn assert_sibling_events(rabbit: &Rabbit, cluster: &Cluster) {
+    cluster.create_bucket_in_mode("carts", "siblings");
+    let (node, heard) = (&cluster.nodes[0], listen(rabbit.addresses()[0], "carts.#"));
+    let publish = |write: Request| {
+        let written = node.ask(&write).expect("a response");
+        wait::until("the write's event", SOON, || {
+            heard
+                .events("k")
+                .into_iter()
+                .find(|event| event["etag"].as_str() == written.header("etag"))
+                .ok_or("none")
+        })
+    };
+    let key = "/kv/carts/k";
+    assert_eq!(publish(Request::put(key, "milk"))["length"], 4);
+    let milk = node.ask(&Request::get(key)).expect("a response");
+    assert_eq!(publish(Request::put(key, "bread"))["length"], 9);
+    let context = milk.header("x-torc-context").expect("a context");
+    let partial = publish(Request::delete(key).header("x-torc-context", context));
+    assert!(
+        partial["op"] == "put" && partial["length"] == 5,
+        "{partial}"
+    );
+    assert_eq!(publish(Request::delete(key))["op"], "delete");
+}
+
 #[test]
 fn every_applied_change_is_told_though_broker_and_nodes_are_away_meanwhile() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
@@ -66,6 +93,8 @@ fn every_applied_change_is_told_though_broker_and_nodes_are_away_meanwhile() {
             "{event}"
         );
     }
+
+    assert_sibling_events(&rabbit, &cluster);
 
     // The broker is away: writes go on, and are told when it is back, also by nodes that were killed.
     rabbit.stop(0);

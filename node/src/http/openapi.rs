@@ -31,13 +31,24 @@ struct Problem {
     outcome: Option<String>,
     required: Option<u64>,
     received: Option<u64>,
-    /// The exceeded limit: a number or a duration.
-    limit: Option<Value>,
+    limit: Option<Limit>,
+}
+
+/// The exceeded limit.
+#[derive(serde::Serialize, ToSchema)]
+#[serde(untagged)]
+#[allow(dead_code, reason = "only its schema is used")]
+enum Limit {
+    Number(u64),
+    Duration(String),
 }
 
 pub(super) fn document(side: Side) -> Value {
     let mut paths = json!({});
-    let mut schemas = Map::from_iter([("Problem".to_owned(), json!(Problem::schema()))]);
+    let mut schemas = Map::from_iter([
+        ("Problem".to_owned(), json!(Problem::schema())),
+        ("Limit".to_owned(), json!(Limit::schema())),
+    ]);
     for route in ROUTES.iter().filter(|route| route.is_on(side)) {
         paths[&route.template][route.method.as_str().to_lowercase()] = operation(route);
         schemas.extend(route.schemas.as_object().cloned().unwrap_or_default());

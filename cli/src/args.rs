@@ -191,7 +191,7 @@ pub(crate) struct PutArgs {
     #[arg(long, short, value_name = "FILE", conflicts_with = "value")]
     pub(crate) file: Option<PathBuf>,
     /// Time after which the value is gone, such as 30s, 10m or 7d [default: the bucket's]
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME", value_parser = time_to_live)]
     pub(crate) ttl: Option<Duration>,
     /// Content type to keep with the value
     #[arg(long, value_name = "TYPE")]
@@ -531,6 +531,9 @@ pub(crate) struct ServeArgs {
     /// Listen beyond loopback while authentication is off
     #[arg(long)]
     pub(crate) insecure: bool,
+    /// Respond as the legacy service did; this allows web pages of any origin
+    #[arg(long)]
+    pub(crate) legacy_api: bool,
     /// Configuration file
     #[arg(long, value_name = "FILE", env = "TORC_CONFIG")]
     pub(crate) config: Option<PathBuf>,
@@ -679,6 +682,11 @@ fn demo_node(text: &str) -> Result<u16, &'static str> {
         .map_err(|_| "give the number of a node, such as 2, or its name, such as node-2")
 }
 
+pub(crate) fn time_to_live(text: &str) -> Result<Duration, &'static str> {
+    torc_node::config::parse_ttl(text)
+        .ok_or("give a time above zero, such as 60 (seconds), 1h30m or 7d")
+}
+
 /// A time above zero.
 pub(crate) fn time(text: &str) -> Result<Duration, &'static str> {
     torc_node::config::parse_duration(text)
@@ -720,7 +728,7 @@ mod tests {
             &["torc", "serve", "--bootstrap", "--join", "a:1"][..],
             &["torc", "put", "k", "v", "--file", "f"],
             &["torc", "get", "k", "-r", "0"],
-            &["torc", "put", "k", "v", "--ttl", "30"],
+            &["torc", "put", "k", "v", "--ttl", "30x"],
             &["torc", "demo", "--nodes", "0"],
             &["torc", "demo", "--nodes", "3", "ls"],
         ] {

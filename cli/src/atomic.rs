@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::json;
 use torc_client::{AtomicOptions, Committed, Condition, Text, WriteOptions};
 
-use crate::args::{DataArgs, Output, time};
+use crate::args::{DataArgs, Output, time_to_live};
 use crate::output;
 
 /// Flags of writes to a linearizable bucket.
@@ -34,7 +34,7 @@ pub(crate) struct IncrArgs {
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
     /// Set the counter to expire after this time [default: keep its expiry]
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME", value_parser = time_to_live)]
     ttl: Option<Duration>,
     #[command(flatten)]
     atomic: AtomicArgs,

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use torc_client::Lease;
 
-use crate::args::{DataArgs, time};
+use crate::args::{DataArgs, time, time_to_live};
 use crate::demo::Stops;
 use crate::exit::Usage;
 
@@ -27,7 +27,7 @@ pub(crate) struct LockArgs {
     /// The lock's key, in a linearizable bucket
     key: OsString,
     /// Length of the lease, at least 1s: how long the lock outlives a holder that crashed
-    #[arg(long, value_name = "TIME", value_parser = time, default_value = "10s")]
+    #[arg(long, value_name = "TIME", value_parser = time_to_live, default_value = "10s")]
     ttl: Duration,
     /// Give up if the lock is still held after this time [default: keep waiting]
     #[arg(long, value_name = "TIME", value_parser = time)]

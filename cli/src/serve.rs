@@ -92,6 +92,7 @@ fn flags(args: &ServeArgs) -> Result<Vec<(&str, String, String)>, SettingsError>
         ("tls.cert", args.tls_cert.clone()),
         ("tls.key", args.tls_key.clone()),
         ("insecure", yes(args.insecure)),
+        ("legacy_api", yes(args.legacy_api)),
     ];
     let mut flags: Vec<_> = named
         .into_iter()

@@ -24,7 +24,7 @@ pub(crate) use memory::MemoryShares;
 pub use memory::default_memory;
 pub use security::{Security, SideTls, TlsFiles};
 pub use side::{Cache, CachePlace, Queue};
-pub use units::{format_duration, format_size, parse_duration, parse_size};
+pub use units::{format_duration, format_size, parse_duration, parse_size, parse_ttl};
 
 /// Reads a configuration file alone, without environment and flags.
 ///
@@ -65,6 +65,8 @@ pub struct Settings {
     pub durability: Durability,
     /// Listen beyond loopback without tokens.
     pub insecure: bool,
+    /// The data listener responds as the legacy service did.
+    pub legacy_api: bool,
     /// Tokens, TLS, CORS and rate limits.
     pub security: Security,
     /// The dead member, by name or id, whose place this node takes when it joins.

@@ -1,5 +1,6 @@
 //! The HTTP API, the console and the peer port of running nodes.
 
+mod adoption;
 mod bad_input;
 mod cas;
 mod console;

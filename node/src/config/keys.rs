@@ -262,6 +262,13 @@ pub(super) static KEYS: &[Key] = &[
          token, unless it was revoked.",
     ),
     key(
+        "legacy_api",
+        Kind::Flag,
+        "false",
+        "Respond on the data listener as the legacy service did. Also serves /metrics there, and makes `*` \
+         the default of `cors.origins`.",
+    ),
+    key(
         "insecure",
         Kind::Flag,
         "false",

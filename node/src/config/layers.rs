@@ -233,6 +233,7 @@ impl Layers {
             pki: self.optional("pki")?.map(PathBuf::from),
             durability: self.durability()?,
             insecure: self.flag("insecure")?,
+            legacy_api: self.flag("legacy_api")?,
             security: self.security()?,
             replace: self.optional("replace")?,
             partition_bits: self.number("partition_bits")? as u8,

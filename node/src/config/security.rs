@@ -83,10 +83,14 @@ impl Layers {
             (None, None) => None,
             _ => return Err(SettingsError::IncompleteTls),
         };
+        let default_origins = self.flag("legacy_api")?.then(|| vec!["*".to_owned()]);
         Ok(Security {
             admin_token_file: self.optional("admin_token_file")?.map(PathBuf::from),
             tls,
-            cors_origins: self.list("cors.origins")?.unwrap_or_default(),
+            cors_origins: self
+                .list("cors.origins")?
+                .or(default_origins)
+                .unwrap_or_default(),
             rate: NonZeroU32::new(self.number("limits.rate")? as u32),
             token_rate: NonZeroU32::new(self.number("limits.token_rate")? as u32),
         })

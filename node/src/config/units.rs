@@ -34,6 +34,18 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     scaled(text, &TIMES).map(Duration::from_millis)
 }
 
+/// Reads a time to live of at least 1 ms: seconds (`60`), or numbers with units (`1h30m`).
+#[must_use]
+pub fn parse_ttl(text: &str) -> Option<Duration> {
+    let ttl = match text.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        // humantime would read `10M` as months.
+        Err(_) => humantime::parse_duration(&text.to_ascii_lowercase()).ok()?,
+    };
+    let millis = u64::try_from(ttl.as_millis()).ok()?;
+    (millis > 0).then_some(Duration::from_millis(millis))
+}
+
 /// Writes a size so that [`parse_size`] reads the same.
 #[must_use]
 pub fn format_size(bytes: u64) -> String {

@@ -60,7 +60,7 @@ struct Line<'a> {
     /// `base64` when key and value are.
     encoding: Option<Encoding>,
     content_type: Option<String>,
-    ttl: Option<String>,
+    ttl: Option<Json>,
     /// Absolute expiry in milliseconds since 1970; 0 for never.
     expires_ms: Option<u64>,
     r: Option<QuorumSetting>,
@@ -89,6 +89,14 @@ enum Op {
 #[serde(rename_all = "lowercase")]
 enum Encoding {
     Base64,
+}
+
+/// Accepts a string or a number of seconds.
+fn parse_ttl(ttl: &Json) -> Result<Duration, Refused> {
+    match ttl {
+        Json::String(text) => query::ttl(text),
+        other => query::ttl(&other.to_string()),
+    }
 }
 
 /// Run many operations
@@ -240,7 +248,7 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
         }
         (Op::Incr, None) => {
             registers::check_quorum(quorum("w", line.w, rules.n)?, rules.n)?;
-            let ttl = line.ttl.as_deref().map(query::ttl).transpose()?;
+            let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
             ClientOp::Update {
                 key: key.clone(),
                 update: Box::new(registers::increment(line.by.unwrap_or(1), ttl)),
@@ -261,7 +269,7 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
             }
             HeaderValue::from_bytes(&content_type)
                 .map_err(|_| Problem::bad_json("content_type is no header value"))?;
-            let ttl = line.ttl.as_deref().map(query::ttl).transpose()?;
+            let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
             if line
                 .expires_ms
                 .is_some_and(|at| ttl.is_some() || at > EXPIRES_MS_MAX)

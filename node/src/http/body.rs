@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
@@ -166,6 +167,7 @@ pub(super) async fn gather(
 ) -> Result<Bytes, Refused> {
     let hint = body.size_hint();
     if hint.lower() > limit as u64 {
+        Box::pin(discard(guard, &mut body)).await;
         return Err(Problem::body_too_large(limit));
     }
     if body.is_end_stream() {
@@ -214,6 +216,8 @@ async fn read_all(
         };
         let total = first.len() + rest.len() + data.len();
         if total > limit {
+            drop((first, rest, share));
+            Box::pin(discard(guard, body)).await;
             return Err(Problem::body_too_large(limit));
         }
         if total > uncounted && !room.widen(&mut share, total) {
@@ -245,6 +249,16 @@ async fn read_all(
         Some(share) => share.hold(bytes),
         None => bytes,
     })
+}
+
+/// Skips the rest of a refused HTTP/2 upload. An early response resets the stream, and curl then shows only the reset.
+async fn discard(guard: &Guard, body: &mut Incoming) {
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    if guard.conn.is_http2() {
+        guard.leave();
+        let skip = async { while let Some(Ok(_)) = next_frame(body).await {} };
+        let _ = tokio::time::timeout(TIMEOUT, skip).await;
+    }
 }
 
 async fn next_frame(body: &mut Incoming) -> Option<Result<Frame<Bytes>, hyper::Error>> {

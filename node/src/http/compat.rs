@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 use super::Call;
 use super::body::{self, Body};
 use super::keys::Target;
+use super::legacy;
 use super::problem::{Access, Problem, Refused};
 use super::query;
 use super::response::{json_response, json_status};
@@ -49,13 +50,17 @@ pub(super) fn cache_stats(call: &Call<'_>) -> Response<Body> {
     let handle = call.handle();
     let state = handle.side().cache.as_ref().map(|cache| cache.state());
     let of = |figure: fn(&CacheState) -> u64| state.as_ref().map_or(0, figure);
-    json_response(&api::CacheStats {
+    let stats = api::CacheStats {
         keys_count: of(|state| state.keys),
         max_keys_limit: of(|state| state.keys_max),
         memory_used_bytes: of(|state| state.bytes),
         hits: of(|state| state.hits),
         misses: of(|state| state.misses),
-    })
+    };
+    if legacy::applies(call) {
+        return json_response(&legacy::cache_stats(&stats, handle.settings()));
+    }
+    json_response(&stats)
 }
 
 /// Store a value (legacy API)
@@ -67,7 +72,9 @@ pub(super) fn cache_stats(call: &Call<'_>) -> Response<Body> {
     ),
 )]
 pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
-    query::for_each(call.parts.uri.query().unwrap_or(""), &[], |_, _| Ok(()))?;
+    if !legacy::applies(call) {
+        query::for_each(call.parts.uri.query().unwrap_or(""), &[], |_, _| Ok(()))?;
+    }
     let limits = &call.handle().settings().limits;
     // A character of JSON may take six bytes to write one.
     let room = limits
@@ -75,14 +82,11 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
         .saturating_mul(6)
         .saturating_add(ENVELOPE_BYTES);
     let text = body::gather(call.guard, body, room).await?;
-    let missing = || Problem::bad_json("key & value required");
-    let envelope: Envelope = serde_json::from_slice(&text).map_err(|_| missing())?;
-    let data = envelope.data.ok_or_else(missing)?;
-    let key = data.key.filter(|key| !key.is_empty()).ok_or_else(missing)?;
-    let value = data
-        .value
-        .filter(|value| !value.is_empty())
-        .ok_or_else(missing)?;
+    let (key, value) = if legacy::applies(call) {
+        legacy::pair(&text)?
+    } else {
+        pair(&text)?
+    };
     if value.len() > limits.value_bytes {
         return Err(Problem::body_too_large(limits.value_bytes));
     }
@@ -93,6 +97,18 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
         ttl_ms: None,
     };
     write(call, Bytes::from(key), Some(value), "stored").await
+}
+
+fn pair(text: &[u8]) -> Result<(String, String), Refused> {
+    let missing = || Problem::bad_json("key & value required");
+    let envelope: Envelope = serde_json::from_slice(text).map_err(|_| missing())?;
+    let data = envelope.data.ok_or_else(missing)?;
+    let key = data.key.filter(|key| !key.is_empty()).ok_or_else(missing)?;
+    let value = data
+        .value
+        .filter(|value| !value.is_empty())
+        .ok_or_else(missing)?;
+    Ok((key, value))
 }
 
 /// Read a value (legacy API)
@@ -126,12 +142,17 @@ pub(super) async fn get(call: &Call<'_>) -> Result<Response<Body>, Refused> {
 )]
 pub(super) async fn delete(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let key = key(call)?;
-    // The cache may be behind: a key that was just put has to be found.
-    find(call, key.clone(), false).await?;
+    if !legacy::applies(call) {
+        // The cache may be behind: a key that was just put has to be found.
+        find(call, key.clone(), false).await?;
+    }
     write(call, key, None, "deleted").await
 }
 
 fn key(call: &Call<'_>) -> Result<Bytes, Refused> {
+    if legacy::applies(call) {
+        return legacy::key(call.parts.uri.query().unwrap_or(""));
+    }
     let mut key = Bytes::new();
     query::for_each_bytes(
         call.parts.uri.query().unwrap_or(""),
@@ -204,12 +225,7 @@ async fn write(
     if let Some(queue) = &call.handle().side().queue {
         let (at, time) = ((target.bucket, target.key), call.deadline(None)?);
         writes::accept(call, queue, at, (value, None, None), time).await?;
-        return Ok(json_status(
-            StatusCode::ACCEPTED,
-            &api::Detail {
-                detail: "queued".into(),
-            },
-        ));
+        return Ok(queued());
     }
     let op = ClientOp::Put {
         key: target.key,
@@ -220,6 +236,7 @@ async fn write(
         context: None,
     };
     match call.submit(target.bucket, op, call.deadline(None)?).await {
+        ClientReply::Stored { .. } if legacy::applies(call) => Ok(queued()),
         ClientReply::Stored { .. } => Ok(json_response(&api::Detail {
             detail: done.into(),
         })),
@@ -232,4 +249,9 @@ async fn write(
         | ClientReply::Updated(_)
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
+}
+
+fn queued() -> Response<Body> {
+    let detail = "queued".into();
+    json_status(StatusCode::ACCEPTED, &api::Detail { detail })
 }

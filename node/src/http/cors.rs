@@ -10,13 +10,13 @@ use http::header::{
     ACCESS_CONTROL_REQUEST_METHOD, HOST, VARY,
 };
 use http::uri::Authority;
-use http::{HeaderMap, HeaderValue, Method, Response, Uri};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 
 use super::body::Body;
 use super::problem::{Problem, Refused};
 use super::response::no_content;
 use super::route::Resource;
-use super::{Call, Side};
+use super::{Call, Side, legacy};
 
 /// Returns the request's origin if it is on the allow-list. `*` does not cover the admin listener.
 fn allowed<'a>(call: &Call<'a>) -> Option<&'a HeaderValue> {
@@ -70,12 +70,16 @@ pub(super) fn preflight(call: &Call<'_>, resource: &Resource) -> Option<Response
     allowed(call).filter(|_| call.parts.method == Method::OPTIONS)?;
     let asked = &call.parts.headers;
     let method = Method::from_bytes(asked.get(ACCESS_CONTROL_REQUEST_METHOD)?.as_bytes()).ok()?;
+    let (side, path) = legacy::alias(call.handle().settings(), call.side, call.parts.uri.path());
     let resource = call
         .facade
         .routes
-        .find(call.side, call.parts.uri.path(), &method)
+        .find(side, path, &method)
         .unwrap_or(resource);
     let mut response = no_content();
+    if legacy::applies(call) {
+        *response.status_mut() = StatusCode::OK;
+    }
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, resource.allow().parse().ok()?);
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from(600));

@@ -3,10 +3,10 @@
 use http::{Response, StatusCode};
 use torc_client::api::{Health, HealthStatus, Probe};
 
-use super::Call;
 use super::body::Body;
 use super::problem::Problem;
 use super::response::{Reply, json_response, json_status};
+use super::{Call, legacy};
 
 /// Liveness probe
 #[utoipa::path(get, path = "/health/live", tag = "health",
@@ -47,5 +47,8 @@ pub(super) fn components(call: &Call<'_>) -> Response<Body> {
         HealthStatus::Down => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::OK,
     };
+    if legacy::applies(call) {
+        return json_status(status, &legacy::health(&health));
+    }
     json_status(status, &health)
 }

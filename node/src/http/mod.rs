@@ -17,6 +17,7 @@ mod console;
 mod cors;
 mod health;
 mod keys;
+mod legacy;
 mod lifecycle;
 mod list;
 mod openapi;

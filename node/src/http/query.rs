@@ -121,24 +121,27 @@ pub(super) fn decode(value: &str) -> Result<Cow<'_, [u8]>, Refused> {
 }
 
 pub(super) fn quorum(name: &'static str, value: &str) -> Result<Quorum, Refused> {
-    value.parse().map_err(|_| {
+    let parsed = value
+        .parse::<Quorum>()
+        .or_else(|_| value.to_ascii_lowercase().parse::<Quorum>());
+    parsed.map_err(|_| {
         Problem::bad_parameter(name, value, "one, quorum, all, or a number from 1 to n")
     })
 }
 
 fn boolean(name: &'static str, value: &str) -> Result<bool, Refused> {
     match value {
-        "true" => Ok(true),
-        "false" => Ok(false),
+        _ if value.eq_ignore_ascii_case("true") => Ok(true),
+        _ if value.eq_ignore_ascii_case("false") => Ok(false),
         _ => Err(Problem::bad_parameter(name, value, "true or false")),
     }
 }
 
 pub(super) fn ttl(value: &str) -> Result<Duration, Refused> {
     let expected =
-        "a time such as 500ms, 30s, 10m, 12h or 7d, above zero and at most a hundred years";
-    duration(value)
-        .filter(|d| (Duration::from_millis(1)..=TTL_MAX).contains(d))
+        "a time such as 60 (seconds), 500ms, 1h30m or 7d, above zero and at most a hundred years";
+    crate::config::parse_ttl(value)
+        .filter(|ttl| *ttl <= TTL_MAX)
         .ok_or_else(|| Problem::bad_parameter("ttl", value, expected))
 }
 

@@ -13,7 +13,7 @@ use super::body::Body;
 use super::problem::{Problem, Refused, TARGET_MAX};
 use super::request::Heads;
 use super::route::{Permission, Resource};
-use super::{Call, Guard, Side, access, audit, console, cors};
+use super::{Call, Guard, Side, access, audit, console, cors, legacy};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// A request that takes longer is worth a line in the log.
@@ -24,7 +24,8 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
     let started = Instant::now();
     let facade = Arc::clone(&guard.facade);
     let (parts, body) = request.into_parts();
-    let resource = facade.routes.find(side, parts.uri.path(), &parts.method);
+    let (listener, path) = legacy::alias(facade.handle.settings(), side, parts.uri.path());
+    let resource = facade.routes.find(listener, path, &parts.method);
     let heads = Heads::scan(&parts.headers);
     let trace = facade.ids.of(&heads);
     let call = Call {
@@ -103,7 +104,7 @@ async fn dispatch(
     }
     let resource = resource.ok_or_else(|| nothing_here(call))?;
     let Some(route) = resource.route(&call.parts.method) else {
-        return cors::preflight(call, resource).ok_or_else(|| Problem::method(&resource.allow()));
+        return cors::preflight(call, resource).ok_or_else(|| wrong_method(call, resource));
     };
     access::authorize(call, &call.guard.caller, route)?;
     if route.touches_keys() {
@@ -118,6 +119,20 @@ async fn dispatch(
     } else {
         work.await
     }
+}
+
+/// Explains buckets to a client that writes to `/kv/NAME`.
+#[allow(clippy::unnecessary_box_returns)] // see `Refused`
+fn wrong_method(call: &Call<'_>, resource: &Resource) -> Refused {
+    let mut problem = Problem::method(&resource.allow());
+    if resource.routes[0].template == "/kv/{bucket}" {
+        let name = call.parts.uri.path().trim_start_matches("/kv/");
+        problem.detail = format!(
+            "this path names a bucket, which GET lists; keys are at /kv/BUCKET/KEY, such as /kv/default/{name:.64}"
+        )
+        .into();
+    }
+    problem
 }
 
 /// No such resource, or one of the other listener, which people mix up: then it says so.

@@ -199,13 +199,10 @@ pub(crate) async fn put_bucket(
 }
 
 fn ttl_ms(text: &str) -> Result<u64, Failure> {
-    crate::config::parse_duration(text)
-        .filter(|ttl| !ttl.is_zero())
+    crate::config::parse_ttl(text)
         .map(|ttl| ttl.as_millis() as u64)
         .ok_or_else(|| {
-            Failure::Invalid(
-                "`ttl` is a time above zero with its unit, such as 30s, 10m or 7d".into(),
-            )
+            Failure::Invalid("`ttl` is a time above zero, such as 60 (seconds), 1h30m or 7d".into())
         })
 }
 

@@ -85,7 +85,6 @@ pub(crate) fn parameters() -> Vec<Case> {
     let lengths_of_time = [
         "",
         "s",
-        "10",
         "-1s",
         "1.5x",
         "10x",
@@ -106,6 +105,8 @@ pub(crate) fn parameters() -> Vec<Case> {
         queries(&WRITES, "w", &quorums),
         queries(&["PUT"], "ttl", &lengths_of_time),
         queries(&KEYED, "deadline", &lengths_of_time),
+        queries(&KEYED, "deadline", &["10"]),
+        queries(&READS, "wait", &["10"]),
         queries(&READS, "wait", &lengths_of_time),
         queries(&WRITES, "sloppy", &["maybe", "2", "tru", "%00", "-1"]),
         queries(&WRITES, "durability", &["none", "osx", "0", "%00"]),

@@ -48,8 +48,7 @@ pub(in crate::http) struct Write {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct Ttl {
-    /// Time to live, such as `30s` or `7d`.
-    #[param(pattern = "^[0-9]+(ms|s|m|h|d)$")]
+    /// Time to live, such as `60` (seconds), `1h30m` or `7d`.
     ttl: Option<String>,
 }
 

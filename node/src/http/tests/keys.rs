@@ -412,7 +412,7 @@ async fn refused_requests_on_keys() {
         ("GET", "/kv/default/k?w=1", &[], 400, "query"),
         ("PUT", "/kv/default/k?r=1", &[], 400, "query"),
         ("PUT", "/kv/default/k?w=4", &[], 400, "quorum-size"),
-        ("PUT", "/kv/default/k?ttl=10", &[], 400, "query"),
+        ("PUT", "/kv/default/k?ttl=10x", &[], 400, "query"),
         ("PUT", "/kv/default/k?ttl=0s", &[], 400, "query"),
         ("DELETE", "/kv/default/k?ttl=10s", &[], 400, "query"),
         ("PUT", "/kv/default/k?deadline=1d", &[], 400, "deadline"),

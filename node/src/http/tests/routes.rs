@@ -353,7 +353,7 @@ async fn what_changes_the_cluster_says_to_be_json_and_is_refused_where_it_makes_
         r#"{"n":0}"#,
         r#"{"n":17}"#,
         r#"{"r":"most"}"#,
-        r#"{"ttl":"30"}"#,
+        r#"{"ttl":"30x"}"#,
         r#"{"size":1}"#,
         r#"{"name":"old"}"#,
     ] {

@@ -1,0 +1,74 @@
+//! What `--legacy-api` changes on the data listener, to match the service that torc replaces.
+
+use bytes::Bytes;
+use http::StatusCode;
+use serde_json::{Value, json};
+use torc_client::api::{CacheStats, Health, HealthStatus};
+
+use super::problem::{Problem, Refused};
+use super::{Call, Side, query};
+use crate::config::Settings;
+
+pub(super) fn applies(call: &Call<'_>) -> bool {
+    call.side == Side::Data && call.handle().settings().legacy_api
+}
+
+/// Returns the listener and path whose route serves a request.
+pub(super) fn alias<'a>(settings: &Settings, side: Side, path: &'a str) -> (Side, &'a str) {
+    match path {
+        _ if !settings.legacy_api => (side, path),
+        "/kv/" => (side, "/kv"),
+        "/metrics" => (Side::Admin, path),
+        _ => (side, path),
+    }
+}
+
+/// Returns the last `key` parameter, ignoring all others.
+pub(super) fn key(query: &str) -> Result<Bytes, Refused> {
+    let key = query.rsplit('&').find_map(|pair| pair.strip_prefix("key="));
+    match key {
+        None | Some("") => unprocessable("key required"),
+        Some(key) => Ok(Bytes::copy_from_slice(&query::decode(key)?)),
+    }
+}
+
+/// Returns the key and value of a `PUT /kv` body. What is not a string becomes JSON text.
+pub(super) fn pair(body: &[u8]) -> Result<(String, String), Refused> {
+    let mut body: Value = serde_json::from_slice(body).unwrap_or_default();
+    let Some(data) = body.get_mut("data").and_then(Value::as_object_mut) else {
+        return unprocessable(r#"expected JSON such as {"data":{"key":"k","value":"v"}}"#);
+    };
+    let mut take = |name: &str| match data.remove(name)? {
+        Value::Null => None,
+        Value::String(text) => Some(text),
+        other => Some(other.to_string()),
+    };
+    let key = take("key").filter(|key| !key.is_empty());
+    key.zip(take("value"))
+        .ok_or_else(|| Problem::bad_json("key & value required"))
+}
+
+fn unprocessable<T>(detail: &'static str) -> Result<T, Refused> {
+    let mut problem = Problem::bad_json(detail);
+    problem.status = StatusCode::UNPROCESSABLE_ENTITY;
+    Err(problem)
+}
+
+pub(super) fn health(health: &Health) -> Value {
+    let mut body = json!(health);
+    if health.status == HealthStatus::Ok {
+        body["status"] = "healthy".into();
+    }
+    body["components"]["storage"] = json!(health.components.store);
+    body["components"]["message_queue"] = json!(health.components.queue);
+    body
+}
+
+pub(super) fn cache_stats(stats: &CacheStats, settings: &Settings) -> Value {
+    let mut body = json!(stats);
+    body["cache_hits"] = stats.hits.into();
+    body["cache_misses"] = stats.misses.into();
+    body["hit_rate"] = (stats.hits as f64 / (stats.hits + stats.misses).max(1) as f64).into();
+    body["max_memory_bytes"] = json!(settings.cache.as_ref().map_or(0, |cache| cache.bytes));
+    body
+}

@@ -81,6 +81,7 @@ x-node-environment: &node-environment
   TORC_PKI: /pki
   # The listeners are on internal networks, published only through Nginx. compose.secure.yaml adds tokens and TLS.
   TORC_INSECURE: "true"
+  TORC_LEGACY_API: ${TORC_LEGACY_API:-}
   TORC_DURABILITY: ${TORC_DURABILITY:-fsync}
 
 # Applies queued writes. It waits by itself for brokers and nodes, for as long as it takes.

@@ -50,3 +50,11 @@ fn one_service_builds_the_image_and_its_other_users_wait_for_it() {
         }
     }
 }
+
+#[test]
+fn the_legacy_api_setting_reaches_every_node() {
+    for node in ["node-1", "node-2", "node-3"] {
+        let environment = &compose()["services"][node]["environment"];
+        assert_eq!(environment["TORC_LEGACY_API"], "${TORC_LEGACY_API:-}");
+    }
+}

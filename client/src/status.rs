@@ -98,7 +98,8 @@ pub struct NodeStatus {
 
 impl Status {
     /// Judges what a node shows.
-    pub(crate) fn judge(
+    #[must_use]
+    pub fn judge(
         ring: &RingView,
         cluster: &ClusterView,
         change: Option<&ChangeView>,

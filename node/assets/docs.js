@@ -5,4 +5,9 @@ window.ui = SwaggerUIBundle({
   deepLinking: true,
   validatorUrl: null,
   presets: [SwaggerUIBundle.presets.apis],
+  // Signing in to the console also signs in here.
+  onComplete() {
+    const token = sessionStorage.getItem("torc-token");
+    if (token) window.ui.preauthorizeApiKey("token", token);
+  },
 });

@@ -133,6 +133,7 @@ fn values_that_are_not_text(browser: &mut Browser, cluster: &Cluster) {
     browser.click("#keys button");
     browser.until("bytes as numbers", "document.querySelector('#result .hex')?.innerText.startsWith('000000  00 01 02 03') === true");
     browser.until("their number", &result_says("2.9 KiB"));
+    browser.click("#folders");
     browser.fill("#prefix", "");
     browser.click("#list");
     browser.until(
@@ -186,6 +187,7 @@ fn delete(browser: &mut Browser, cluster: &Cluster) {
     browser.click("#put");
     browser.until("the put", &result_says("Stored 4 bytes as gone"));
     browser.click("#delete");
+    browser.click("#confirm");
     browser.until("the deletion", &result_says("Deleted gone"));
     assert_eq!(
         cluster.nodes[2].get("/kv/default/gone"),

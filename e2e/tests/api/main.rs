@@ -4,6 +4,7 @@ mod adoption;
 mod bad_input;
 mod cas;
 mod console;
+mod console_tasks;
 mod logs;
 mod older_clients;
 mod peers;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Value, json};
-use torc_client::{Agreement, VerifyView, api};
+use torc_client::{Agreement, RingView, Status, VerifyView, api};
 use torc_protocol::client::{ClientOp, ClientReply};
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_protocol::shard_io::View;
@@ -167,6 +167,31 @@ pub(super) fn cluster(call: &Call<'_>) -> Reply {
         call.handle(),
         &*plain(call)?,
     )))
+}
+
+/// Show the cluster's verdict
+#[utoipa::path(get, path = "/status", tag = "cluster",
+    responses((status = 200, description = "As `torc status --output json`, without `notices`", body = Object, content_type = "application/json")),
+)]
+pub(super) async fn status(call: &Call<'_>) -> Reply {
+    let (handle, view) = (call.handle(), plain(call)?);
+    // The verdict is defined on the part of `/ring` that clients read.
+    let ring: RingView = serde_json::from_value(json!(views::ring(handle, &view)))
+        .map_err(|_| Problem::internal())?;
+    let cluster = views::cluster(handle, &view);
+    let change = if ring.changing {
+        Some(crate::service::admin::change(handle).await?)
+    } else {
+        None
+    };
+    let age = views::agreement(handle).age_seconds;
+    // It computes the owners of every partition.
+    let status = tokio::task::spawn_blocking(move || {
+        Status::judge(&ring, &cluster, change.as_ref(), Some(age))
+    });
+    Ok(json_response(
+        &status.await.map_err(|_| Problem::internal())?,
+    ))
 }
 
 /// List the buckets

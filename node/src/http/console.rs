@@ -26,7 +26,18 @@ const STYLE: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Name, media type, content.
-const ASSETS: [(&str, &str, &str); 4] = [
+const ASSETS: [(&str, &str, &str); 11] = [
+    ("admin.js", SCRIPT, include_str!("../../assets/admin.js")),
+    ("browse.js", SCRIPT, include_str!("../../assets/browse.js")),
+    ("charts.js", SCRIPT, include_str!("../../assets/charts.js")),
+    (
+        "cluster.js",
+        SCRIPT,
+        include_str!("../../assets/cluster.js"),
+    ),
+    ("common.js", SCRIPT, include_str!("../../assets/common.js")),
+    ("editor.js", SCRIPT, include_str!("../../assets/editor.js")),
+    ("key.js", SCRIPT, include_str!("../../assets/key.js")),
     (
         "console.css",
         STYLE,

@@ -37,6 +37,7 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
 
         Both, AnyToken => admin::ring(call);
         Admin, Monitor => admin::cluster(call);
+        Both, Monitor => admin::status(call).await;
         Admin, Monitor => admin::owners(call);
         Admin, Administer => admin::verify(call).await;
         Admin, Monitor => admin::agreement(call);

@@ -169,6 +169,7 @@ fn a_person_does_the_same_in_a_browser_through_nginx() {
     browser.picture("3-read-from-the-cache.png");
 
     browser.click("#delete");
+    browser.click("#confirm");
     browser.until(
         "word of the deletion",
         &result_says("Deleted chain, by a worker"),

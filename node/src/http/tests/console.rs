@@ -206,6 +206,13 @@ async fn pages_are_whole_without_any_other_host() {
     }
     for script in [
         "/assets/console.js",
+        "/assets/admin.js",
+        "/assets/browse.js",
+        "/assets/charts.js",
+        "/assets/cluster.js",
+        "/assets/common.js",
+        "/assets/editor.js",
+        "/assets/key.js",
         "/assets/docs.js",
         "/assets/console.css",
     ] {

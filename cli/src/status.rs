@@ -111,7 +111,7 @@ async fn safe_to_stop(admin: &Admin, node: &str, output: Output) -> anyhow::Resu
         )?,
         (Output::Text, None) => output::line(format!("{node} is safe to stop"))?,
         (Output::Text, Some(reason)) => {
-            output::line(format!("{node} is not safe to stop: {reason}"))?
+            output::line(format!("{node} is not safe to stop: {reason}"))?;
         }
     }
     Ok(reason.map_or(ExitCode::SUCCESS, |_| ExitCode::from(REFUSED)))

@@ -10,6 +10,8 @@ use torc_e2e::http::Request;
 use torc_e2e::process::torc;
 use torc_e2e::wait;
 
+use super::disasters::small_cluster;
+
 fn read(pki: &Path, file: &str) -> String {
     fs::read_to_string(pki.join(file)).expect(file)
 }
@@ -41,16 +43,18 @@ fn reload(cluster: &Cluster, change: impl FnOnce()) {
 
 #[test]
 fn the_ca_is_replaced_without_a_restart() {
-    let mut cluster = Cluster::start(2, Options::default());
+    let mut cluster = small_cluster(2);
     let next = Cluster::empty(Options::default());
     let pki = cluster.pki();
     let new_ca = read(next.pki(), "ca.pem");
     reload(&cluster, || {
-        fs::write(pki.join("ca.pem"), new_ca.clone() + &read(pki, "ca.pem")).unwrap()
+        fs::write(pki.join("ca.pem"), new_ca.clone() + &read(pki, "ca.pem")).unwrap();
     });
     fs::copy(next.pki().join("ca.key"), pki.join("ca.key")).unwrap();
     reload(&cluster, || {
-        cluster.nodes.iter().for_each(|node| issue(pki, &node.name))
+        for node in &cluster.nodes {
+            issue(pki, &node.name);
+        }
     });
     reload(&cluster, || fs::write(pki.join("ca.pem"), new_ca).unwrap());
 
@@ -64,7 +68,7 @@ fn the_ca_is_replaced_without_a_restart() {
 
 #[test]
 fn expiring_expired_and_invalid_certificates_are_reported_until_renewed() {
-    let cluster = Cluster::start(3, Options::default());
+    let cluster = small_cluster(3);
     let (pki, observer, node) = (cluster.pki(), &cluster.nodes[0], &cluster.nodes[1]);
     let expire_in = |seconds| {
         let key = |file| KeyPair::from_pem(&read(pki, file)).unwrap();

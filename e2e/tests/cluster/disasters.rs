@@ -10,15 +10,20 @@ fn keys() -> impl Iterator<Item = String> {
     (0..40).map(|i| format!("key-{i}"))
 }
 
-fn filled(size: usize) -> Cluster {
+/// Starts a cluster with few partitions, whose ring changes are quick.
+pub(super) fn small_cluster(size: usize) -> Cluster {
     let config = Some("partition_bits = 5\n".to_owned());
-    let cluster = Cluster::start(
+    Cluster::start(
         size,
         Options {
             config,
             ..Options::default()
         },
-    );
+    )
+}
+
+fn filled(size: usize) -> Cluster {
+    let cluster = small_cluster(size);
     for key in keys() {
         cluster.nodes[0].put(&format!("/kv/default/{key}?w=all"), key);
     }
@@ -74,6 +79,7 @@ fn a_restarted_survivor_recovers_and_the_excluded_are_refused() {
         value > 0.0
     });
     survivor.assert_command("ring recover --keep nobody --unsafe --yes", 1, "nobody");
+    survivor.assert_command("ring remove node-2 --force --yes", 3, "torc ring recover");
     survivor.assert_command("ring recover --keep node-1 --yes", 2, "may roll back");
     survivor.assert_command("ring recover --keep node-1 --unsafe", 2, "--yes");
     survivor.assert_command(RECOVER, 0, "Keep the excluded nodes stopped");

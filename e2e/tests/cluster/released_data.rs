@@ -35,7 +35,7 @@ fn released_cluster(now: i128) -> Cluster {
                 .status()
                 .expect("runs")
                 .success()
-        )
+        );
     };
     run(Command::new("tar")
         .arg("-xzf")

@@ -128,7 +128,7 @@ fn certificates(found: &mut Findings<'_>, transport: &Transport) {
     match end.duration_since(SystemTime::now()) {
         Err(_) => found.problem("certificate-expired", message("expired")),
         Ok(left) if left < CERTIFICATE_NOTICE => {
-            found.notice("certificate-expiring", message("expires"))
+            found.notice("certificate-expiring", message("expires"));
         }
         Ok(_) => {}
     }

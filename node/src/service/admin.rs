@@ -63,6 +63,15 @@ pub(crate) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminR
         Err(error) => error,
     };
     let mut detail = error.to_string();
+    if matches!(error, AdminError::NotServing | AdminError::Unknown { .. })
+        && handle
+            .state()
+            .findings
+            .iter()
+            .any(|f| f.kind == "majority-lost")
+    {
+        detail.push_str("; if the majority is gone for good, see `torc ring recover --help`");
+    }
     if detail.contains("node ")
         && let Ok(AdminReply::Status(status)) = handle.admin(AdminRequest::Status).await
     {

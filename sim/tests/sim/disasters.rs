@@ -14,7 +14,7 @@ mod aside {
         let mut failures = Vec::new();
         for seed in 0..seeds {
             let mut plan = Plan::draw(seed, 200);
-            plan.set(fault, 1).unwrap();
+            plan.set(fault, 1).expect("a known fault");
             let outcome = run(&plan, false);
             failures.extend(
                 outcome

@@ -172,7 +172,7 @@ async fn inherit_segments(
             let Some(at) = open.iter().position(|bucket| bucket.id == old.id) else {
                 continue;
             };
-            let bucket = &mut open[at];
+            let bucket = &mut *open[at];
             bucket.highest_revision = bucket.highest_revision.max(old.highest_revision);
             for segment in old.segments.into_iter().filter(|_| is_reusable) {
                 manifest.full &= stays_full;

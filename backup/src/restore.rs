@@ -244,7 +244,7 @@ impl<'a> Restore<'a> {
         match self.existing(bucket).await? {
             Some(existing) if self.is_in_use(bucket, &existing).await? => {}
             existing => {
-                target::apply_settings(admin, name, &bucket.settings, existing.as_ref()).await?
+                target::apply_settings(admin, name, &bucket.settings, existing.as_ref()).await?;
             }
         }
         if bucket.settings.text("conflict") == "linearizable" {
@@ -316,7 +316,7 @@ async fn choose(repository: &Repository, options: &RestoreOptions) -> Result<Man
             Some(name) => {
                 error = Error::Refused(format!(
                     "the backup has no bucket `{name}`; see `torc backup list`"
-                ))
+                ));
             }
         }
     }

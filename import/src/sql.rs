@@ -157,7 +157,7 @@ impl<R: BufRead> Statements<R> {
         match tokens[0].name().unwrap_or_default().as_str() {
             "insert" | "upsert" | "replace" => self.insert(rest)?,
             "copy" => self.copy(rest)?,
-            "set" => self.set(rest)?,
+            "set" => self.set(rest),
             "use" => self.catalog.database = rest.first().and_then(Token::name).unwrap_or_default(),
             "begin" | "start" => self.in_transaction = true,
             "commit" | "end" => self.in_transaction = false,
@@ -228,13 +228,13 @@ impl<R: BufRead> Statements<R> {
         Ok(())
     }
 
-    fn set(&mut self, tokens: &[Token]) -> Result<(), String> {
+    fn set(&mut self, tokens: &[Token]) {
         let words = tokens
             .iter()
             .filter(|token| !token.is_any(&["session", "local", "to"]));
         let mut words = words.filter_map(Token::name);
         let (Some(setting), Some(value)) = (words.next(), words.next()) else {
-            return Ok(());
+            return;
         };
         match setting.as_str() {
             "client_encoding" | "names" if !self.dialect.is_decoded => {
@@ -245,7 +245,6 @@ impl<R: BufRead> Statements<R> {
             "database" => self.catalog.database = value,
             _ => {}
         }
-        Ok(())
     }
 
     fn insert(&mut self, tokens: &[Token]) -> Result<(), String> {

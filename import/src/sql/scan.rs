@@ -302,7 +302,7 @@ impl<R: BufRead> Scanner<R> {
     fn comment(&mut self) -> Result<(), String> {
         match self.line()?.unwrap_or_default().trim_ascii_end() {
             b"- PostgreSQL database dump" | b"- PostgreSQL database cluster dump" => {
-                self.open_dumps += 1
+                self.open_dumps += 1;
             }
             b"- PostgreSQL database dump complete"
             | b"- PostgreSQL database cluster dump complete" => {

@@ -21,7 +21,7 @@ fn start(size: usize, affected: usize, config: &str) -> (Cluster, Clock) {
         config,
         ..Options::default()
     });
-    let clock = Clock::in_file(cluster.folder().join("clock")).unwrap();
+    let clock = Clock::in_file(cluster.folder().join("clock")).expect("a clock");
     let peers: Vec<_> = (0..size).map(|_| cluster.add().peer).collect();
     for node in &mut cluster.nodes[..affected] {
         node.options.environment.extend(clock.environment());
@@ -46,7 +46,11 @@ fn write(node: &Node, target: &str, value: &str) -> Response {
 }
 
 fn number(response: &Response, header: &str) -> u64 {
-    response.header(header).unwrap().parse().unwrap()
+    response
+        .header(header)
+        .expect(header)
+        .parse()
+        .expect("a number")
 }
 
 #[test]

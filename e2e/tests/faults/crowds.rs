@@ -18,12 +18,13 @@ mod heavy {
     }
 
     fn send(node: &Node, request: &Request) -> Connection {
-        let mut connection = Connection::open(node.http, READY_MAX).unwrap();
-        connection.send(&request.encode()).unwrap();
+        let mut connection = Connection::open(node.http, READY_MAX).expect("connects");
+        connection.send(&request.encode()).expect("sends");
         connection
     }
 
     #[track_caller]
+    #[allow(clippy::print_stdout, reason = "reports the measurement")]
     fn assert_peak_below(cluster: &Cluster, mebibytes: u64) {
         for node in &cluster.nodes {
             let peak = node.usage().peak >> 20;

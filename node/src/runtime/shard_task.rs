@@ -331,7 +331,7 @@ impl Task {
             {
                 self.write_refused = true;
                 handle.update_state(|state| {
-                    state.write_refused = Some((std::time::Instant::now(), reasons))
+                    state.write_refused = Some((std::time::Instant::now(), reasons));
                 });
             }
             ClientReply::Stored { .. } if std::mem::take(&mut self.write_refused) => {

@@ -144,7 +144,7 @@ impl Coordinator {
             Op::Verify(verify) => verify.on_reply(cx, from, reply.floor, reply.kind),
             Op::Watch(_) => {
                 return self.update_watch(cx, reply.op, |watch, cx| {
-                    watch.on_reply(cx.now.mono, &reply.kind)
+                    watch.on_reply(cx.now.mono, &reply.kind);
                 });
             }
         };

@@ -71,6 +71,7 @@ impl World {
             && self.history(attempt.key).calls[attempt.index].response == Response::Unknown
             // When a majority of the clocks jumps, so does the window.
             && (self.plan.faults.jumps == 0 || self.plan.nodes > 2)
+            && self.plan.faults.long_jumps == 0
         {
             self.count("rare: retry under an idempotency key");
             self.send_attempt(

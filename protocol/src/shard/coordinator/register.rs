@@ -299,10 +299,8 @@ impl RegisterOp {
     }
 
     fn on_count(&mut self, cx: &mut OpCx<'_>, count: Count) -> Progress {
-        let is_unexpired = |expiry| {
-            (cx.topo.clock_fit && expiry > cx.topo.physical.0)
-                || cx.topo.has(Mutant::ExpiryWithoutConsensus)
-        };
+        let is_unexpired =
+            |expiry| expiry > cx.topo.physical.0 || cx.topo.has(Mutant::ExpiryWithoutConsensus);
         match (count, &self.phase) {
             (Count::Pending, Phase::Voting(votes)) => {
                 self.arm(cx, votes.due);

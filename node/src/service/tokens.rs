@@ -125,7 +125,7 @@ pub(crate) async fn register_admin(handle: Handle, hash: SecretHash) {
         }
         match update(&handle, add).await {
             Ok(name) => {
-                info!(target: "audit", token = "-", action = "--admin-token-file", subject = name, source = "local", outcome = "ok", "audit")
+                info!(target: "audit", token = "-", action = "--admin-token-file", subject = name, source = "local", outcome = "ok", "audit");
             }
             Err(TokenError::Auth(AuthError::Exists)) => {}
             Err(TokenError::Auth(error)) => warn!(%error, "ignoring the admin token file"),

@@ -121,7 +121,7 @@ async fn every_route_and_method_checks_every_kind_of_token() {
                     match denial {
                         None => continue,
                         Some(401) => {
-                            assert!(response.must("www-authenticate").starts_with("Bearer"))
+                            assert!(response.must("www-authenticate").starts_with("Bearer"));
                         }
                         Some(_) => assert!(
                             method == "HEAD" || response.text().contains("` permission"),

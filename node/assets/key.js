@@ -61,7 +61,7 @@ async function byBatch({ bucket, key }, line) {
   if (!response.ok) throw await refusal(response);
   const reply = await response.json();
   reply.etag &&= `"${reply.etag}"`;
-  if (reply.status >= 400) reply.error = new Refused(reply.title ?? "Refused", reply.detail ?? "", reply.status, reply);
+  reply.error &&= new Refused(reply.error.title, reply.error.detail, reply.status, reply.error);
   if (reply.status === 200) reply.bytes = decoded(reply, "value");
   return reply;
 }

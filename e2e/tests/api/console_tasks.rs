@@ -72,7 +72,7 @@ mod heavy {
         put(browser, "Stored 4 bytes");
         assert_eq!(node.get("/kv/carts/cart").unwrap(), b"both");
 
-        node.put("/kv/atomic/shared", "read");
+        node.put("/kv/atomic/shared?ttl=1h", "read");
         open_key(browser, node, "atomic", "shared");
         node.put("/kv/atomic/shared", "newer");
         put(browser, "412");

@@ -225,7 +225,7 @@ fn note_key(version: Version) -> Bytes {
 /// Apply a queued write, as workers do
 #[utoipa::path(post, path = "/writes", tag = "keys",
     params(("give_up" = Option<String>, Query, description = "Record the write as failed for this reason")),
-    request_body(content = Binary, content_type = MEDIA_TYPE, description = "A signed message from the queue"),
+    request_body(content = Binary, content_type = "application/octet-stream", description = "A signed message from the queue; also accepted as `application/vnd.torc.write`"),
     responses(
         (status = 204, description = "Stored, or recorded as failed"),
         (status = 410, description = "The write is too old"),
@@ -246,7 +246,7 @@ pub(super) async fn apply(call: &Call<'_>, body: Incoming) -> Reply {
         .parts
         .headers
         .get(CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes() == MEDIA_TYPE.as_bytes());
+        .is_some_and(|kind| kind == MEDIA_TYPE || kind == "application/octet-stream");
     if !is_message {
         return Err(Problem::media_type(MEDIA_TYPE));
     }

@@ -8,7 +8,7 @@ use utoipa::IntoParams;
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct Deadline {
     /// Respond within this time, such as `250ms`. Also accepted as the header `X-Torc-Deadline`.
-    #[param(pattern = "^[0-9]+(ms|s|m|h|d)$")]
+    #[param(pattern = "^0*[1-9][0-9]*(ms|s|m|h|d)$")]
     deadline: Option<String>,
 }
 
@@ -16,9 +16,10 @@ pub(in crate::http) struct Deadline {
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct Read {
     /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
+    #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
     r: Option<String>,
     /// Wait this long, at most `5m`, for a version other than that in `If-None-Match`.
-    #[param(pattern = "^[0-9]+(ms|s|m|h|d)$")]
+    #[param(pattern = "^0*[1-9][0-9]*(ms|s|m|h|d)$")]
     wait: Option<String>,
 }
 
@@ -37,6 +38,7 @@ pub(in crate::http) struct ReadHeaders {
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct Write {
     /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
+    #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
     w: Option<String>,
     /// Whether other nodes may stand in for dead owners.
     sloppy: Option<bool>,
@@ -49,6 +51,7 @@ pub(in crate::http) struct Write {
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct Ttl {
     /// Time to live, such as `60` (seconds), `1h30m` or `7d`.
+    #[param(min_length = 1)]
     ttl: Option<String>,
 }
 
@@ -74,6 +77,7 @@ pub(in crate::http) struct List {
     /// The cursor of the previous page.
     cursor: Option<String>,
     /// Replicas to read: `one`, `quorum`, `all` or a number.
+    #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
     r: Option<String>,
 }
 

@@ -9,6 +9,10 @@ use torc_e2e::{binary, lacks, ports, process, skip};
 const UNAVAILABLE: i32 = 69;
 
 fn run(scenario: &str, broker: Option<&Rabbit>) {
+    pytest("security.py", scenario, broker);
+}
+
+fn pytest(file: &str, scenario: &str, broker: Option<&Rabbit>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let ports: Vec<_> = (0..16).map(|_| ports::free().port().to_string()).collect();
     let status = process::bound(&root.join("../scripts/python.sh"))
@@ -22,7 +26,7 @@ fn run(scenario: &str, broker: Option<&Rabbit>) {
             "-k",
             scenario,
         ])
-        .arg(root.join("tests/api/security.py"))
+        .arg(root.join("tests/api").join(file))
         .env("TORC_BIN", binary::torc())
         .env("TORC_TEST_PORTS", ports.join(","))
         .envs(broker.map(|rabbit| ("TORC_TEST_BROKER", rabbit.addresses()[0].port().to_string())))
@@ -40,7 +44,14 @@ fn bad_files_stop_a_node_and_a_running_cluster_can_be_secured() {
 }
 
 mod heavy {
-    use super::{Rabbit, lacks, run};
+    use super::{Rabbit, lacks, pytest, run};
+
+    #[test]
+    fn the_python_wheel_works_against_a_secured_cluster() {
+        if !lacks(&["curl"]) {
+            pytest("python_client.py", "TestClient", None);
+        }
+    }
 
     #[test]
     fn the_guide_gives_a_secured_cluster() {

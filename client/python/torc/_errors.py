@@ -1,0 +1,48 @@
+"""Exceptions."""
+
+from typing import Any
+
+
+class TorcError(Exception):
+    """A failed operation. `problem` is the node's error document, and `kind` the last part of its type."""
+
+    def __init__(self, message: str, problem: dict[str, Any] | None = None) -> None:
+        super().__init__(message)
+        self.problem = problem or {}
+        self.status: int | None = self.problem.get("status")
+        self.kind = str(self.problem.get("type", "")).rpartition(":")[2]
+
+
+class Unavailable(TorcError):
+    """No node could serve the request. Nothing was written."""
+
+
+class OutcomeUnknown(TorcError):
+    """The write may have taken effect, or may still do so."""
+
+
+class ConditionFailed(TorcError):
+    """The write's condition did not hold. Nothing was written."""
+
+
+class Conflict(TorcError):
+    """The key has several values; read them with `siblings`."""
+
+
+class LockTimeout(TorcError):
+    """The lock was not acquired in time."""
+
+
+class LockLost(TorcError):
+    """The lease ended, so another client may hold the lock."""
+
+
+def from_problem(problem: dict[str, Any], writes: bool) -> TorcError:
+    status = problem["status"]
+    message = f"{status}: {problem.get('detail', '')}"
+    not_written = problem.get("outcome") == "not-written" or problem.get("type") == "urn:torc:problem:not-ready"
+    if writes and (problem.get("outcome") == "unknown" or (status >= 500 and not not_written)):
+        return OutcomeUnknown(message, problem)
+    if status >= 500 or status == 429:
+        return Unavailable(message, problem)
+    return (ConditionFailed if status == 412 else TorcError)(message, problem)

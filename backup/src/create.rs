@@ -304,8 +304,7 @@ impl Backup<'_> {
         if bucket.settings.text("conflict") == "linearizable" {
             // A deleted key's revision cannot be read. It followed the clock in microseconds, or counted
             // up from the floor if that was ahead.
-            let floor = bucket.settings.number("revision_floor");
-            let unseen = floor.max(now_ms() * 1_000) + REVISION_MARGIN;
+            let unseen = bucket.settings.current_revision() + REVISION_MARGIN;
             bucket.highest_revision = highest_revision.max(unseen);
         }
         bucket.segments.splice(..inherited, base.into_segments()?);

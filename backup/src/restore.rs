@@ -248,8 +248,10 @@ impl<'a> Restore<'a> {
             }
         }
         if bucket.settings.text("conflict") == "linearizable" {
+            // The source may have issued revisions until now.
             let floor = bucket
                 .highest_revision
+                .max(bucket.settings.current_revision())
                 .saturating_add(self.options.bump_revision);
             target::update(admin, name, json!({ "revision_floor": floor })).await?;
         }

@@ -6,6 +6,7 @@ use torc_client::{Admin, Quorum};
 use torc_ring::{BucketId, Token};
 
 use crate::Error;
+use crate::pace::now_ms;
 
 /// Untyped, so that a backup carries settings that this crate does not know.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -38,6 +39,14 @@ impl Settings {
             .parse()
             .unwrap_or(Quorum::Quorum)
             .required(self.number("n") as usize)
+    }
+
+    /// Returns the revision that the bucket's cluster would give a new key now.
+    pub(crate) fn current_revision(&self) -> u64 {
+        let clock = self
+            .number("revision_offset")
+            .saturating_add(now_ms() * 1_000);
+        clock.max(self.number("revision_floor"))
     }
 
     pub(crate) fn majority(&self) -> usize {

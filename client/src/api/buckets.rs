@@ -25,6 +25,9 @@ pub struct Bucket {
     /// In a `linearizable` bucket, new revisions are above this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision_floor: Option<u64>,
+    /// Microseconds by which revisions run ahead of the clock, if clocks were ever set back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision_offset: Option<u64>,
 }
 
 /// A completed backup.
@@ -79,6 +82,9 @@ pub struct BucketRequest {
     /// Whether other nodes stand in for dead owners.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
+    /// Ignored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision_offset: Option<u64>,
     /// Makes new revisions of a `linearizable` bucket exceed this. It is never lowered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision_floor: Option<u64>,

@@ -137,6 +137,45 @@ fn a_cluster_recovers_when_all_its_clocks_were_an_hour_ahead() {
 }
 
 #[test]
+fn a_restore_keeps_revisions_above_those_of_a_cluster_whose_clock_was_ahead() {
+    let (mut source, clock) = start(1, 1, NO_FLOORS);
+    let dest = source.folder().join("backups");
+    let run = |cluster: &Cluster, words: [&str; 2]| {
+        let node = &cluster.nodes[0];
+        let mut command = torc_e2e::process::torc(cluster.folder());
+        command.args(words).arg(&dest).env_remove("XDG_STATE_HOME");
+        command.args([
+            "--node",
+            &node.http.to_string(),
+            "--admin",
+            &node.admin.to_string(),
+        ]);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let node = &mut source.nodes[0];
+    node.assert_command("bucket create locks --conflict linearizable", 0, "locks");
+    clock.set_ms(24 * HOUR_MS).unwrap();
+    write(node, "/kv/default/k", "during the jump");
+    node.kill();
+    clock.set_ms(0).unwrap();
+    node.start(&Formation::Known);
+    write(node, "/kv/default/k", "after the correction");
+    run(&source, ["backup", "create"]);
+
+    let token = |cluster: &Cluster| {
+        number(
+            &write(&cluster.nodes[0], "/kv/locks/job", "held"),
+            "x-torc-revision",
+        )
+    };
+    let issued = token(&source);
+    let (target, _) = start(1, 0, NO_FLOORS);
+    run(&target, ["restore", "--yes"]);
+    assert!(token(&target) > issued);
+}
+
+#[test]
 fn a_single_node_that_was_years_ahead_expires_and_collects_by_the_right_time() {
     let (mut cluster, clock) = start(1, 1, QUICK_FLOORS);
     let node = &mut cluster.nodes[0];

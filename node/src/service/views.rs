@@ -157,6 +157,8 @@ pub(crate) fn bucket(config: &Config, bucket: &Bucket) -> api::Bucket {
     let has_revisions = bucket.conflict == torc_ring::ConflictMode::Linearizable;
     api::Bucket {
         revision_floor: has_revisions.then(|| config.extensions.revision_floors.of(bucket.id)),
+        revision_offset: Some(config.extensions.clock.offset())
+            .filter(|&offset| has_revisions && offset > 0),
         settings: BucketView {
             name: bucket.name.clone(),
             id: Some(bucket.id.0),

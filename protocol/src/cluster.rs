@@ -490,7 +490,11 @@ impl Cluster {
     /// node that has forgotten something would hide that from the members that remember. Not while the
     /// clock is off: a bound far in the future would outlive the clock's repair.
     fn renew_bound(&mut self, now: Now) {
-        if !self.is_serving() || !self.peers.clock_trusted() || !self.jump.is_steady() {
+        if !self.is_serving()
+            || !self.peers.clock_trusted()
+            || !self.jump.is_steady()
+            || !self.has_usable_time(now)
+        {
             return;
         }
         if let Some(bound) = self.clock.renewal(self.ordering_time(now)) {

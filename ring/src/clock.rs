@@ -11,8 +11,16 @@ use crate::version::Feature;
 
 /// Plausible times in microseconds since 1970: the years 2020 to 2096. Timestamps end in 2112.
 pub const PLAUSIBLE_TIME: std::ops::Range<u64> = 1_577_836_800_000_000..4_000_000_000_000_000;
+/// The year 2080. Trusting a later clock would leave too little ordering time after its correction.
+const PHYSICAL_TIME_MAX: u64 = 3_471_292_800_000_000;
 /// Older steps are forgotten. They only serve to show versions as dates.
 const STEPS_MAX: usize = 64;
+
+/// Returns whether timestamps may be issued at this physical and ordering time.
+#[must_use]
+pub fn is_usable_time(physical: u64, ordering: u64) -> bool {
+    physical < PHYSICAL_TIME_MAX && ordering < PLAUSIBLE_TIME.end
+}
 
 /// The offset and its history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,6 +15,10 @@ impl Cluster {
         now.shifted(offset).wall
     }
 
+    pub(super) fn has_usable_time(&self, now: Now) -> bool {
+        torc_ring::clock::is_usable_time(now.wall.0, self.ordering_time(now).0)
+    }
+
     fn highest_bound(&self) -> u64 {
         self.clock.bound().max(self.peers.highest_bound()).micros()
     }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::clock::PLAUSIBLE_TIME;
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 
 use super::{After, Cluster, Phase, put_number};
@@ -337,7 +336,7 @@ impl Cluster {
         };
         let trusted = is_compared
             && drift_us.unsigned_abs() <= self.settings.drift_max
-            && self.ordering_time(now).0 < PLAUSIBLE_TIME.end;
+            && self.has_usable_time(now);
         let warn = drift_us.unsigned_abs() > self.settings.drift_warn;
         let in_doubt = !trusted || !self.jump.is_steady();
         if trusted != self.peers.trusted {

@@ -88,7 +88,8 @@ pub fn duty(
     if lane == Lane::First {
         return Duty::Tell;
     }
-    if now_micros < change.noted_micros.saturating_add(PATIENCE) {
+    // An entry from a clock that was ahead must not block its lane until that time.
+    if now_micros.abs_diff(change.noted_micros) < PATIENCE {
         return Duty::Keep;
     }
     let Some(bucket) = view.bucket(change.key.bucket) else {

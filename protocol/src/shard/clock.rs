@@ -51,7 +51,9 @@ impl ClockGuard {
     /// Takes a reading of the physical clock, updates what `topo` says of time, and returns the ordering time.
     pub(crate) fn observe(&mut self, now: Now, topo: &mut Topology, fx: &mut Effects) -> Now {
         let ordering = now.shifted(topo.clock_offset());
-        let trusted = self.jump.look(now) && self.trusted;
+        let trusted = self.jump.look(now)
+            && self.trusted
+            && torc_ring::clock::is_usable_time(now.wall.0, ordering.wall.0);
         let can_recover = topo
             .view
             .as_ref()

@@ -6,7 +6,7 @@ use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::types::record::Record;
-use crate::wire::message::{Refusal, ReplyKind};
+use crate::wire::message::{Refusal, ReplyKind, WritePurpose};
 
 impl Replica {
     /// Commits at once when the version is certainly the newest, else looks first.
@@ -104,7 +104,8 @@ impl Replica {
             .get(&request)
             .and_then(|id| self.commits.get(id));
         if open.is_some_and(|open| {
-            open.from.ring == commit.from.ring
+            open.purpose != WritePurpose::Repair
+                && open.from.ring == commit.from.ring
                 && open.digest == commit.digest
                 && open.key == commit.key
         }) {

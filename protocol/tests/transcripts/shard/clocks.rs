@@ -2,6 +2,7 @@
 
 use torc_protocol::client::{ClientError, ClientReply};
 use torc_protocol::hlc::Hlc;
+use torc_protocol::io::changes::{Change, Duty, Lane, duty};
 use torc_protocol::message::{Refusal, ReplyKind, WritePurpose};
 use torc_protocol::record::Record;
 use torc_protocol::shard_io::Input;
@@ -159,4 +160,35 @@ fn a_replica_refuses_fresh_writes_from_beyond_the_drift_and_takes_old_ones() {
     assert_eq!(fresh, Some(ReplyKind::Refused(Refusal::ClockDrift)));
     let old = cluster.ask_write(A, B, KEY, record, WritePurpose::Repair);
     assert_eq!(old, Some(ReplyKind::Written { stored: version }));
+}
+
+#[test]
+fn a_clock_near_the_end_of_timestamps_never_reaches_a_bound() {
+    let mut cluster = Cluster::new(1);
+    let bound = cluster.durable_bound(A);
+    cluster.now.wall.0 += 60 * 365 * 86_400 * SECOND;
+    cluster.advance(20 * SECOND);
+    let write = cluster.client(A, put(KEY, b"v"));
+    cluster.settle();
+    assert_eq!(
+        cluster.reply(write),
+        Some(ClientReply::Failed(ClientError::ClockDrift))
+    );
+    assert_eq!(cluster.durable_bound(A), bound);
+}
+
+#[test]
+fn a_change_noted_by_a_clock_that_was_ahead_does_not_block_the_feed() {
+    let mut cluster = Cluster::new(3);
+    cluster.write(A, KEY, b"v");
+    let (key, record) = cluster.records(A).first_key_value().expect("stored");
+    let now = cluster.now.wall.0;
+    let is_kept = |noted| {
+        let change = Change::of(key, record, noted);
+        matches!(
+            duty(&cluster.view(A), A, (Lane::Later, &change), (now, &[])),
+            Duty::Keep
+        )
+    };
+    assert!(is_kept(now) && !is_kept(now + 3_600 * SECOND));
 }

@@ -12,6 +12,7 @@ use clap::Args;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
+use tokio::signal::unix::{self, SignalKind};
 use torc_client::Lease;
 
 use crate::args::{DataArgs, time, time_to_live};
@@ -76,6 +77,9 @@ pub(crate) async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
 /// Runs the command until it exits or the lease is lost.
 async fn supervise(args: &LockArgs, lease: &mut Lease) -> anyhow::Result<ExitStatus> {
     let mut stops = Stops::new().context("cannot listen for signals")?;
+    // Ctrl-Z would suspend the renewals but not the command. Handling the signal prevents that.
+    let _suspensions = unix::signal(SignalKind::from_raw(Signal::SIGTSTP as i32))
+        .context("cannot listen for signals")?;
     let (mut watchdog, group) = start_watchdog().context("cannot start /bin/sh")?;
     let mut child = Command::new(&args.command[0])
         .args(&args.command[1..])

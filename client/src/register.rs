@@ -176,7 +176,7 @@ impl Client {
             writing.condition = Condition::unchanged(current.as_ref());
             match self.put_if(bucket, key, next, &writing).await {
                 Err(error) if error.is_condition_failed() && backoff.elapsed() < RETRY_MAX => {
-                    backoff.sleep().await
+                    backoff.sleep().await;
                 }
                 result => return result.map(Some),
             }

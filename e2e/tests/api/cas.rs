@@ -4,6 +4,8 @@ use std::fs;
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 use torc_client::{Client, ClientConfig, WriteOptions};
 use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
@@ -262,6 +264,12 @@ fn a_command_and_its_children_stop_when_the_lease_is_lost() {
         })
     });
     let current = || revision(&expect(node, &Request::get("/kv/b/cut-off"), 200));
+    // Ctrl-Z must not suspend the renewals.
+    kill(
+        Pid::from_raw(cut_off.id().try_into().unwrap()),
+        Signal::SIGTSTP,
+    )
+    .unwrap();
     let acquired = current();
     assert_eq!(
         exit_code(lock(&cluster, "cut-off --no-wait", "true")),

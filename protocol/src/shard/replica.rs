@@ -211,11 +211,11 @@ impl Replica {
             }
             RequestKind::Mint { key, write } => self.minter.on_request(cx, from, key, write),
             RequestKind::Acceptor { key, request } => {
-                self.acceptor.on_request(cx, from, key, request)
+                self.acceptor.on_request(cx, from, key, request);
             }
             // The shard hands these to its hints and its proposer; none comes here.
             RequestKind::StandIn { .. } | RequestKind::Proposer { .. } => {
-                refuse(cx, &from, name, Refusal::NotOwner)
+                refuse(cx, &from, name, Refusal::NotOwner);
             }
         }
     }

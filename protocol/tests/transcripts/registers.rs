@@ -71,7 +71,9 @@ fn steps(cluster: &Cluster, node: NodeId, step: &'static str) -> usize {
 fn a_read_of_an_agreed_register_takes_one_round_trip_and_writes_nothing() {
     let (mut cluster, owners) = cluster();
     cluster.write(owners[0], b"k", b"v");
-    owners.into_iter().for_each(|node| cluster.raise_ring(node));
+    for node in owners {
+        cluster.raise_ring(node);
+    }
     cluster.settle();
     cluster.hold_commits(&owners);
     for (key, value) in [(b"k", Some("v".into())), (b"x", None)] {
@@ -109,7 +111,7 @@ fn a_rival_finishes_a_half_accepted_update_and_reports_its_success() {
     cluster.cut(first, second);
     cluster.hold_commits(&[first]);
     let create = update("k", Action::Increment(1), |update| {
-        update.condition.if_none_match = Some(Tags::Any)
+        update.condition.if_none_match = Some(Tags::Any);
     });
     let request = cluster.client(third, create);
     cluster.settle();
@@ -164,7 +166,7 @@ fn an_expired_value_stays_gone_when_the_clocks_go_back() {
         &mut cluster,
         first,
         update("k", Action::Increment(1), |update| {
-            update.expiry = Expiry::After(1_000)
+            update.expiry = Expiry::After(1_000);
         }),
     );
     assert_eq!(read(&mut cluster, second), Some("1".into()));
@@ -177,9 +179,9 @@ fn an_expired_value_stays_gone_when_the_clocks_go_back() {
 fn a_write_refused_by_full_disks_leaves_the_key_readable() {
     let (mut cluster, owners) = cluster();
     cluster.write(owners[0], b"k", b"v");
-    owners
-        .into_iter()
-        .for_each(|node| cluster.fill_disk(node, true));
+    for node in owners {
+        cluster.fill_disk(node, true);
+    }
     let refused = run(&mut cluster, owners[1], put(b"k", b"w"));
     assert!(matches!(
         refused,
@@ -197,14 +199,14 @@ fn deleted_registers_and_stray_promises_leave_the_disk_and_revisions_keep_rising
         &mut cluster,
         second,
         update("expires", Action::Put, |update| {
-            update.expiry = Expiry::After(1)
+            update.expiry = Expiry::After(1);
         }),
     );
     let failed = run(
         &mut cluster,
         second,
         update("absent", Action::Put, |update| {
-            update.condition.if_match = Some(Tags::Any)
+            update.condition.if_match = Some(Tags::Any);
         }),
     );
     assert_eq!(

@@ -183,7 +183,7 @@ impl Acceptor {
             };
             match decided {
                 Ok(reply) if writes && (batch.new_register || batch.new_promise.is_some()) => {
-                    batch.replies.push((from, name, reply))
+                    batch.replies.push((from, name, reply));
                 }
                 Ok(reply) => accept_at(cx, &from, tree, name, ReplyKind::Register(reply)),
                 Err(refusal) => refuse(cx, &from, name, refusal),

@@ -75,7 +75,7 @@ impl Replica {
         match merged {
             Err(refusal) => refuse(cx, &from, name, refusal),
             Ok(merged) if Some(&merged) == found && !fsync => {
-                accept(cx, &from, name, ReplyKind::Written { stored })
+                accept(cx, &from, name, ReplyKind::Written { stored });
             }
             Ok(merged) => {
                 let commit = Commit {

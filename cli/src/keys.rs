@@ -71,7 +71,7 @@ pub(crate) async fn get(args: GetArgs) -> anyhow::Result<ExitCode> {
         }
         (Output::Json, None) => {
             let text = Text::of(&value.bytes);
-            output::json(&json!({
+            let mut shown = json!({
                 "key": Text::of(args.key.as_bytes()).text,
                 "value": text.text,
                 "encoding": if text.is_base64 { "base64" } else { "utf-8" },
@@ -80,8 +80,11 @@ pub(crate) async fn get(args: GetArgs) -> anyhow::Result<ExitCode> {
                 "last_modified": value.meta.last_modified,
                 "expires_ms": value.meta.expires_ms,
                 "context": read.context,
-                "revision": revision,
-            }))?;
+            });
+            if let Some(revision) = revision {
+                shown["revision"] = revision.into();
+            }
+            output::json(&shown)?;
         }
     }
     Ok(ExitCode::SUCCESS)

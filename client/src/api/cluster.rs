@@ -11,33 +11,57 @@ use crate::RingMember;
 #[schema(as = Cluster)]
 pub struct ClusterView {
     /// Identity of the cluster.
+    #[serde(default)]
+    #[schema(required)]
     pub cluster: String,
     /// Version of the applied configuration.
+    #[serde(default)]
+    #[schema(required)]
     pub config_version: u64,
     /// Version of the ring.
+    #[serde(default)]
+    #[schema(required)]
     pub ring_version: u64,
     /// The responding node.
+    #[serde(default)]
+    #[schema(required)]
     pub seen_from: SeenFrom,
     /// Whether it serves requests.
+    #[serde(default)]
+    #[schema(required)]
     pub ready: bool,
     /// Why it does not.
     pub not_ready: Option<String>,
     /// Members of the ring.
+    #[serde(default)]
+    #[schema(required)]
     pub members: usize,
     /// Members believed to be alive.
+    #[serde(default)]
+    #[schema(required)]
     pub alive: usize,
     /// Replicas of each key in the bucket `default`.
+    #[serde(default)]
+    #[schema(required)]
     pub replicas: u8,
     /// Whether there are fewer members than that.
+    #[serde(default)]
+    #[schema(required)]
     pub under_replicated: bool,
     /// Whether the responding node's disk is full.
+    #[serde(default)]
+    #[schema(required)]
     pub disk_full: bool,
     /// Whether its clock is within the allowed drift.
     #[schema(value_type = bool)]
     pub clock_trusted: Option<bool>,
     /// Members and joining nodes.
+    #[serde(default)]
+    #[schema(required)]
     pub nodes: Vec<ClusterNode>,
     /// Buckets, by name.
+    #[serde(default)]
+    #[schema(required)]
     pub buckets: Vec<BucketBrief>,
     /// Conditions that the live members report.
     #[serde(default)]
@@ -51,8 +75,12 @@ pub struct ClusterView {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct SeenFrom {
     /// Its identity.
+    #[serde(default)]
+    #[schema(required)]
     pub id: String,
     /// Its name.
+    #[serde(default)]
+    #[schema(required)]
     pub name: String,
 }
 
@@ -67,8 +95,12 @@ pub struct ClusterNode {
     #[schema(required)]
     pub clock_offset_us: Option<i64>,
     /// Hints that the responding node holds for it.
+    #[serde(default)]
+    #[schema(required)]
     pub hints_waiting: u64,
     /// Their size.
+    #[serde(default)]
+    #[schema(required)]
     pub hint_bytes: u64,
     /// HTTP requests over the last few seconds.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -183,7 +183,8 @@ async fn subscribe(
     let mut table = FieldTable::default();
     let quorum = AMQPValue::LongString(LongString::from("quorum"));
     table.insert("x-queue-type".into(), quorum);
-    let name = "listener";
+    let name = format!("listener {pattern}");
+    let name = name.as_str();
     channel
         .queue_declare(name.into(), QueueDeclareOptions::durable(), table)
         .await?;

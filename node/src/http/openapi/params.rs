@@ -101,12 +101,7 @@ pub(in crate::http) struct Conditions {
     /// In a `linearizable` bucket: `*` writes only if the key has no value.
     #[param(rename = "If-None-Match", nullable = false)]
     if_none_match: Option<String>,
-    /// In a `linearizable` bucket: a unique name, which makes the write safe to repeat for 60 s.
-    #[param(
-        rename = "Idempotency-Key",
-        nullable = false,
-        min_length = 1,
-        max_length = 255
-    )]
+    /// In a `linearizable` bucket: a unique name of 1 to 255 ASCII characters, which makes the write safe to repeat for 60 s.
+    #[param(rename = "Idempotency-Key", nullable = false)]
     idempotency_key: Option<String>,
 }

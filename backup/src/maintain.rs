@@ -173,7 +173,7 @@ impl<'a> Verifier<'a> {
     }
 }
 
-/// Keeps the newest `keep` backups of each selection of buckets, and every file that they or a
+/// Keeps the newest `keep` backups of each cluster and selection of buckets, and every file that they or a
 /// running backup need. Removes the rest, manifests first, so it can be interrupted at any point.
 ///
 /// # Errors
@@ -200,10 +200,12 @@ pub async fn prune(repository: &Repository, keep: NonZeroUsize) -> Result<Pruned
         }
     }
     let mut pruned = Pruned::default();
-    let mut counts: BTreeMap<Vec<String>, usize> = BTreeMap::new();
+    // A rebuilt cluster on the same schedule must not displace the backups of the lost one.
+    let mut counts: BTreeMap<_, usize> = BTreeMap::new();
     for id in listing.complete.iter().rev() {
         let manifest = repository.load(State::Complete, id).await?;
-        let count = counts.entry(manifest.selection.clone()).or_default();
+        let series = (manifest.cluster.clone(), manifest.selection.clone());
+        let count = counts.entry(series).or_default();
         *count += 1;
         if *count > keep.get() {
             pruned.removed.insert(0, id.clone());

@@ -300,7 +300,10 @@ impl<'a> Restore<'a> {
     }
 }
 
-async fn choose(repository: &Repository, options: &RestoreOptions) -> Result<Manifest, Error> {
+pub(crate) async fn choose(
+    repository: &Repository,
+    options: &RestoreOptions,
+) -> Result<Manifest, Error> {
     let listing = repository.list().await?;
     let ids = match &options.backup {
         Some(wanted) => std::slice::from_ref(listing.find(wanted)?),
@@ -309,12 +312,12 @@ async fn choose(repository: &Repository, options: &RestoreOptions) -> Result<Man
             .map(|()| &listing.complete[..])?,
     };
     let mut error = repository.no_backups();
-    for id in ids.iter().rev() {
+    for (at, id) in ids.iter().enumerate().rev() {
         let manifest = repository.load(State::Complete, id).await?;
         let is_missing =
             |name: &&String| !manifest.buckets.iter().any(|bucket| bucket.name == **name);
         match options.buckets.iter().find(is_missing) {
-            None => return Ok(manifest),
+            None => return check_choice(repository, manifest, &ids[..at], &options.buckets).await,
             Some(name) => {
                 error = Error::Refused(format!(
                     "the backup has no bucket `{name}`; see `torc backup list`"
@@ -323,4 +326,42 @@ async fn choose(repository: &Repository, options: &RestoreOptions) -> Result<Man
         }
     }
     Err(error)
+}
+
+/// Refuses the empty backup of a rebuilt cluster, and warns if a backup of some buckets hides one of others.
+async fn check_choice(
+    repository: &Repository,
+    mut newest: Manifest,
+    older_ids: &[String],
+    buckets: &[String],
+) -> Result<Manifest, Error> {
+    let has_keys = |manifest: &Manifest| {
+        manifest.buckets.iter().any(|bucket| {
+            bucket.keys() > 0 && (buckets.is_empty() || buckets.contains(&bucket.name))
+        })
+    };
+    let is_empty = !has_keys(&newest);
+    let mut may_lack_buckets = buckets.is_empty() && !newest.selection.is_empty();
+    for id in older_ids.iter().rev() {
+        if !is_empty && !may_lack_buckets {
+            break;
+        }
+        let older = match repository.load(State::Complete, id).await {
+            Err(Error::Damaged { .. }) => continue,
+            other => other?,
+        };
+        if is_empty && older.cluster != newest.cluster && has_keys(&older) {
+            return Err(Error::Refused(format!(
+                "the newest backup has no keys, but backup {id} of an earlier cluster does; choose one with --backup"
+            )));
+        }
+        let is_left_out = |bucket: &Bucket| !newest.selection.contains(&bucket.name);
+        if may_lack_buckets && older.buckets.iter().any(is_left_out) {
+            may_lack_buckets = false;
+            newest.warnings.push(format!(
+                "the newest backup holds only some buckets; backup {id} has others, which --bucket or --backup restores"
+            ));
+        }
+    }
+    Ok(newest)
 }

@@ -20,6 +20,7 @@ use crate::base::{Base, fingerprint};
 use crate::manifest::{Bucket, Manifest, Segment};
 use crate::pace::now_ms;
 use crate::repository::State;
+use crate::restore::{RestoreOptions, choose};
 use crate::writer::SegmentWriter;
 use crate::{Identities, Recipients, Repository, prune, records};
 
@@ -123,6 +124,47 @@ async fn prune_spares_a_running_backup_and_removes_an_abandoned_one() {
         prune(&repository, NonZeroUsize::MIN).await.unwrap();
         assert_eq!(repository.list().await.unwrap().files.len(), files);
     }
+}
+
+#[tokio::test]
+async fn empty_backups_of_a_rebuilt_cluster_do_not_replace_those_of_the_lost_one() {
+    let (_directory, repository) = repository();
+    let model = Model::from([(1, 1)]);
+    let lost = back_up(&repository, &model, &[]).await;
+    repository.save(State::Complete, &lost).await.unwrap();
+    for _ in 0..2 {
+        let mut empty = back_up(&repository, &Model::new(), &[]).await;
+        empty.cluster = "rebuilt".into();
+        repository.save(State::Complete, &empty).await.unwrap();
+    }
+    let pruned = prune(&repository, NonZeroUsize::MIN).await.unwrap();
+    assert_eq!((pruned.removed.len(), &pruned.kept[0]), (1, &lost.id));
+
+    let mut options = RestoreOptions::default();
+    let error = choose(&repository, &options).await.err().unwrap();
+    assert!(error.to_string().contains(&lost.id), "{error}");
+    options.backup = Some(lost.id);
+    let chosen = choose(&repository, &options).await.unwrap();
+    assert_eq!(contents(&repository, &chosen).await, model);
+}
+
+#[tokio::test]
+async fn restoring_everything_warns_if_the_newest_backup_lacks_buckets() {
+    let (_directory, repository) = repository();
+    let model = Model::from([(1, 1)]);
+    let whole = back_up(&repository, &model, &[]).await;
+    repository.save(State::Complete, &whole).await.unwrap();
+    let mut part = back_up(&repository, &model, &[]).await;
+    part.buckets[0].name = "app".into();
+    part.selection = vec!["app".into()];
+    repository.save(State::Complete, &part).await.unwrap();
+
+    let mut options = RestoreOptions::default();
+    let chosen = choose(&repository, &options).await.unwrap();
+    assert!(chosen.warnings[0].contains(&whole.id));
+    options.buckets = part.selection;
+    let chosen = choose(&repository, &options).await.unwrap();
+    assert!(chosen.warnings.is_empty());
 }
 
 #[tokio::test]

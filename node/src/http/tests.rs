@@ -7,6 +7,7 @@ mod console;
 mod keys;
 mod limits;
 mod lists;
+mod outbox;
 mod plans;
 mod routes;
 

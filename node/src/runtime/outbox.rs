@@ -5,12 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use torc_protocol::changes::Lane;
-use torc_protocol::shard_io::View;
 use torc_protocol::store::{Batch, CommitId, StateKey, Write};
 use torc_storage::{Committer, StorageError, Store};
 use tracing::warn;
 
-use super::RuntimeHandle;
 use crate::metrics::Metrics;
 
 /// The notes of a node.
@@ -82,15 +80,16 @@ impl Outbox {
     ///
     /// # Errors
     /// As [`Committer::submit_quietly`].
-    pub fn submit(
+    pub(crate) fn submit_entries(
         &self,
-        (_, handle): (Option<&View>, &RuntimeHandle),
+        metrics: &Metrics,
         committer: &Committer,
-        (index, id): (usize, CommitId),
+        index: usize,
+        id: CommitId,
         mut batch: Batch,
     ) -> Result<(), (CommitId, Batch)> {
         let _in_order = self.order.lock();
-        self.number(handle.metrics(), &mut batch);
+        self.number(metrics, &mut batch);
         committer.submit_quietly(index, id, batch)
     }
 

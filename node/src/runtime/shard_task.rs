@@ -393,9 +393,7 @@ impl Task {
         match &self.tools.outbox {
             None => committer.submit_quietly(index, id, batch),
             Some(outbox) => {
-                let view = self.tools.handle.view();
-                let of = (view.as_deref(), &self.tools.handle);
-                outbox.submit(of, committer, (index, id), batch)
+                outbox.submit_entries(self.tools.handle.metrics(), committer, index, id, batch)
             }
         }
     }

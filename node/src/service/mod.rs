@@ -6,6 +6,7 @@ mod backups;
 pub mod config_update;
 mod health;
 pub(crate) mod keys;
+mod outbox;
 pub(crate) mod plans;
 pub(crate) mod recovery;
 mod registers;

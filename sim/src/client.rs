@@ -531,7 +531,7 @@ impl World {
         }
         match (&op.what, reply) {
             (What::Write(written), _) if self.has_siblings() => {
-                self.on_sibling_written(at, &op, written, reply)
+                self.on_sibling_written(at, &op, written, reply);
             }
             (What::Read { key, r }, ClientReply::Found { record, .. }) if self.has_siblings() => {
                 self.on_siblings_found(at, &op, *key, *r, record.as_ref());

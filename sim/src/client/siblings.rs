@@ -120,7 +120,7 @@ impl World {
     ) {
         match reply {
             ClientReply::Stored { digest, .. } => {
-                self.acknowledge_sibling(at, op, written, digest.version)
+                self.acknowledge_sibling(at, op, written, digest.version);
             }
             ClientReply::Failed(
                 ClientError::Quorum {

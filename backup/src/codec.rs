@@ -24,7 +24,10 @@ impl Recipients {
     ///
     /// # Errors
     /// When one is not an age public key.
-    #[allow(deprecated, reason = "the age-keygen of most distributions makes classic keys")]
+    #[allow(
+        deprecated,
+        reason = "the age-keygen of most distributions makes classic keys"
+    )]
     pub fn parse(mut names: Vec<String>) -> Result<Self, Error> {
         names.sort();
         names.dedup();

@@ -14,7 +14,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Reads `host:port` or `http://host:port`, and looks it up.
+    /// Reads `host:port`, optionally after `http://` or `https://`, and looks it up.
     ///
     /// # Errors
     /// When it is no address, nobody knows it, or it is another machine and `allow_remote` is not set.
@@ -72,6 +72,7 @@ mod tests {
             "127.0.0.1:8081",
             "http://127.0.0.2:1/",
             "localhost:8081",
+            "https://localhost:1",
             "[::1]:5",
             "0.0.0.0:7",
         ] {
@@ -104,7 +105,7 @@ mod tests {
             "localhost",
             "localhost:0",
             "a b:1",
-            "https://localhost:1",
+            "ftp://localhost:1",
             "localhost:1/x",
             ":80",
             "a:99999",

@@ -219,7 +219,7 @@ impl World {
                 }
             }
             Event::Clock(Some(ClockFault::IssuedAhead(hlc))) => {
-                self.mail_cluster(at.node, ClusterInput::IssuedAhead(*hlc))
+                self.mail_cluster(at.node, ClusterInput::IssuedAhead(*hlc));
             }
             Event::Coordinated { .. } => self.clients.reported += 1,
             _ => {}

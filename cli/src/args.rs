@@ -14,16 +14,15 @@ use crate::status::StatusArgs;
 pub(crate) const DATA_DEFAULT: &str = "127.0.0.1:8081";
 const ADMIN_DEFAULT: &str = "127.0.0.1:9081";
 
-const EXIT_CODES: &str =
-    "Exit codes: 0 done, 1 refused or not found, 2 usage, 3 cluster unreachable or no quorum.";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 refused or not found, 2 usage error, 3 cluster unreachable or no quorum.";
 
-const COMPLETIONS: &str = "For this shell and all later ones:\n  \
+const COMPLETIONS: &str = "To install the completions:\n  \
     bash:  torc completions bash > ~/.local/share/bash-completion/completions/torc\n  \
     fish:  torc completions fish > ~/.config/fish/completions/torc.fish\n  \
-    zsh:   torc completions zsh > a folder of $fpath, as _torc";
+    zsh:   torc completions zsh > DIR/_torc, where DIR is in $fpath";
 
 #[derive(Debug, Parser)]
-#[command(name = "torc", version = crate::VERSION, about = "A key-value store without a leader", after_help = EXIT_CODES)]
+#[command(name = "torc", version = crate::VERSION, about = "A leaderless, replicated key-value store", after_help = EXIT_CODES)]
 #[command(arg_required_else_help = true, propagate_version = true)]
 pub(crate) struct Cli {
     #[command(subcommand)]
@@ -34,51 +33,51 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start a cluster on this machine and play with it; Ctrl-C stops it
+    /// Run a local demo cluster; Ctrl-C stops it
     Demo(DemoArgs),
-    /// Measure: throughput, latency, availability and staleness, of torc and of others beside it
+    /// Benchmark the throughput, latency, availability and staleness of torc and other stores
     Bench(BenchArgs),
-    /// Run one node
+    /// Run a node
     Serve(Box<ServeArgs>),
-    /// Take queued writes from RabbitMQ and have the nodes store them
+    /// Consume queued writes from RabbitMQ and apply them to the cluster
     Worker(WorkerArgs),
-    /// Add and remove nodes and workers in containers, by load
+    /// Scale node and worker containers with the load
     Autoscale(Box<crate::autoscale::AutoscaleArgs>),
     /// Print a key's value
     Get(GetArgs),
-    /// Store a value, from the command line, a file or standard input
+    /// Store a value from an argument, a file or standard input
     Put(PutArgs),
-    /// Delete keys, whether or not they are there
+    /// Delete keys; missing keys are not an error
     #[command(visible_alias = "rm")]
     Delete(DeleteArgs),
-    /// Add to a counter and print the new number
+    /// Add to a counter and print the new value
     Incr(crate::atomic::IncrArgs),
     /// Run a command while holding a lock
     Lock(crate::lock::LockArgs),
     /// List keys
     Ls(ListArgs),
-    /// Do many operations, as JSON Lines or a JSON array, from a file or standard input
+    /// Run a batch of operations (JSON Lines or a JSON array) from a file or standard input
     Batch(BatchArgs),
-    /// Say whether the cluster is healthy, why not, and what it would survive
+    /// Show cluster health, current problems and failure tolerance
     Status(StatusArgs),
-    /// Look at the ring, and change it
+    /// Inspect and change the ring
     Ring(RingArgs),
-    /// Follow and finalize a rolling upgrade
+    /// Monitor and finalize a rolling upgrade
     #[command(subcommand)]
     Upgrade(crate::upgrade::UpgradeCommand),
-    /// Say what each owner holds of a key, and whether they agree
+    /// Compare the replicas of a key
     Verify(VerifyArgs),
-    /// Have a node compare its copies with their other owners' now; it does so all the time anyway
+    /// Run anti-entropy repair on a node now; it also runs continuously in the background
     Repair(RepairArgs),
-    /// Free the disk space of deleted and overwritten data now
+    /// Compact now to free the disk space of deleted and overwritten data
     Compact(crate::compact::CompactArgs),
-    /// Look at buckets, make and change them
+    /// List, create, update and delete buckets
     Bucket(BucketArgs),
-    /// Ask one node whether it is ready; for health checks of containers
+    /// Check whether a node is ready; for container health checks
     Health(HealthArgs),
-    /// Store the export of another store, then compare every key
+    /// Import another store's export, then verify every key
     Import(Box<crate::import::ImportArgs>),
-    /// Write a bucket as JSON Lines that `torc import` reads back
+    /// Export a bucket as JSON Lines, which `torc import` accepts
     Export(crate::backup::ExportArgs),
     /// Create, list, verify and prune backups
     #[command(subcommand)]
@@ -87,26 +86,26 @@ pub(crate) enum Command {
     Restore(Box<crate::backup::RestoreArgs>),
     /// Show or check configuration files
     Config(ConfigArgs),
-    /// Make a certificate authority and certificates for nodes
+    /// Create a certificate authority and issue node certificates
     Pki(crate::pki::PkiArgs),
     /// Create, list and revoke API tokens
     #[command(subcommand)]
     Token(crate::token::TokenCommand),
-    /// Turn authentication on or off
+    /// Enable or disable authentication
     #[command(subcommand)]
     Auth(crate::token::AuthCommand),
     /// Save the addresses and credentials of clusters, and switch between them
     #[command(subcommand)]
     Context(crate::context::ContextCommand),
-    /// Print completions for a shell
+    /// Print shell completions
     #[command(after_help = COMPLETIONS)]
     Completions {
-        /// Which shell
+        /// Shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// Write man pages into a folder
+    /// Write man pages to a directory
     Man {
-        /// The folder; made if it is not there
+        /// Output directory; created if missing
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
@@ -115,23 +114,23 @@ pub(crate) enum Command {
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people.
+    /// Human-readable text
     #[default]
     Text,
-    /// For programs.
+    /// Machine-readable JSON
     Json,
 }
 
 /// Where keys are asked for.
 #[derive(Debug, Args)]
 pub(crate) struct DataArgs {
-    /// Data address of a node; several, separated by commas, are asked in turn
+    /// Data address of a node; separate several with commas to use them in turn
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "TORC_NODE_URL", default_value = DATA_DEFAULT)]
     pub(crate) node: Vec<String>,
-    /// Bucket
+    /// Bucket name
     #[arg(long, short, value_name = "NAME", default_value = "default")]
     pub(crate) bucket: String,
-    /// Time for each request, such as 500ms or 5s [default: 2s; for import and export 10s]
+    /// Timeout of each request, such as 500ms or 5s [default: 2s; 10s for import and export]
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) deadline: Option<Duration>,
 }
@@ -139,10 +138,10 @@ pub(crate) struct DataArgs {
 /// Where the cluster is asked for.
 #[derive(Debug, Args)]
 pub(crate) struct AdminArgs {
-    /// Admin address of a node; of several, separated by commas, the first that answers is taken
+    /// Admin address of a node; separate several with commas to use the first that responds
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "TORC_ADMIN_URL", default_value = ADMIN_DEFAULT)]
     pub(crate) admin: Vec<String>,
-    /// Form of the output
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub(crate) output: Output,
 }
@@ -153,28 +152,28 @@ pub(crate) struct WriteArgs {
     /// Replicas to wait for: one, quorum, all, or a number [default: the bucket's]
     #[arg(short, value_name = "REPLICAS")]
     pub(crate) w: Option<Quorum>,
-    /// Let the next nodes on the ring stand in for dead owners
+    /// Use a sloppy quorum: the next nodes on the ring substitute for replicas that are down
     #[arg(long)]
     pub(crate) sloppy: bool,
-    /// Wait until it is on disk, whatever the nodes' durability
+    /// Wait for fsync, regardless of the nodes' durability setting
     #[arg(long)]
     pub(crate) fsync: bool,
-    /// What an earlier read or write printed as its context: this write orders after it, and replaces the siblings read
+    /// Context from an earlier read or write; this write is ordered after it and replaces the siblings that it read
     #[arg(long, value_name = "CONTEXT")]
     pub(crate) context: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
-    /// The key: any bytes
+    /// Key (arbitrary bytes)
     pub(crate) key: OsString,
     /// Replicas to wait for: one, quorum, all, or a number [default: the bucket's]
     #[arg(short, value_name = "REPLICAS")]
     pub(crate) r: Option<Quorum>,
-    /// Write the value into a file instead
+    /// Write the value to this file instead of standard output
     #[arg(long, short, value_name = "FILE", conflicts_with = "output")]
     pub(crate) file: Option<PathBuf>,
-    /// Form of the output; json has version and context beside the value
+    /// Output format; json adds the version and the context
     #[arg(long, value_enum, default_value_t)]
     pub(crate) output: Output,
     #[command(flatten)]
@@ -183,24 +182,24 @@ pub(crate) struct GetArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
-    /// The key: any bytes
+    /// Key (arbitrary bytes)
     pub(crate) key: OsString,
-    /// The value; standard input without it, or when it is `-`
+    /// Value; read from standard input if omitted or `-`
     pub(crate) value: Option<OsString>,
     /// Read the value from a file
     #[arg(long, short, value_name = "FILE", conflicts_with = "value")]
     pub(crate) file: Option<PathBuf>,
-    /// Time after which the value is gone, such as 30s, 10m or 7d [default: the bucket's]
+    /// Time to live, such as 30s, 10m or 7d [default: the bucket's]
     #[arg(long, value_name = "TIME", value_parser = time_to_live)]
     pub(crate) ttl: Option<Duration>,
-    /// Content type to keep with the value
+    /// Content type to store with the value
     #[arg(long, value_name = "TYPE")]
     pub(crate) content_type: Option<String>,
     #[command(flatten)]
     pub(crate) write: WriteArgs,
     #[command(flatten)]
     pub(crate) atomic: crate::atomic::AtomicArgs,
-    /// Form of the output; json has version and context, text prints nothing
+    /// Output format; json prints the version and the context, text prints nothing
     #[arg(long, value_enum, default_value_t)]
     pub(crate) output: Output,
     #[command(flatten)]
@@ -209,7 +208,7 @@ pub(crate) struct PutArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
-    /// The keys: any bytes
+    /// Keys (arbitrary bytes)
     #[arg(required = true)]
     pub(crate) keys: Vec<OsString>,
     #[command(flatten)]
@@ -222,13 +221,13 @@ pub(crate) struct DeleteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// Only keys that begin so
+    /// List only keys with this prefix
     #[arg(default_value = "")]
     pub(crate) prefix: String,
-    /// At most this many keys
+    /// Maximum number of keys
     #[arg(long, short = 'n', value_name = "COUNT")]
     pub(crate) limit: Option<usize>,
-    /// Form of the output
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub(crate) output: Output,
     #[command(flatten)]
@@ -237,7 +236,7 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct BatchArgs {
-    /// File of operations, such as {"op":"put","key":"k","value":"v"}; standard input without it
+    /// File of operations, such as {"op":"put","key":"k","value":"v"} [default: standard input]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) data: DataArgs,
@@ -251,11 +250,11 @@ pub(crate) struct RingArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RingCommand {
-    /// Members, and how much each of them owns
+    /// Show the members and their shares of the ring
     Show(AdminArgs),
-    /// What changes would move, without making them
+    /// Preview the data movement of ring changes without applying them
     Plan(PlanArgs),
-    /// Make several changes together
+    /// Apply several ring changes at once
     Commit {
         /// Changes, such as leave:node-3 reweigh:node-1=200; see `torc ring plan --help`
         #[arg(required = true, value_name = "CHANGE")]
@@ -263,64 +262,64 @@ pub(crate) enum RingCommand {
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Take the running change back
+    /// Abort the running ring change
     Abort {
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Show how far the running change is, until it is over
+    /// Show the progress of the running ring change until it ends
     Follow(AdminArgs),
-    /// A node gives its data to the others, goes, and stops by itself
+    /// Decommission a node: it transfers its data, leaves the ring and exits
     Leave {
         /// Name or id of the node
         node: String,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Take out a node that is dead for good
+    /// Remove a node that is permanently down
     Remove {
         /// Name or id of the node
         node: String,
-        /// What the node alone holds is lost: say that you mean it
+        /// Accept the loss of data that only this node holds
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Continue with the surviving members after a majority is lost for good
+    /// Continue with the surviving members after a majority is permanently lost
     Recover(crate::recover::RecoverArgs),
-    /// Take out a dead node and put in one that waits to join
+    /// Replace a dead node with one that is waiting to join
     Replace {
         /// Name or id of the dead node
         dead: String,
-        /// Name or id of the new one, started with --join
+        /// Name or id of the new node, started with --join
         by: String,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Give a node another share of the ring
+    /// Change a node's weight (its share of the ring)
     Reweigh {
         /// Name or id of the node
         node: String,
-        /// Relative share, 1 to 10,000; 100 is usual
+        /// Relative share, 1 to 10,000; nodes default to 100
         weight: u32,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Say that a node is in another failure domain
+    /// Move a node to another zone (failure domain)
     Rezone {
         /// Name or id of the node
         node: String,
-        /// The failure domain
+        /// New zone
         zone: String,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Who holds a key, in order of preference
+    /// List the replicas of a key, in order of preference
     Owners {
-        /// The key: any bytes
+        /// Key (arbitrary bytes)
         key: OsString,
-        /// Bucket
+        /// Bucket name
         #[arg(long, short, value_name = "NAME", default_value = "default")]
         bucket: String,
         #[command(flatten)]
@@ -330,9 +329,9 @@ pub(crate) enum RingCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// The key: any bytes
+    /// Key (arbitrary bytes)
     pub(crate) key: OsString,
-    /// Bucket
+    /// Bucket name
     #[arg(long, short, value_name = "NAME", default_value = "default")]
     pub(crate) bucket: String,
     #[command(flatten)]
@@ -343,18 +342,20 @@ pub(crate) struct VerifyArgs {
 pub(crate) struct RepairArgs {
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
-    /// Only say that it is to be done
+    /// Start the repair without waiting
     #[arg(long)]
     pub(crate) no_wait: bool,
-    /// How long to wait
+    /// Maximum time to wait
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "10m")]
     pub(crate) timeout: Duration,
 }
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Changes: join:NODE, leave:NODE, remove:NODE, replace:DEAD=NEW, reweigh:NODE=WEIGHT,\n\
-    rezone:NODE=ZONE, replicas:BUCKET=N. Several are made together, and data moves once for all of them."
+    after_help = "Changes: join:NODE, leave:NODE, remove:NODE, replace:DEAD=NEW, \
+        reweigh:NODE=WEIGHT,\n\
+        rezone:NODE=ZONE, replicas:BUCKET=N. Several changes are applied together, so data moves \
+        only once."
 )]
 pub(crate) struct PlanArgs {
     /// Changes, such as leave:node-3 reweigh:node-1=200
@@ -369,10 +370,10 @@ pub(crate) struct PlanArgs {
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Do not wait until the data has moved
+    /// Do not wait for the data transfer to finish
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
@@ -385,31 +386,31 @@ pub(crate) struct BucketArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BucketCommand {
-    /// All buckets and their settings
+    /// List the buckets and their settings
     List(AdminArgs),
-    /// Make a bucket
+    /// Create a bucket
     Create {
-        /// Its name: 1-64 bytes of a-z 0-9 _ -
+        /// Bucket name: 1-64 bytes of a-z 0-9 _ -
         name: String,
         #[command(flatten)]
         settings: BucketSettings,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Change a bucket's settings; those not given stay. Another n moves data and is changed alone
+    /// Change a bucket's settings; omitted ones keep their values. Changing n moves data and must be done alone
     Update {
-        /// Its name
+        /// Bucket name
         name: String,
         #[command(flatten)]
         settings: BucketSettings,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Delete a bucket with all of its keys
+    /// Delete a bucket and all of its keys
     Delete {
-        /// Its name
+        /// Bucket name
         name: String,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
@@ -420,25 +421,26 @@ pub(crate) enum BucketCommand {
 /// What a bucket is like.
 #[derive(Debug, Args)]
 pub(crate) struct BucketSettings {
-    /// Replicas of each key, 1 to 16 [a new bucket: 3]
+    /// Replicas of each key, 1 to 16 [default for a new bucket: 3]
     #[arg(short)]
     pub(crate) n: Option<u8>,
-    /// Replicas that a read waits for: one, quorum, all, or a number [a new bucket: quorum]
+    /// Replicas that a read waits for: one, quorum, all, or a number [default for a new bucket: quorum]
     #[arg(short, value_name = "REPLICAS")]
     pub(crate) r: Option<Quorum>,
-    /// Replicas that a write waits for [a new bucket: quorum]
+    /// Replicas that a write waits for [default for a new bucket: quorum]
     #[arg(short, value_name = "REPLICAS")]
     pub(crate) w: Option<Quorum>,
     /// How concurrent writes are resolved: lww, siblings or linearizable
     #[arg(long, value_name = "MODE")]
     pub(crate) conflict: Option<String>,
-    /// Time after which values that name none are gone, such as 7d; `none` takes it away
+    /// Default time to live, such as 7d; `none` removes it
     #[arg(long, value_name = "TIME")]
     pub(crate) ttl: Option<String>,
-    /// When reads that saw replicas differ write back: blocking, async or off [a new bucket: blocking]
+    /// Read repair mode: blocking, async or off [default for a new bucket: blocking]
     #[arg(long, value_name = "WHEN")]
     pub(crate) read_repair: Option<String>,
-    /// Let the next nodes on the ring stand in for dead owners: true or false [a new bucket: false]
+    /// Use sloppy quorums, in which the next nodes on the ring substitute for replicas that are down: true or false
+    /// [default for a new bucket: false]
     #[arg(long, value_name = "BOOL")]
     pub(crate) sloppy: Option<bool>,
 }
@@ -448,7 +450,7 @@ pub(crate) struct HealthArgs {
     /// Data address of the node
     #[arg(long, value_name = "URL", env = "TORC_NODE_URL", default_value = DATA_DEFAULT)]
     pub(crate) node: String,
-    /// Time for the answer
+    /// Request timeout
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "2s")]
     pub(crate) deadline: Duration,
 }
@@ -461,50 +463,50 @@ pub(crate) struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Print every setting with its default and what it does
+    /// Print every setting with its default and description
     Default,
-    /// Say whether a configuration file is valid
+    /// Validate a configuration file
     Check {
-        /// The file
+        /// Configuration file
         file: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A restart needs neither --bootstrap nor --join: the data directory knows.\n\
-    All settings: `torc config default`. Each can also be given as an environment variable (TORC_NAME).\n\
-    A longer log: TORC_LOG=debug, or TORC_LOG=torc_node=debug,info."
+    after_help = "A restart needs neither --bootstrap nor --join: the data directory records the \
+        cluster.\n`torc config default` lists all settings. Each is also an environment variable, \
+        such as TORC_NAME.\nFor verbose logs, set TORC_LOG=debug or TORC_LOG=torc_node=debug,info."
 )]
 pub(crate) struct ServeArgs {
-    /// Name, unique in the cluster
+    /// Node name, unique in the cluster
     #[arg(long)]
     pub(crate) name: Option<String>,
     /// Data directory
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<String>,
-    /// Data listener
+    /// Listen address of the data API
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) http: Option<String>,
-    /// Admin listener
+    /// Listen address of the admin API
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) admin: Option<String>,
-    /// Peer listener (QUIC over UDP)
+    /// Listen address for other nodes (QUIC over UDP)
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) peer: Option<String>,
-    /// Address that clients reach --http at
+    /// Address of --http to advertise to clients
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) advertise_http: Option<String>,
-    /// Address that other nodes reach --peer at
+    /// Address of --peer to advertise to other nodes
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) advertise_peer: Option<String>,
-    /// Make a new cluster with this node as its first member
+    /// Create a new cluster with this node as its first member
     #[arg(long, conflicts_with = "join")]
     pub(crate) bootstrap: bool,
-    /// Join the cluster of the nodes at these peer addresses
+    /// Join an existing cluster through these peer addresses
     #[arg(long, value_name = "HOST:PORT[,...]")]
     pub(crate) join: Option<String>,
-    /// Take the place of this dead member, named by name or id; goes with --join
+    /// Replace this dead member (name or id); requires --join
     #[arg(long, value_name = "NODE", conflicts_with = "bootstrap")]
     pub(crate) replace: Option<String>,
     /// Failure domain
@@ -513,13 +515,13 @@ pub(crate) struct ServeArgs {
     /// Relative share of the ring
     #[arg(long)]
     pub(crate) weight: Option<String>,
-    /// Folder of the cluster's CA certificate and this node's own
+    /// Directory with the cluster's CA certificate and this node's certificate and key
     #[arg(long, value_name = "DIR")]
     pub(crate) pki: Option<String>,
     /// When a write counts as durable: fsync, interval or os
     #[arg(long, value_name = "WHEN")]
     pub(crate) durability: Option<String>,
-    /// File with the secret of an admin token; at bootstrap it turns authentication on
+    /// File with the secret of an admin token; at bootstrap it enables authentication
     #[arg(long, value_name = "FILE")]
     pub(crate) admin_token_file: Option<String>,
     /// Certificate chain for TLS on both HTTP listeners; reloaded when it changes
@@ -528,10 +530,10 @@ pub(crate) struct ServeArgs {
     /// Private key of --tls-cert
     #[arg(long, value_name = "FILE")]
     pub(crate) tls_key: Option<String>,
-    /// Listen beyond loopback while authentication is off
+    /// Allow non-loopback listeners while authentication is disabled
     #[arg(long)]
     pub(crate) insecure: bool,
-    /// Respond as the legacy service did; this allows web pages of any origin
+    /// Serve the legacy API's responses; this allows web pages of any origin
     #[arg(long)]
     pub(crate) legacy_api: bool,
     /// Configuration file
@@ -540,29 +542,29 @@ pub(crate) struct ServeArgs {
     /// Any other setting, such as limits.value_bytes=4MiB
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Stop when standard input ends: whoever started this node is gone
+    /// Exit when standard input closes, which means that the parent process has exited
     #[arg(long, hide = true)]
     pub(crate) parent_pipe: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct WorkerArgs {
-    /// Data address of a node; of several, separated by commas, the next one is asked when one does not answer
+    /// Data address of a node; separate several with commas for failover
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "TORC_NODE_URL", default_value = DATA_DEFAULT)]
     pub(crate) node: Vec<String>,
-    /// Where health and metrics are served
+    /// Listen address for health checks and metrics
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9181")]
     pub(crate) http: SocketAddr,
-    /// Messages in work at a time
+    /// Maximum number of messages in flight
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub(crate) prefetch: u16,
-    /// Attempts after which a message that the nodes refuse goes to the dead letters
+    /// Attempts before a message that the nodes refuse moves to the dead-letter queue
     #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) tries: u32,
-    /// Put what is in the dead letters back into the queue, and end
+    /// Move the dead letters back to the write queue, then exit
     #[arg(long)]
     pub(crate) redrive: bool,
-    /// Configuration file: its section `queue` says where the brokers are
+    /// Configuration file; its `queue` section names the brokers
     #[arg(long, value_name = "FILE", env = "TORC_CONFIG")]
     pub(crate) config: Option<PathBuf>,
     /// A setting, such as queue.brokers=127.0.0.1:5672
@@ -574,8 +576,8 @@ pub(crate) struct WorkerArgs {
 #[command(args_conflicts_with_subcommands = true)]
 #[command(
     after_help = "From a second terminal: torc demo ls, kill N, pause N, resume N, restart N,\n\
-    add, leave N, partition '1,2|3', heal.\n\
-    A show with a verdict: torc demo join-leave."
+        add, leave N, partition '1,2|3', heal.\n\
+        For a scripted scenario that checks for lost writes: torc demo join-leave."
 )]
 pub(crate) struct DemoArgs {
     #[command(subcommand)]
@@ -583,16 +585,16 @@ pub(crate) struct DemoArgs {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=16))]
     pub(crate) nodes: u16,
-    /// Keep the data under this name for the next time
+    /// Keep the data under this name for later runs
     #[arg(long, value_name = "NAME")]
     pub(crate) keep: Option<String>,
     /// When a write counts as durable: fsync, interval or os
     #[arg(long, value_name = "WHEN", default_value = "fsync")]
     pub(crate) durability: String,
-    /// First data port; admin ports are 1000 above, peer ports 1000 below. Ports in use are passed over
+    /// First data port; admin ports are 1000 higher, peer ports 1000 lower. Ports in use are skipped
     #[arg(long, value_name = "PORT", default_value_t = 8081, value_parser = clap::value_parser!(u16).range(2000..=60000))]
     pub(crate) base_port: u16,
-    /// Keep a gentle load running
+    /// Run a light background load
     #[arg(long)]
     pub(crate) load: bool,
 }
@@ -604,51 +606,52 @@ pub(crate) enum DemoCommand {
     Ls(DemoTarget),
     /// Kill a node (SIGKILL)
     Kill(DemoNode),
-    /// Stop a node's time (SIGSTOP)
+    /// Pause a node (SIGSTOP)
     Pause(DemoNode),
-    /// Let a paused node go on (SIGCONT)
+    /// Resume a paused node (SIGCONT)
     Resume(DemoNode),
-    /// Start a node again, whatever became of it
+    /// Restart a node, whatever its state
     Restart(DemoNode),
-    /// Start one node more, which joins the cluster
+    /// Start another node and join it to the cluster
     Add(DemoTarget),
-    /// Let a node leave: it gives its data to the others, and stops by itself
+    /// Decommission a node: it transfers its data, leaves the ring and exits
     Leave(DemoNode),
-    /// A show of its own: under load a node joins, one is killed and comes back, one leaves; with a verdict
+    /// Run a scenario on a separate cluster: under load, join, kill, restart and decommission nodes, then check for
+    /// lost writes
     JoinLeave(ShowArgs),
-    /// Cut the links between groups of nodes, such as 1,2|3; `torc demo heal` mends them
+    /// Partition the network into groups of nodes, such as 1,2|3; `torc demo heal` undoes it
     Partition {
-        /// Groups of node numbers; nodes in none of them keep all their links
+        /// Groups of node numbers; unlisted nodes keep all their links
         groups: String,
         #[command(flatten)]
         target: DemoTarget,
     },
-    /// Mend all cut links
+    /// Heal all network partitions
     Heal(DemoTarget),
 }
 
 /// The show.
 #[derive(Debug, Args)]
 pub(crate) struct ShowArgs {
-    /// Nodes to begin with
+    /// Initial number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=15))]
     pub(crate) nodes: u16,
-    /// Keys that are written and read
+    /// Number of keys to write and read
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(8..=10_000_000))]
     pub(crate) keys: u32,
-    /// Bytes of each value
+    /// Size of each value in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 1_024)]
     pub(crate) value_bytes: usize,
-    /// Seconds before, between and after the changes
+    /// Seconds to wait before, between and after the changes
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) pause: u64,
     /// When a write counts as durable: fsync, interval or os
     #[arg(long, value_name = "WHEN", default_value = "fsync", value_parser = ["fsync", "interval", "os"])]
     pub(crate) durability: String,
-    /// First data port, as of `torc demo`
+    /// First data port, as in `torc demo`
     #[arg(long, value_name = "PORT", default_value_t = 8081, value_parser = clap::value_parser!(u16).range(2000..=60000))]
     pub(crate) base_port: u16,
-    /// Form of the output; json prints the verdict alone
+    /// Output format; json prints only the result
     #[arg(long, value_enum, default_value_t)]
     pub(crate) output: Output,
 }
@@ -656,10 +659,10 @@ pub(crate) struct ShowArgs {
 /// Which demo is meant.
 #[derive(Debug, Args)]
 pub(crate) struct DemoTarget {
-    /// Process id of the demo, when several run
+    /// Process id of the demo, if several are running
     #[arg(long, value_name = "PID")]
     pub(crate) demo: Option<u32>,
-    /// Form of the output
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub(crate) output: Output,
 }
@@ -667,7 +670,7 @@ pub(crate) struct DemoTarget {
 /// Which node is meant.
 #[derive(Debug, Args)]
 pub(crate) struct DemoNode {
-    /// Number of the node, from 1, or its name, such as node-1
+    /// Node number (from 1) or name, such as node-1
     #[arg(value_parser = demo_node)]
     pub(crate) node: u16,
     #[command(flatten)]
@@ -679,19 +682,19 @@ fn demo_node(text: &str) -> Result<u16, &'static str> {
     let number = text.strip_prefix("node-").unwrap_or(text);
     number
         .parse()
-        .map_err(|_| "give the number of a node, such as 2, or its name, such as node-2")
+        .map_err(|_| "expected a node number such as 2, or a name such as node-2")
 }
 
 pub(crate) fn time_to_live(text: &str) -> Result<Duration, &'static str> {
     torc_node::config::parse_ttl(text)
-        .ok_or("give a time above zero, such as 60 (seconds), 1h30m or 7d")
+        .ok_or("expected a positive duration, such as 60 (seconds), 1h30m or 7d")
 }
 
 /// A time above zero.
 pub(crate) fn time(text: &str) -> Result<Duration, &'static str> {
     torc_node::config::parse_duration(text)
         .filter(|time| !time.is_zero())
-        .ok_or("give a time above zero with its unit, such as 250ms, 30s, 10m, 12h or 7d")
+        .ok_or("expected a positive duration with a unit, such as 250ms, 30s, 10m, 12h or 7d")
 }
 
 #[cfg(test)]

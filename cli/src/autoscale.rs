@@ -79,7 +79,7 @@ pub(crate) struct AutoscaleArgs {
     /// Time between two looks
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "10s")]
     interval: Duration,
-    /// Where health and metrics are served
+    /// Listen address for health checks and metrics
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9182")]
     http: SocketAddr,
     /// Only explain each decision

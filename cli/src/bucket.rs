@@ -20,7 +20,7 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
             let connection = connect(&admin)?;
             if connection.buckets().await?.iter().any(|b| b.name == name) {
                 anyhow::bail!(
-                    "there is a bucket `{name}` already; `torc bucket update` changes it"
+                    "bucket `{name}` already exists; change it with `torc bucket update`"
                 );
             }
             let bucket = put(&connection, &name, settings).await?;
@@ -35,7 +35,9 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
             let connection = connect(&how.admin)?;
             let buckets = connection.buckets().await?;
             let Some(bucket) = buckets.iter().find(|b| b.name == name) else {
-                anyhow::bail!("there is no bucket `{name}`; `torc bucket create` makes it");
+                anyhow::bail!(
+                    "bucket `{name}` does not exist; create it with `torc bucket create`"
+                );
             };
             let moves = settings.n.filter(|n| *n != bucket.n);
             if let Some(n) = moves {
@@ -54,8 +56,8 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
             show(&bucket, output)?;
         }
         BucketCommand::Delete { name, yes, admin } => {
-            let what = format!("this deletes the bucket `{name}` with all of its keys");
-            confirm(yes, &what, "Delete them?")?;
+            let what = format!("this deletes bucket `{name}` and all of its keys");
+            confirm(yes, &what, "Delete the bucket?")?;
             connect(&admin)?.delete_bucket(&name).await?;
             match admin.output {
                 Output::Json => output::json(&serde_json::json!({ "deleted": name }))?,

@@ -256,7 +256,7 @@ pub(crate) fn describe(seen: &ChangeView) -> String {
     );
     if let Some(seconds) = seen.seconds_left() {
         // Writing into a String cannot fail.
-        let _ = write!(line, ", about {seconds} s to go");
+        let _ = write!(line, ", about {seconds} s left");
     }
     let waiting: Vec<&str> = seen.incomplete().collect();
     if seen.phase == "moving" && !waiting.is_empty() && waiting.len() < seen.nodes.len() {

@@ -36,18 +36,18 @@ pub(crate) enum ContextCommand {
     },
     /// Make a context the current one; TORC_CONTEXT overrides it
     Use {
-        /// Its name
+        /// Bucket name
         name: String,
     },
     /// List the contexts, without their tokens
     List {
-        /// Form of the output
+        /// Output format
         #[arg(long, value_enum, default_value_t)]
         output: Output,
     },
     /// Delete a context
     Remove {
-        /// Its name
+        /// Bucket name
         name: String,
     },
 }

@@ -66,7 +66,7 @@ pub(crate) struct ImportArgs {
     /// Store nothing, only compare
     #[arg(long)]
     verify_only: bool,
-    /// Form of the output
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde_json::json;
 use torc_client::{
     BATCH_OPERATIONS_MAX, BatchReply, Client, ClientConfig, ListOptions, ReadOptions, Routing,
-    Text, WriteOptions, Written,
+    Text, WriteOptions, Written, plural,
 };
 
 use crate::args::{BatchArgs, DataArgs, DeleteArgs, GetArgs, ListArgs, Output, PutArgs, WriteArgs};
@@ -54,7 +54,7 @@ pub(crate) async fn get(args: GetArgs) -> anyhow::Result<ExitCode> {
         let key = args.key.to_string_lossy();
         writeln!(
             io::stderr(),
-            "torc: there is no key `{key}` in bucket `{}`",
+            "torc: key `{key}` not found in bucket `{}`",
             args.data.bucket
         )?;
         return Ok(ExitCode::from(REFUSED));
@@ -185,7 +185,7 @@ pub(crate) async fn list(args: ListArgs) -> anyhow::Result<ExitCode> {
                     let bytes = key
                         .key()
                         .bytes()
-                        .context("a key in the list is no valid base64")?;
+                        .context("a listed key is not valid base64")?;
                     out.write_all(&bytes)?;
                     writeln!(out)?;
                 }
@@ -224,7 +224,7 @@ pub(crate) async fn batch(args: BatchArgs) -> anyhow::Result<ExitCode> {
         let replies = client
             .batch_lines(&args.data.bucket, &lines)
             .await
-            .with_context(|| format!("stopped after {done} operations"))?;
+            .with_context(|| format!("stopped after {}", plural(done, "operation")))?;
         done += replies.len();
         for reply in &replies {
             if reply.status >= 400 && reply.status != 404 {
@@ -234,13 +234,15 @@ pub(crate) async fn batch(args: BatchArgs) -> anyhow::Result<ExitCode> {
         }
         is_read = is_read
             && print_replies(&replies)
-                .with_context(|| format!("stopped after {done} operations"))?;
+                .with_context(|| format!("stopped after {}", plural(done, "operation")))?;
     }
     if refused == 0 {
         return Ok(ExitCode::SUCCESS);
     }
-    let said =
-        format!("{refused} of {done} operations were refused; their lines in the output say why");
+    let said = format!(
+        "{refused} of {} failed; see the output for details",
+        plural(done, "operation")
+    );
     // Where nothing else is at fault, the same operations may go through later.
     if unavailable == refused {
         return Err(Unreachable(said).into());
@@ -343,7 +345,7 @@ fn warn_superseded(written: &Written, key: &OsStr) {
         // A closed standard error is no reason to fail: the write is done.
         let _ = writeln!(
             io::stderr(),
-            "torc: `{key}` has a newer version already, which stays"
+            "torc: `{key}` already has a newer version, which is kept"
         );
     }
 }
@@ -367,7 +369,7 @@ fn read_value(input: impl io::Read) -> anyhow::Result<Bytes> {
     input.take(VALUE_BYTES_MAX + 1).read_to_end(&mut value)?;
     if value.len() as u64 > VALUE_BYTES_MAX {
         anyhow::bail!(
-            "the value has more than {VALUE_BYTES_MAX} bytes, the most that a node can be set to"
+            "the value exceeds {VALUE_BYTES_MAX} bytes, the highest limit that a node supports"
         );
     }
     Ok(value.into())

@@ -219,7 +219,7 @@ mod tests {
     fn the_verdict_comes_first_and_rows_begin_with_the_name() {
         let status = Status {
             verdict: Verdict::Degraded,
-            reasons: vec!["node-2 is not alive.".into()],
+            reasons: vec!["node-2 is down.".into()],
             failures_survived: 0,
             seen_from: "node-1".into(),
             config_version: 3,
@@ -245,7 +245,7 @@ mod tests {
                 .starts_with("degraded: 1 of 1 nodes alive as seen from node-1; no further node"),
             "{text}"
         );
-        assert_eq!(lines[1], "  node-2 is not alive.");
+        assert_eq!(lines[1], "  node-2 is down.");
         assert!(lines[3].starts_with("NODE"), "{text}");
         assert!(
             lines[4].starts_with("node-1") && lines[4].contains("33.3 %"),

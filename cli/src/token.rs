@@ -22,9 +22,9 @@ pub(crate) enum TokenCommand {
     List(AdminArgs),
     /// Revoke a token on all nodes
     Revoke {
-        /// Its name
+        /// Bucket name
         name: String,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
@@ -61,7 +61,7 @@ pub(crate) enum AuthCommand {
     Enable(AdminArgs),
     /// Stop requiring tokens
     Disable {
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]

@@ -17,7 +17,7 @@ pub(crate) enum UpgradeCommand {
     Finalize {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
     },

@@ -21,18 +21,19 @@ use crate::ring::{OwnersView, RingView, VerifyView};
 use crate::status::Status;
 use crate::transport::{Answer, Call};
 
-/// How far the copies of partitions at a node are known to agree with their other owners'.
+/// A node's anti-entropy status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Agreement {
     /// The node.
     pub node: String,
-    /// Pairs of a partition there and another owner of it.
+    /// Replica pairs: one for each partition of a bucket on the node and each of its other
+    /// replicas.
     pub pairs: u64,
-    /// Pairs that are in doubt and compared first.
+    /// Pairs that may differ and are compared first.
     pub doubts: u64,
-    /// Time since which the least verified pair is known to agree, in seconds.
+    /// Seconds since the least recently verified pair was verified.
     pub age_seconds: f64,
-    /// Age that is aimed at, in seconds.
+    /// Target for that age, in seconds.
     pub target_seconds: f64,
 }
 
@@ -88,7 +89,7 @@ impl Admin {
         target.push_str(&crate::text::encode(bucket.as_bytes()));
         target.push_str("&key=");
         target.push_str(&crate::text::encode(key));
-        self.get(target).await?.json("a key's owners")
+        self.get(target).await?.json("a key's replicas")
     }
 
     /// What each owner of a key holds of it.
@@ -100,7 +101,7 @@ impl Admin {
         target.push_str(&crate::text::encode(bucket.as_bytes()));
         target.push_str("&key=");
         target.push_str(&crate::text::encode(key));
-        self.get(target).await?.json("what a key's owners hold")
+        self.get(target).await?.json("a replica comparison")
     }
 
     /// What the cluster looks like from one of its nodes, with a verdict.
@@ -131,7 +132,7 @@ impl Admin {
         };
         let operation = self.client.operation(call, Repeat::Freely);
         let answer = found(self.client.run(&operation, None).await?)?;
-        answer.json("a node's agreement")
+        answer.json("the anti-entropy status")
     }
 
     /// How far the node's copies are known to agree with their other owners'.
@@ -141,7 +142,7 @@ impl Admin {
     pub async fn agreement(&self) -> Result<Agreement, Error> {
         self.get("/repair".to_owned())
             .await?
-            .json("a node's agreement")
+            .json("the anti-entropy status")
     }
 
     /// Whether the node says that it is ready; `Ok(Err(reason))` when it says that it is not.
@@ -180,7 +181,9 @@ impl Admin {
             changes: changes.to_vec(),
             config_version: version,
         };
-        self.post("/ring/commit", &body).await?.json("a decision")
+        self.post("/ring/commit", &body)
+            .await?
+            .json("a committed change")
     }
 
     /// Takes the running change of the ring back.
@@ -189,7 +192,9 @@ impl Admin {
     /// Like [`Admin::commit`]; also when none is running.
     pub async fn abort(&self) -> Result<Decided, Error> {
         let body = serde_json::json!({});
-        self.post("/ring/abort", &body).await?.json("a decision")
+        self.post("/ring/abort", &body)
+            .await?
+            .json("a committed change")
     }
 
     /// Where the ring stands: what moves, and how far it is.
@@ -198,7 +203,7 @@ impl Admin {
     /// Like [`Admin::ring`].
     pub async fn change(&self) -> Result<ChangeView, Error> {
         let answer = self.get("/ring/change".to_owned()).await?;
-        answer.json("the state of the ring")
+        answer.json("the ring change status")
     }
 
     /// All buckets.

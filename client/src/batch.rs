@@ -148,7 +148,7 @@ impl Client {
         let answer = found(self.run(&operation, None).await?)?;
         let malformed = || Error::Malformed {
             node: answer.node.clone(),
-            what: "a line of JSON for each operation",
+            what: "one line of JSON per operation",
         };
         let replies: Result<Vec<T>, _> = answer
             .body

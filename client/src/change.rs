@@ -3,126 +3,127 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// One change of the ring. Nodes are named by their names or ids.
+/// One ring change. Nodes are identified by name or id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = RingChange)]
 #[serde(tag = "change", rename_all = "lowercase")]
 pub enum Change {
-    /// A node that asks to be taken in becomes a member.
+    /// Add a node that is waiting to join.
     Join {
-        /// Who.
+        /// Name or id of the node.
         node: String,
     },
-    /// A member gives its data to the others and goes.
+    /// Decommission a member: it transfers its data and leaves.
     Leave {
-        /// Who.
+        /// Name or id of the node.
         node: String,
     },
-    /// A dead member is taken out.
+    /// Remove a dead member.
     Remove {
-        /// Who.
+        /// Name or id of the node.
         node: String,
     },
-    /// A dead member is taken out, and a node that asks to be taken in comes in its place.
+    /// Replace a dead member with a node that is waiting to join.
     Replace {
-        /// Who is dead.
+        /// Name or id of the dead member.
         dead: String,
-        /// Who comes.
+        /// Name or id of the new node.
         by: String,
     },
-    /// A member gets another share.
+    /// Change a member's weight.
     Reweigh {
-        /// Who.
+        /// Name or id of the node.
         node: String,
-        /// 1..=10,000.
+        /// The new weight, 1 to 10,000.
         weight: u32,
     },
-    /// A member is in another failure domain.
+    /// Move a member to another zone.
     Rezone {
-        /// Who.
+        /// Name or id of the node.
         node: String,
-        /// Where.
+        /// The new zone.
         zone: String,
     },
-    /// A bucket gets another number of replicas.
+    /// Change a bucket's replica count.
     Replicas {
-        /// Which.
+        /// Name of the bucket.
         bucket: String,
-        /// 1..=16.
+        /// The new replica count, 1 to 16.
         n: u8,
     },
 }
 
-/// `POST /ring/plan`: what changes would do.
+/// The effect of ring changes, from `POST /ring/plan`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Plan)]
 pub struct PlanView {
-    /// Version of the configuration that the plan was made for; 0 in a running change.
+    /// The config version that the plan is based on; 0 in a running change.
     #[serde(default)]
     pub config_version: u64,
     /// Number of partitions.
     pub partitions: u32,
-    /// About how many bytes would be copied, where the node can tell.
+    /// Estimated bytes to transfer, if known.
     #[serde(default)]
     pub estimated_bytes: Option<u64>,
-    /// What moves, for each kind of bucket.
+    /// The data movement for each replica count.
     pub layouts: Vec<LayoutView>,
 }
 
-/// What moves in the buckets of one number of replicas.
+/// The data movement in buckets with the same replica count.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Layout)]
 pub struct LayoutView {
-    /// Replicas of a key before.
+    /// Replicas per key before the change.
     pub n_before: u8,
-    /// Replicas of a key after.
+    /// Replicas per key after the change.
     pub n_after: u8,
     /// The buckets.
     pub buckets: Vec<String>,
-    /// Partitions that change hands.
+    /// Partitions whose replica set changes.
     pub partitions_moving: u32,
-    /// Partitions of which a majority of the owners is given up as dead: what only these had is lost.
+    /// Partitions that lose a majority of their replicas to dead nodes. Writes stored only on those
+    /// nodes are lost.
     #[serde(default)]
     #[schema(required)]
     pub partitions_majority_abandoned: u32,
-    /// Replicas before.
+    /// Partition replicas before the change.
     pub replicas_before: u32,
-    /// Replicas after.
+    /// Partition replicas after the change.
     pub replicas_after: u32,
-    /// Replicas that are copied.
+    /// Partition replicas to transfer.
     pub replicas_moved: u32,
-    /// The least that has to be copied, in replicas.
+    /// The theoretical minimum of partition replicas to transfer.
     pub unavoidable: f64,
-    /// The fullest node's replicas as a multiple of its fair share, before.
+    /// The fullest node's replicas as a multiple of its fair share, before the change.
     #[serde(default)]
     #[schema(required)]
     pub fullest_before: f64,
-    /// The fullest node's replicas as a multiple of its fair share, after.
+    /// The fullest node's replicas as a multiple of its fair share, after the change.
     #[serde(default)]
     #[schema(required)]
     pub fullest_after: f64,
-    /// Nodes before and after.
+    /// The effect on each node.
     pub nodes: Vec<NodePlanView>,
 }
 
-/// What a plan means for a node, in replicas.
+/// The effect of a plan on a node, in partition replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodePlanView {
     /// Identity.
     pub id: String,
     /// Name.
     pub name: String,
-    /// Held before.
+    /// Replicas before the change.
     pub before: u32,
-    /// Held after.
+    /// Replicas after the change.
     pub after: u32,
-    /// Received.
+    /// Replicas gained.
     pub gains: u32,
-    /// Given up.
+    /// Replicas lost.
     pub loses: u32,
 }
 
-/// `GET /ring/change`: where the ring stands.
+/// The status of a ring change, from `GET /ring/change`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Change)]
 pub struct ChangeView {
@@ -132,22 +133,22 @@ pub struct ChangeView {
     pub config_version: u64,
     /// Version of the ring.
     pub ring_version: u64,
-    /// For how long the node that answered knows of the change that is running.
+    /// Seconds since the responding node learned of the running change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running_seconds: Option<f64>,
     /// Every member of both rings.
     pub nodes: Vec<ChangeNode>,
-    /// What moves; `None` while nothing does.
+    /// The data movement; null if there is none.
     #[schema(required)]
     pub plan: Option<PlanView>,
     /// How the last change ended.
     #[schema(required)]
     pub last: Option<LastView>,
-    /// Nodes that ask to be taken in.
+    /// Nodes waiting to join.
     pub waiting: Vec<WaitingView>,
 }
 
-/// A member in a [`ChangeView`].
+/// A member's part in a ring change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChangeNode {
     /// Identity.
@@ -156,24 +157,24 @@ pub struct ChangeNode {
     pub name: String,
     /// `stays`, `joins`, `leaves` or `removed`.
     pub role: String,
-    /// Milliseconds since it was heard of.
+    /// Milliseconds since its last contact.
     #[schema(required)]
     pub silent_ms: Option<u64>,
-    /// Newest configuration that it is known to have.
+    /// The latest config version that it is known to have.
     pub config_version: u64,
-    /// How far it is.
+    /// The compaction's state.
     #[schema(required)]
     pub progress: Option<ProgressView>,
 }
 
-/// How far a member is with a change.
+/// A member's progress in a ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProgressView {
-    /// Everything that it gains is there, durably.
+    /// Whether it has durably stored all partitions that it gains.
     pub covered: bool,
-    /// Partitions that are complete.
+    /// Bucket partitions that are complete.
     pub done: u64,
-    /// Partitions that it gains or must check.
+    /// Bucket partitions that it gains or must check. Each partition counts once per bucket.
     pub total: u64,
     /// Bytes received.
     pub bytes: u64,
@@ -188,7 +189,7 @@ pub struct LastView {
     pub end: String,
 }
 
-/// A node that asks to be taken in.
+/// A node waiting to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = WaitingNode)]
 pub struct WaitingView {
@@ -196,11 +197,11 @@ pub struct WaitingView {
     pub id: String,
     /// Name.
     pub name: String,
-    /// Where other nodes reach it.
+    /// Its peer address.
     pub peer: String,
 }
 
-/// What was decided.
+/// A committed change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Decided {
     /// Version of the configuration.
@@ -256,10 +257,10 @@ impl ChangeView {
 pub struct BucketView {
     /// Name.
     pub name: String,
-    /// Identity; `None` in the answer that made it.
+    /// Identity; null in the response that creates the bucket.
     #[serde(default)]
     pub id: Option<u32>,
-    /// Version of the configuration that made it so; only in the answer to a change.
+    /// The config version of the change; only in the response to a change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_version: Option<u64>,
     /// Replicas of each key.
@@ -270,12 +271,12 @@ pub struct BucketView {
     pub w: String,
     /// Conflict mode.
     pub conflict: String,
-    /// Time to live of values that name none.
+    /// Default time to live.
     #[schema(required)]
     pub ttl: Option<String>,
     /// `blocking`, `async` or `off`.
     pub read_repair: String,
-    /// Whether others may stand in for dead owners.
+    /// Whether other nodes may substitute for replicas that are down (sloppy quorum).
     pub sloppy: bool,
 }
 

@@ -24,9 +24,9 @@ pub enum CredentialsError {
     Read { path: PathBuf, source: io::Error },
     #[error("the token file {} is empty", .0.display())]
     EmptyFile(PathBuf),
-    #[error("a token is one word of at most {TOKEN_LEN_MAX} visible ASCII characters")]
+    #[error("a token must be one word of at most {TOKEN_LEN_MAX} visible ASCII characters")]
     BadToken,
-    #[error("{} holds no usable CA certificate in PEM format", .0.display())]
+    #[error("{} contains no usable CA certificate in PEM format", .0.display())]
     BadCa(PathBuf),
 }
 

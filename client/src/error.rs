@@ -17,22 +17,22 @@ pub enum Outcome {
 #[derive(Debug, thiserror::Error)]
 pub enum Cause {
     /// No connection was made, so nothing was sent.
-    #[error("no connection: {}", root(.0))]
+    #[error("connection failed: {}", root(.0))]
     Connect(#[source] hyper_util::client::legacy::Error),
     /// The connection broke while the request or the answer was under way.
-    #[error("the connection broke: {0}")]
+    #[error("connection lost: {0}")]
     Broken(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// No whole answer came in time.
-    #[error("no answer within {} ms", .0.as_millis())]
+    #[error("no response within {} ms", .0.as_millis())]
     Deadline(Duration),
     /// The answer has more bytes than the client takes.
-    #[error("the answer has more than {limit} bytes")]
+    #[error("the response exceeds {limit} bytes")]
     TooLarge {
         /// `ClientConfig::answer_bytes_max`.
         limit: usize,
     },
     /// The answer is not what this version of the client knows.
-    #[error("the answer is not understood: {what}")]
+    #[error("invalid response: {what}")]
     NotUnderstood {
         /// What was looked for.
         what: &'static str,
@@ -43,19 +43,19 @@ pub enum Cause {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The client was given no nodes.
-    #[error("no node was named; give at least one data address, such as 127.0.0.1:8081")]
+    #[error("no nodes configured; specify at least one data address, such as 127.0.0.1:8081")]
     NoNodes,
     /// An address is none.
-    #[error("`{given}` is not the address of a node; give HOST:PORT or http://HOST:PORT")]
+    #[error("invalid node address `{given}`; expected HOST:PORT or http://HOST:PORT")]
     BadNode {
         /// What was given.
         given: String,
     },
     /// A request cannot be put into HTTP: for example a content type with a line break.
-    #[error("the request cannot be sent: {0}")]
+    #[error("cannot send the request: {0}")]
     BadRequest(#[from] http::Error),
     /// More operations than a batch may have.
-    #[error("a batch has {given} operations; the limit is {limit}")]
+    #[error("the batch has {given} operations; the limit is {limit}")]
     BatchTooLong {
         /// Operations given.
         given: usize,
@@ -71,7 +71,7 @@ pub enum Error {
         problem: Box<Problem>,
     },
     /// No node could be asked. Nothing was written.
-    #[error("{}{node} cannot be reached: {cause}", attempts(*tried))]
+    #[error("{}cannot reach {node}: {cause}", attempts(*tried))]
     Unreachable {
         /// Attempts made.
         tried: usize,
@@ -82,7 +82,7 @@ pub enum Error {
     },
     /// A write was sent, and no answer came: it may have been stored, or may still be.
     #[error(
-        "{node} did not say what became of the write: {cause}; it may or may not have been stored"
+        "the outcome of the write to {node} is unknown: {cause}; it may or may not have been stored"
     )]
     Unknown {
         /// The node of the last attempt.
@@ -91,7 +91,7 @@ pub enum Error {
         cause: Cause,
     },
     /// A node answered something that this version of the client does not know.
-    #[error("{node} answered with something else than {what}; is it a torc node of this version?")]
+    #[error("unexpected response from {node}: expected {what}; is it a torc node of this version?")]
     Malformed {
         /// The node that answered.
         node: String,
@@ -112,7 +112,7 @@ fn root(error: &dyn std::error::Error) -> String {
 fn attempts(tried: usize) -> String {
     match tried {
         0 | 1 => String::new(),
-        _ => format!("{tried} attempts failed; the last one: "),
+        _ => format!("{tried} attempts failed; last error: "),
     }
 }
 

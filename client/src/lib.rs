@@ -64,5 +64,5 @@ pub use ring::{
 };
 pub use siblings::Siblings;
 pub use status::{ChangeStatus, NodeStatus, Status, Verdict};
-pub use text::Text;
+pub use text::{Text, plural};
 pub use torc_ring::Quorum;

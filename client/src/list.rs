@@ -29,7 +29,7 @@ pub struct ListOptions {
 pub struct ListedKey {
     /// The key, as text or base64.
     pub key: String,
-    /// `base64` where the key is.
+    /// `base64` if the key is base64-encoded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encoding: Option<String>,
     /// Version of the key.
@@ -57,9 +57,9 @@ impl ListedKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Keys)]
 pub struct Page {
-    /// Keys, each once over all pages.
+    /// The keys; each appears on only one page.
     pub keys: Vec<ListedKey>,
-    /// Where the next page begins; `None` on the last.
+    /// Cursor of the next page; null on the last.
     #[serde(default)]
     #[schema(required)]
     pub cursor: Option<String>,

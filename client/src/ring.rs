@@ -44,17 +44,18 @@ pub struct RingView {
     pub tables: Vec<RingTable>,
 }
 
-/// The owners of all partitions for one number of replicas.
+/// The replica placement of all partitions for one replica count.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = OwnerTable)]
 pub struct RingTable {
     /// Replicas of each key.
     pub n: u8,
-    /// [`OwnerTable::as_bytes`] in base64, about the members that are not joining, ordered by id.
+    /// [`OwnerTable::as_bytes`] in base64; it indexes the members that are not joining, ordered by
+    /// id.
     pub owners: String,
 }
 
-/// A bucket, as far as the ring is concerned.
+/// The ring's view of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RingBucket {
     /// Name.
@@ -71,13 +72,13 @@ pub struct RingBucket {
 pub struct RingMember {
     /// Identity, 16 hexadecimal digits.
     pub id: String,
-    /// Name for people.
+    /// Node name.
     pub name: String,
     /// Failure domain.
     pub zone: String,
     /// Relative share.
     pub weight: u32,
-    /// Share of all replicas, 0..=1.
+    /// Share of all replicas, 0 to 1.
     #[serde(default)]
     #[schema(required)]
     pub share: f64,
@@ -85,7 +86,7 @@ pub struct RingMember {
     pub peer: String,
     /// Data listener, `host:port`.
     pub http: String,
-    /// Whether the node that answered believes it to be alive.
+    /// Whether the responding node considers it alive.
     #[serde(default)]
     #[schema(required)]
     pub alive: bool,
@@ -99,36 +100,36 @@ fn member() -> String {
     "member".to_owned()
 }
 
-/// `GET /ring/owners`.
+/// The replicas of a key, from `GET /ring/owners`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OwnersView {
     /// Bucket.
     pub bucket: String,
     /// The key, as text or base64.
     pub key: String,
-    /// `base64` where the key is.
+    /// `base64` if the key is base64-encoded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encoding: Option<String>,
-    /// Replicas of the bucket's keys.
+    /// The bucket's replica count.
     pub n: u8,
-    /// Where the key lies on the ring, 16 hexadecimal digits.
+    /// The key's token (position on the ring), 16 hexadecimal digits.
     pub token: String,
-    /// Partition that the key falls into.
+    /// The key's partition.
     pub partition: u32,
-    /// Who holds it, in order of preference.
+    /// The replicas, in order of preference.
     pub owners: Vec<Owner>,
-    /// Who may stand in for dead owners, in order of preference.
+    /// Fallback nodes for a sloppy quorum, in order of preference.
     #[serde(default)]
     #[schema(required)]
     pub stand_ins: Vec<Owner>,
 }
 
-/// A node in [`OwnersView`].
+/// A replica or fallback node of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Owner {
     /// Identity, 16 hexadecimal digits.
     pub id: String,
-    /// Name for people.
+    /// Node name.
     #[schema(required)]
     pub name: Option<String>,
     /// Data listener, `host:port`.
@@ -137,11 +138,11 @@ pub struct Owner {
     /// Failure domain.
     #[schema(required)]
     pub zone: Option<String>,
-    /// Whether the node that answered believes it to be alive.
+    /// Whether the responding node considers it alive.
     pub alive: bool,
 }
 
-/// `GET /ring/verify`: what each owner holds of a key.
+/// The state of a key on each replica, from `GET /ring/verify`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Verified)]
 pub struct VerifyView {
@@ -149,35 +150,36 @@ pub struct VerifyView {
     pub bucket: String,
     /// The key, as text or base64.
     pub key: String,
-    /// `base64` where the key is.
+    /// `base64` if the key is base64-encoded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encoding: Option<String>,
-    /// Replicas of the bucket's keys.
+    /// The bucket's replica count.
     pub n: u8,
-    /// Partition that the key falls into.
+    /// The key's partition.
     pub partition: u32,
-    /// All owners have answered, and hold the same.
+    /// Whether all replicas responded with the same state.
     pub agree: bool,
-    /// Owners in order of preference; while a change runs, those to come behind them.
+    /// The replicas in order of preference, followed by those of the target ring during a change.
     pub owners: Vec<CopyView>,
 }
 
-/// What one owner holds, in a [`VerifyView`].
+/// The state of a key on one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Copy)]
 pub struct CopyView {
-    /// The owner.
+    /// The replica's node.
     #[serde(flatten)]
     pub owner: Owner,
-    /// `holds`, `nothing`, `silent`, or why it does not say.
+    /// `holds`, `nothing`, `silent`, or the reason why it refused.
     pub answer: String,
-    /// Time and node of the write that it holds, a tombstone's too.
+    /// Timestamp and node of the stored write, which may be a tombstone.
     #[schema(required)]
     pub version: Option<String>,
     /// Hash of the content, 16 hexadecimal digits.
     #[schema(required)]
     pub hash: Option<String>,
-    /// Up to where it has collected what was deleted, in microseconds since 1970; `None` for nowhere.
+    /// Its floor: the time up to which it has collected tombstones, in microseconds since 1970;
+    /// null if none.
     #[serde(default)]
     pub floor_micros: Option<u64>,
 }

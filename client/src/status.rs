@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::{ClusterNode, ClusterView};
 use crate::change::ChangeView;
 use crate::ring::{RingView, Routes};
+use crate::text::plural;
 
 /// Whether the cluster does what it promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,17 +133,19 @@ impl Status {
         let spare = spare(ring, &nodes);
         let mut reasons = Vec::new();
         for node in nodes.iter().filter(|node| !node.alive) {
-            reasons.push(format!("{} ({}) is not alive.", node.name, node.http));
+            reasons.push(format!("{} ({}) is down.", node.name, node.http));
         }
         let recovering = ring.members.iter().filter(|m| m.state == RECOVERING);
         for member in recovering {
             reasons.push(format!(
-                "{} may have lost writes in a power cut: it gets them back from the others, and counts for no read until then.",
+                "{} may have lost writes in a power failure: it is recovering them from other \
+                 replicas, and is excluded from reads until then.",
                 member.name
             ));
         }
         if ring.buckets.is_empty() {
-            reasons.push("There is no bucket: `torc bucket create default` makes one.".to_owned());
+            reasons
+                .push("No buckets exist: create one with `torc bucket create default`.".to_owned());
         } else if spare.is_none_or(|spare| spare < 0) {
             reasons.push("Some keys have too few live replicas for a quorum.".to_owned());
         }
@@ -152,16 +155,17 @@ impl Status {
             .filter(|bucket| usize::from(bucket.n) > nodes.len());
         for bucket in few {
             reasons.push(format!(
-                "Bucket `{}` asks for {} replicas, and there are {} nodes.",
+                "Bucket `{}` needs {} replicas, but the cluster has {}.",
                 bucket.name,
                 bucket.n,
-                nodes.len()
+                plural(nodes.len(), "node")
             ));
         }
         let waiting: u64 = nodes.iter().map(|node| node.hints_waiting).sum();
         if waiting > 0 {
             reasons.push(format!(
-                "{waiting} writes wait to be handed to nodes that missed them."
+                "{} pending for nodes that missed writes.",
+                plural(waiting, "hint")
             ));
         }
         let here = &cluster.seen_from.name;
@@ -188,7 +192,7 @@ impl Status {
         }
         if cluster.clock_trusted == Some(false) {
             reasons.push(format!(
-                "The clock of {here} is outside the allowed drift: it takes no fresh writes."
+                "The clock of {here} exceeds the allowed drift: it refuses new writes."
             ));
         }
         if ring.changing {
@@ -232,14 +236,14 @@ fn moving(change: Option<&ChangeStatus>) -> String {
     let waits = if change.waits_for.is_empty() {
         String::new()
     } else {
-        format!("; it waits for {}", change.waits_for.join(", "))
+        format!("; waiting for {}", change.waits_for.join(", "))
     };
     let left = change
         .seconds_left
-        .map(|seconds| format!(", about {seconds} s to go"))
+        .map(|seconds| format!(", about {seconds} s left"))
         .unwrap_or_default();
     format!(
-        "The ring is changing: {}, {} of {} partitions are complete, {:.1} MiB received{left}{waits}.",
+        "The ring is changing: {}, {} of {} bucket partitions complete, {:.1} MiB received{left}{waits}.",
         change.phase,
         change.done,
         change.total,
@@ -310,7 +314,7 @@ mod tests {
             (status.verdict, status.failures_survived),
             (Verdict::Degraded, 0)
         );
-        assert_eq!(status.reasons, ["node-2 (127.0.0.1:8082) is not alive."]);
+        assert_eq!(status.reasons, ["node-2 (127.0.0.1:8082) is down."]);
         ring.members[2].alive = false;
         let status = Status::judge(&ring, &ClusterView::default(), None, None);
         assert_eq!(status.verdict, Verdict::Unavailable);
@@ -362,8 +366,8 @@ mod tests {
         };
         let status = Status::judge(&view(2), &cluster, None, None);
         assert_eq!(status.verdict, Verdict::Degraded);
-        assert!(status.reasons[0].contains("asks for 3 replicas, and there are 2 nodes"));
-        assert!(status.reasons[1].contains("3 writes wait"));
+        assert!(status.reasons[0].contains("needs 3 replicas, but the cluster has 2 nodes"));
+        assert!(status.reasons[1].contains("3 hints pending"));
     }
 
     #[test]
@@ -410,7 +414,7 @@ mod tests {
         assert_eq!(
             status.reasons,
             [
-                "The ring is changing: moving, 5 of 15 partitions are complete, 1.5 MiB received; it waits for node-4."
+                "The ring is changing: moving, 5 of 15 bucket partitions complete, 1.5 MiB received; waiting for node-4."
             ]
         );
         assert_eq!(status.change.map(|change| change.done), Some(5));
@@ -420,7 +424,7 @@ mod tests {
     fn the_json_of_a_status_is_an_interface() {
         let status = Status::judge(&view(1), &ClusterView::default(), None, None);
         let expected = concat!(
-            r#"{"verdict":"degraded","reasons":["Bucket `default` asks for 3 replicas, and there are 1 nodes."],"#,
+            r#"{"verdict":"degraded","reasons":["Bucket `default` needs 3 replicas, but the cluster has 1 node."],"#,
             r#""failures_survived":0,"seen_from":"","config_version":3,"change":null,"#,
             r#""agreement_age_seconds":null,"nodes":[{"name":"node-1","id":"0000000000000001","#,
             r#""zone":"a","http":"127.0.0.1:8081","alive":true,"share":0.2,"hints_waiting":0,"hint_bytes":0,"#,

@@ -24,6 +24,14 @@ pub(crate) fn encode(bytes: &[u8]) -> String {
     }
 }
 
+/// Formats a count with a noun whose plural ends in `s`: `1 hint`, `2 hints`.
+#[must_use]
+pub fn plural(count: impl fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    let ending = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{ending}")
+}
+
 /// Bytes as JSON carries them: text, or base64 with `"encoding":"base64"` beside it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Text {
@@ -87,6 +95,12 @@ mod tests {
         assert_eq!(encode(&[0, 255]), "%00%FF");
         assert_eq!(encode(b".."), "%2E%2E");
         assert_eq!(encode("ß".as_bytes()), "%C3%9F");
+    }
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        let texts = [0, 1, 21].map(|count| plural(count, "hint"));
+        assert_eq!(texts, ["0 hints", "1 hint", "21 hints"]);
     }
 
     #[test]

@@ -349,7 +349,7 @@ async fn an_answer_that_is_too_long_is_refused() {
         .get("default", b"k", &ReadOptions::default())
         .await
         .expect_err("too long");
-    assert!(error.to_string().contains("more than 999 bytes"), "{error}");
+    assert!(error.to_string().contains("exceeds 999 bytes"), "{error}");
 }
 
 #[tokio::test]

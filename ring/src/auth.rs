@@ -152,7 +152,7 @@ impl ApiToken {
             .as_ref()
             .is_some_and(|name| !is_bucket_name(name))
         {
-            "a bucket name is 1-64 bytes of a-z 0-9 _ -"
+            "a bucket name must be 1-64 bytes of a-z 0-9 _ -"
         } else if self.prefix.as_ref().is_some_and(bad_prefix) {
             "a token's prefix is 1-256 bytes"
         } else {

@@ -261,10 +261,7 @@ fn keys_go_in_and_out_as_they_are_and_sigterm_stops_a_node_in_order() {
 
     let (code, out, error) = said(&run(&["get", "absent", "--node", &http]));
     assert_eq!((code, out.as_str()), (Some(1), ""));
-    assert_eq!(
-        error,
-        "torc: there is no key `absent` in bucket `default`\n"
-    );
+    assert_eq!(error, "torc: key `absent` not found in bucket `default`\n");
     assert_eq!(
         said(&run(&["get", "k/1", "--node", &http, "-b", "nosuch"])).0,
         Some(1)
@@ -379,7 +376,7 @@ fn a_batch_tells_what_was_refused() {
     .expect("write");
     let (code, out, error) = said(&run(&["batch", path, "--node", &http]));
     assert_eq!((code, out.lines().count()), (Some(1), 2), "{error}");
-    assert!(error.contains("1 of 2 operations were refused"), "{error}");
+    assert!(error.contains("1 of 2 operations failed"), "{error}");
 }
 
 /// A node that answers each operation of each batch with this status, and counts them.

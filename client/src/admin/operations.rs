@@ -39,7 +39,7 @@ impl Admin {
     pub async fn finalize_upgrade(&self) -> Result<Decided, Error> {
         self.post("/upgrade/finalize", &serde_json::Map::new())
             .await?
-            .json("a decision")
+            .json("a committed change")
     }
 
     /// Returns what a forced recovery may lose, without changing anything.
@@ -71,7 +71,7 @@ impl Admin {
         };
         self.post("/ring/recover", &request)
             .await?
-            .json("a decision")
+            .json("a committed change")
     }
 
     /// Checks that every partition, and the membership, keeps a majority without `node` (a name or an id).

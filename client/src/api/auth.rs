@@ -20,13 +20,13 @@ impl std::fmt::Debug for TokenSecret {
 pub struct TokenRequest {
     /// Its name in listings and the audit log.
     pub name: String,
-    /// What it may do.
+    /// Its role.
     #[schema(value_type = String, pattern = "^(read|write|admin|metrics)$")]
     pub role: Role,
     /// Limit it to this bucket.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bucket: Option<String>,
-    /// Limit it to keys that start with this.
+    /// Limit it to keys with this prefix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
     /// Its lifetime, such as `90d`.
@@ -42,12 +42,12 @@ pub struct TokenRequest {
 pub struct TokenInfo {
     /// Its name.
     pub name: String,
-    /// What it may do.
+    /// Its role.
     #[schema(value_type = String, pattern = "^(read|write|admin|metrics)$")]
     pub role: Role,
     /// The only bucket that it may use.
     pub bucket: Option<String>,
-    /// What its keys must start with.
+    /// The only key prefix that it may use.
     pub prefix: Option<String>,
     /// When it expires, in milliseconds since 1970.
     pub expires_ms: Option<u64>,

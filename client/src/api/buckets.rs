@@ -75,11 +75,11 @@ pub struct BucketRequest {
     #[serde(default, deserialize_with = "nullable")]
     #[schema(value_type = Option<String>)]
     pub ttl: Option<Option<String>>,
-    /// When a read repairs replicas that differ.
+    /// The read repair mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, pattern = "^(blocking|async|off)$")]
     pub read_repair: Option<ReadRepair>,
-    /// Whether other nodes stand in for dead owners.
+    /// Whether other nodes substitute for replicas that are down (sloppy quorum).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
     /// Ignored.

@@ -30,7 +30,7 @@ pub struct ClusterView {
     #[serde(default)]
     #[schema(required)]
     pub ready: bool,
-    /// Why it does not.
+    /// Why it is not ready.
     pub not_ready: Option<String>,
     /// Members of the ring.
     #[serde(default)]
@@ -44,7 +44,7 @@ pub struct ClusterView {
     #[serde(default)]
     #[schema(required)]
     pub replicas: u8,
-    /// Whether there are fewer members than that.
+    /// Whether there are fewer members than replicas.
     #[serde(default)]
     #[schema(required)]
     pub under_replicated: bool,
@@ -98,11 +98,11 @@ pub struct ClusterNode {
     #[serde(default)]
     #[schema(required)]
     pub hints_waiting: u64,
-    /// Their size.
+    /// Size of those hints in bytes.
     #[serde(default)]
     #[schema(required)]
     pub hint_bytes: u64,
-    /// HTTP requests over the last few seconds.
+    /// HTTP requests per second, over the last few seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u64>,
     /// Time since anti-entropy last verified all of its replicas.

@@ -11,7 +11,7 @@ pub struct QueuedWrite {
     pub id: String,
     /// `pending`, `applied` or `failed`.
     pub state: String,
-    /// Whether readers see a newer write.
+    /// Whether a newer write has superseded it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub superseded: Option<bool>,
     /// Why it failed.

@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use super::BucketBrief;
 use crate::{Change, Owner, OwnersView, RingMember, RingTable};
 
-/// The ring, with everything that a client needs to compute the owners of a key.
+/// The ring, with everything that a client needs to compute the replicas of a key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Ring {
     /// Identity of the cluster.
@@ -32,16 +32,16 @@ pub struct Ring {
     pub members: Vec<RingMember>,
     /// Buckets, by name.
     pub buckets: Vec<BucketBrief>,
-    /// Owners by replica count; without a table they follow from the members.
+    /// Replica placement by replica count; without a table, it is computed from the members.
     pub tables: Vec<RingTable>,
 }
 
 /// One node's progress in a ring change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Transfer {
-    /// Partitions that are complete.
+    /// Bucket partitions that are complete.
     pub done: u64,
-    /// Partitions that it gains or must check.
+    /// Bucket partitions that it gains or must check. Each partition counts once per bucket.
     pub total: u64,
     /// Bytes received.
     pub bytes: u64,
@@ -50,10 +50,10 @@ pub struct Transfer {
 /// The replicas of a key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Owners {
-    /// Its owners in the serving ring.
+    /// Its replicas in the current ring.
     #[serde(flatten)]
     pub current: OwnersView,
-    /// Its owners after the running ring change.
+    /// Its replicas after the running ring change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_owners: Option<Vec<Owner>>,
 }

@@ -28,7 +28,7 @@ pub struct BucketUsage {
 pub struct Compaction {
     /// The node's name.
     pub node: String,
-    /// How far it is.
+    /// The compaction's state.
     pub state: CompactionState,
     /// Why it failed.
     pub error: Option<String>,
@@ -38,7 +38,7 @@ pub struct Compaction {
     pub free_bytes: u64,
 }
 
-/// How far a compaction is.
+/// The state of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CompactionState {

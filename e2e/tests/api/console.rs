@@ -174,7 +174,10 @@ fn errors_are_explained(browser: &mut Browser) {
     browser.fill("#value", "v");
     browser.fill("#ttl", "soon");
     browser.click("#put");
-    browser.until("a word on the time to live", &result_says("a time such as"));
+    browser.until(
+        "a word on the time to live",
+        &result_says("a positive duration of at most 100 years, such as"),
+    );
     browser.fill("#ttl", "");
     browser.fill("#key", "absent");
     browser.click("#get");

@@ -129,7 +129,7 @@ mod heavy {
         node.put("/kv/default/k?w=all", "v");
         browser.open(&format!("http://{}/", node.admin));
         shows(browser, "#health", "degraded");
-        let reason = "asks for 3 replicas, and there are 2 nodes";
+        let reason = "needs 3 replicas, but the cluster has 2 nodes";
         shows(browser, "#verdict", reason);
         node.assert_command("status", 0, reason);
         shows(browser, "#buckets", "default");

@@ -261,7 +261,7 @@ fn a_copy_of_a_serving_node_exits_and_the_original_keeps_its_place() {
         let log = cluster
             .add_in("node-1", &copy)
             .assert_exits(&Formation::Known, "same node id is already running");
-        assert!(!log.contains("this node serves"), "{log}");
+        assert!(!log.contains("node ready"), "{log}");
         cluster.nodes[0].wait_command("status", "second process with the identity of node-1");
         assert_serves(&cluster.nodes[0], keys());
     }

@@ -116,7 +116,7 @@ fn compaction_deletes_and_a_bucket_drop_free_space() {
     let unknown = run(&cluster, "compact --bucket absent");
     assert!(!unknown.status.success());
     assert!(
-        String::from_utf8_lossy(&unknown.stderr).contains("no bucket `absent`"),
+        String::from_utf8_lossy(&unknown.stderr).contains("bucket `absent` does not exist"),
         "{unknown:?}"
     );
 

@@ -209,12 +209,12 @@ fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
                 }
             }
             let said = cluster.nodes[2].log_since(before);
-            let recovered = said.contains("has come back from other nodes");
+            let recovered = said.contains("recovered all possibly lost writes");
             recovered.then_some(()).ok_or(said)
         });
         let said = cluster.nodes[2].log_since(before);
         assert!(
-            said.contains("may have lost writes"),
+            said.contains("recovering possibly lost writes"),
             "TORC_SEED={seed}, cut {cut}: it counted at once: {said}"
         );
     }

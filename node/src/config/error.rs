@@ -39,9 +39,9 @@ impl fmt::Display for Origin {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // the messages say it
 pub enum SettingsError {
-    #[error("the file has {bytes} bytes; a configuration has at most {limit}")]
+    #[error("the file has {bytes} bytes; the limit for a configuration file is {limit}")]
     TooLarge { bytes: usize, limit: usize },
-    #[error("line {line}: not TOML: {reason}")]
+    #[error("line {line}: invalid TOML: {reason}")]
     Syntax { line: usize, reason: String },
     #[error("{origin}: unknown key `{key}`{}", hint(*.nearest))]
     UnknownKey {
@@ -58,18 +58,16 @@ pub enum SettingsError {
     },
     #[error("environment variable {variable} is not UTF-8")]
     NotText { variable: String },
-    #[error("`{given}` is not KEY=VALUE; give for example limits.value_bytes=4MiB")]
+    #[error("`{given}` is not KEY=VALUE, such as limits.value_bytes=4MiB")]
     NotAnAssignment { given: String },
     #[error(
-        "bootstrap and join exclude each other: the first node of a cluster bootstraps, all others join"
+        "bootstrap and join are mutually exclusive: bootstrap the first node of a cluster, and \
+         join all others"
     )]
     BootstrapAndJoin,
-    #[error(
-        "replace names the dead member whose place this node takes, and goes with join: add --join ADDRESS of a \
-         living member"
-    )]
+    #[error("replace requires join: add --join ADDRESS with the address of a live member")]
     ReplaceWithoutJoin,
-    #[error("{smaller} = {smaller_value} is above {greater} = {greater_value}")]
+    #[error("{smaller} = {smaller_value} must not exceed {greater} = {greater_value}")]
     OutOfOrder {
         smaller: &'static str,
         smaller_value: String,
@@ -83,8 +81,8 @@ pub enum SettingsError {
         address: String,
     },
     #[error(
-        "{listener} = {address} listens on every address, which nobody can connect to: set {advertise} to \
-         what others reach this node at, as host:port"
+        "{listener} = {address} is a wildcard address and cannot be advertised: set {advertise} \
+         to the host:port at which this node is reachable"
     )]
     NothingToAdvertise {
         listener: &'static str,
@@ -92,26 +90,29 @@ pub enum SettingsError {
         advertise: &'static str,
     },
     #[error(
-        "{listener} = {address} is reachable from other machines and there are no tokens: pass --admin-token-file \
-         with --tls-cert and --tls-key, listen on 127.0.0.1, or pass --insecure if the network is trusted"
+        "{listener} = {address} is reachable from other machines, but authentication is disabled: \
+         pass --admin-token-file with --tls-cert and --tls-key, listen on 127.0.0.1, or pass \
+         --insecure if the network is trusted"
     )]
     Unprotected {
         listener: &'static str,
         address: String,
     },
     #[error(
-        "peer = {address} is reachable from other machines, and the development CA is for loopback only: \
-         make a CA with `torc pki init --out DIR`, a certificate with `torc pki issue NAME --pki DIR`, and \
-         pass --pki DIR"
+        "peer = {address} is reachable from other machines, but the development CA is for \
+         loopback only: create a CA with `torc pki init --out DIR`, issue a certificate with \
+         `torc pki issue NAME --pki DIR`, and pass --pki DIR"
     )]
     PeerWithoutPki { address: String },
-    #[error("TLS needs both a certificate and its key: give --tls-cert and --tls-key")]
+    #[error("TLS needs both a certificate and its key: pass --tls-cert and --tls-key")]
     IncompleteTls,
-    #[error("cache.redis and cache.sentinels exclude each other: the sentinels know the server")]
+    #[error(
+        "cache.redis and cache.sentinels are mutually exclusive: the sentinels supply the server's address"
+    )]
     ServerAndSentinels,
     #[error(
-        "the broker {broker} is not on loopback, where RabbitMQ's default password does not work and must not: \
-         set queue.user and queue.password_file"
+        "broker {broker} is not on loopback, so RabbitMQ's default password cannot be used: set \
+         queue.user and queue.password_file"
     )]
     DefaultPassword { broker: String },
 }

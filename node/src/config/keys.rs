@@ -45,30 +45,30 @@ impl Kind {
             Self::Name => "a name of 1-64 bytes of a-z A-Z 0-9 _ - .".to_owned(),
             Self::Path => "a path".to_owned(),
             Self::Socket => {
-                "an address as IP:PORT with a port above 0, such as \"127.0.0.1:8081\"".to_owned()
+                "an IP:PORT address with a nonzero port, such as \"127.0.0.1:8081\"".to_owned()
             }
-            Self::HostPort => "an address as HOST:PORT, such as \"node-1.example:7081\"".to_owned(),
+            Self::HostPort => "a HOST:PORT address, such as \"node-1.example:7081\"".to_owned(),
             Self::HostPorts => {
-                "a list of 1-100 addresses as HOST:PORT, such as [\"127.0.0.1:7081\"]".to_owned()
+                "a list of 1-100 HOST:PORT addresses, such as [\"127.0.0.1:7081\"]".to_owned()
             }
-            Self::Buckets => "a list of 1-100 names of buckets, such as [\"default\"]".to_owned(),
+            Self::Buckets => "a list of 1-100 bucket names, such as [\"default\"]".to_owned(),
             Self::Origins => {
                 "a list of origins without a path, such as [\"https://app.example\"]".to_owned()
             }
             Self::Flag => "true or false".to_owned(),
             Self::Number(range) => {
-                format!("a whole number from {} to {}", range.start(), range.end())
+                format!("an integer from {} to {}", range.start(), range.end())
             }
             Self::AutoOrPower(max) => format!("\"auto\" or a power of two from 1 to {max}"),
             Self::Size(range) => format!(
-                "a size from {} to {} with its unit (B, KiB, MiB, GiB, TiB), such as \"64MiB\"",
+                "a size from {} to {} with a unit (B, KiB, MiB, GiB, TiB), such as \"64MiB\"",
                 format_size(*range.start()),
                 format_size(*range.end())
             ),
             Self::Time(range) => {
                 let show = |millis: &u64| format_duration(Duration::from_millis(*millis));
                 format!(
-                    "a time from {} to {} with its unit (ms, s, m, h, d), such as \"250ms\"",
+                    "a duration from {} to {} with a unit (ms, s, m, h, d), such as \"250ms\"",
                     show(range.start()),
                     show(range.end())
                 )
@@ -163,13 +163,13 @@ pub(super) static KEYS: &[Key] = &[
         "name",
         Kind::Name,
         "\"node-1\"",
-        "Name for people, unique in the cluster.",
+        "Node name, unique in the cluster.",
     ),
     key(
         "data",
         Kind::Path,
         "\"torc-data\"",
-        "Data directory; made if it is not there.",
+        "Data directory; created if missing.",
     ),
     key(
         "http",
@@ -193,19 +193,19 @@ pub(super) static KEYS: &[Key] = &[
         "advertise_http",
         Kind::HostPort,
         "\"node-1.example:8081\"",
-        "Address that clients reach `http` at. Without it: `http` itself.",
+        "Address of `http` to advertise to clients. Default: `http`.",
     ),
     optional(
         "advertise_peer",
         Kind::HostPort,
         "\"node-1.example:7081\"",
-        "Address that other nodes reach `peer` at. Without it: `peer` itself.",
+        "Address of `peer` to advertise to other nodes. Default: `peer`.",
     ),
     key(
         "zone",
         Kind::Name,
         "\"default\"",
-        "Failure domain: replicas of a key are put into distinct zones.",
+        "Failure domain: the replicas of a key are placed in distinct zones.",
     ),
     key(
         "weight",
@@ -217,222 +217,225 @@ pub(super) static KEYS: &[Key] = &[
         "bootstrap",
         Kind::Flag,
         "false",
-        "Make a new cluster with this node as its first member. A data directory that knows its cluster \
-         needs neither this nor `join`.",
+        "Create a new cluster with this node as its first member. A data directory that already \
+         belongs to a cluster needs neither this nor `join`.",
     ),
     optional(
         "join",
         Kind::HostPorts,
         "[\"127.0.0.1:7081\"]",
-        "Peer addresses of nodes whose cluster this node joins. When the cluster holds keys, this node's share \
-         of them moves to it before it counts.",
+        "Peer addresses of the cluster to join. If the cluster holds data, this node receives its \
+         share before it counts toward quorums.",
     ),
     optional(
         "replace",
         Kind::Name,
         "\"node-3\"",
-        "Name or id of a dead member whose place this node takes; goes with `join`. The member's share moves to \
-         this node in the same change that takes it out. Means nothing once this node is a member.",
+        "Name or id of a dead member to replace; requires `join`. One ring change removes the \
+         member and moves its share to this node. Ignored once this node is a member.",
     ),
     optional(
         "pki",
         Kind::Path,
         "\"pki\"",
-        "Folder with the cluster's CA certificate and this node's own. Without it: a development CA, \
-         made once per user, on loopback only.",
+        "Directory with the cluster's CA certificate and this node's certificate and key. \
+         Default: a development CA, created once per user, for loopback only.",
     ),
     key(
         "durability",
         Kind::Word(DURABILITIES),
         "\"fsync\"",
-        "When a write counts as durable: when it is on disk (fsync), when it is written and an fsync follows \
-         within `durability_interval` (interval), or when the operating system has it (os).",
+        "When a write counts as durable: after the WAL is synced (fsync), after it is written \
+         with an fsync due within `durability_interval` (interval), or after it is handed to the \
+         operating system (os).",
     ),
     key(
         "durability_interval",
         Kind::Time(1..=60 * SECOND),
         "\"100ms\"",
-        "Time between fsyncs for `interval`.",
+        "Time between fsyncs with `durability` = `interval`.",
     ),
     optional(
         "admin_token_file",
         Kind::Path,
         "\"admin.token\"",
-        "File with the secret of an admin token. At bootstrap it turns authentication on. Later it adds the \
-         token, unless it was revoked.",
+        "File with the secret of an admin token. At bootstrap it enables authentication. Later it \
+         adds the token, unless it was revoked.",
     ),
     key(
         "legacy_api",
         Kind::Flag,
         "false",
-        "Respond on the data listener as the legacy service did. Also serves /metrics there, and makes `*` \
-         the default of `cors.origins`.",
+        "Serve the legacy API's responses on the data listener. Also serves /metrics there, and \
+         makes `*` the default of `cors.origins`.",
     ),
     key(
         "insecure",
         Kind::Flag,
         "false",
-        "Listen beyond loopback while authentication is off. Anybody who then reaches the \
-         listeners reads and writes every key.",
+        "Allow non-loopback listeners while authentication is disabled. Anyone who can reach them \
+         can then read and write every key.",
     ),
     key(
         "partition_bits",
         Kind::Number(0..=16),
         "10",
-        "Number of partitions as a power of two. Only used at bootstrap, fixed from then on.",
+        "Number of partitions as a power of two. Set at bootstrap and cannot be changed.",
     ),
     key(
         "shards",
         Kind::AutoOrPower(32),
         "\"auto\"",
-        "Number of shards that a node's partitions are divided over, a power of two up to 32. `auto` is one \
-         for each two cores, rounded up: the other half is for the network.",
+        "Number of shards that divide a node's partitions, a power of two up to 32. `auto` is one \
+         per two cores, rounded up, which leaves the other cores for networking.",
     ),
     optional(
         "memory",
         Kind::Size(super::memory::MIN..=super::memory::MAX),
         "\"4GiB\"",
-        "Memory for caches, memtables and buffers. Without it: half of the cgroup limit or of the machine's RAM.",
+        "Memory budget for caches, memtables and buffers. Default: half of the cgroup limit or of the machine's RAM.",
     ),
     key(
         "deadline",
         Kind::Time(1..=600 * SECOND),
         "\"2s\"",
-        "Deadline of requests that name none.",
+        "Default request deadline.",
     ),
     key(
         "deadline_max",
         Kind::Time(1..=600 * SECOND),
         "\"60s\"",
-        "Greatest deadline that a request may ask for.",
+        "Maximum deadline that a request may specify.",
     ),
     key(
         "transfer_rate",
         Kind::Size(0..=100 * GIB),
         "\"64MiB\"",
-        "Greatest rate at which this node receives, and at which it hands out, partitions in a ring change, \
-         per second. It goes down, to a 128th at least, while more than one request in a hundred takes longer than twice \
-         the 99th percentile before the change; 0B: no limit, whatever requests take.",
+        "Maximum rate per second at which this node receives, and at which it sends, partitions \
+         during a ring change. It is throttled, to no less than 1/128, while over 1% of requests \
+         take more than twice the p99 latency from before the change. 0B disables the limit and \
+         the throttling.",
     ),
     key(
         "limits.value_bytes",
         Kind::Size(1..=64 * MIB),
         "\"1MiB\"",
-        "Greatest value.",
+        "Maximum value size.",
     ),
     key(
         "limits.connections",
         Kind::Number(1..=1_000_000),
         "4096",
-        "Open connections of each listener.",
+        "Maximum open connections per listener.",
     ),
     key(
         "limits.requests",
         Kind::Number(1..=1_000_000),
         "1024",
-        "Requests in work at a time; more are refused with 429.",
+        "Maximum requests in flight; more are refused with 429.",
     ),
     key(
         "limits.rate",
         Kind::Number(0..=100_000_000),
         "0",
-        "Key requests per second on this node; more are refused with 429. 0 for no limit.",
+        "Maximum key requests per second on this node; more are refused with 429. 0 disables the limit.",
     ),
     key(
         "limits.token_rate",
         Kind::Number(0..=100_000_000),
         "0",
-        "The same limit for each token on this node.",
+        "Maximum key requests per second for each token on this node. 0 disables the limit.",
     ),
     optional(
         "limits.bodies",
         Kind::Size(MIB..=TIB),
         "\"256MiB\"",
-        "Bodies of requests and answers that are in memory at a time; more are refused with 503. What one \
-         request may have always fits into an idle node. \
-         Without it: derived from `memory`.",
+        "Maximum total size of request and response bodies in memory; further requests are \
+         refused with 503. An idle node always accepts one request of the maximum size. Default: \
+         derived from `memory`.",
     ),
     key(
         "limits.header_timeout",
         Kind::Time(100..=600 * SECOND),
         "\"10s\"",
-        "Time within which a request's head must have arrived.",
+        "Timeout for receiving a request's headers.",
     ),
     key(
         "limits.body_timeout",
         Kind::Time(100..=HOUR),
         "\"30s\"",
-        "Time within which a request's body must have arrived.",
+        "Timeout for receiving a request's body.",
     ),
     key(
         "limits.header_bytes",
         Kind::Size(8_192..=MIB),
         "\"32KiB\"",
-        "Greatest head of a request.",
+        "Maximum size of a request's headers.",
     ),
     key(
         "limits.shutdown",
         Kind::Time(100..=600 * SECOND),
         "\"8s\"",
-        "Time that requests in work have to end when the node stops.",
+        "Time that requests in flight get to finish during a graceful shutdown.",
     ),
     key(
         "clock.drift_max",
         Kind::Time(10..=24 * HOUR),
         "\"60s\"",
-        "Beyond this drift from the median of the members' clocks a node takes no fresh writes.",
+        "Maximum clock drift from the members' median; beyond it, a node refuses new writes.",
     ),
     key(
         "clock.drift_warn",
         Kind::Time(1..=24 * HOUR),
         "\"1s\"",
-        "Beyond this drift a node warns.",
+        "Clock drift at which a node logs a warning.",
     ),
     key(
         "hints.bytes_per_target",
         Kind::Size(0..=TIB),
         "\"1GiB\"",
-        "Writes kept for one node that is away.",
+        "Maximum size of the hints stored for one node that is down.",
     ),
     key(
         "hints.age",
         Kind::Time(SECOND..=30 * 24 * HOUR),
         "\"3h\"",
-        "Older ones are dropped, and counted.",
+        "Maximum age of a hint; older ones are dropped and counted.",
     ),
     key(
         "hints.rate",
         Kind::Size(1_024..=100 * GIB),
         "\"16MiB\"",
-        "Greatest rate of delivery to one node, per second.",
+        "Maximum rate per second of hint delivery to one node.",
     ),
     key(
         "antientropy.age_target",
         Kind::Time(SECOND..=30 * 24 * HOUR),
         "\"10m\"",
-        "Copies of a partition are compared so often that, at rest, all of them are known to have agreed \
-         within this time.",
+        "Anti-entropy target: in an idle cluster, every replica is verified at least once within \
+         this time.",
     ),
     key(
         "antientropy.rate",
         Kind::Size(0..=100 * GIB),
         "\"16MiB\"",
-        "Greatest rate at which comparisons and repairs read and send, per second; 0B for no limit.",
+        "Maximum rate per second at which anti-entropy reads and sends data. 0B disables the limit.",
     ),
     key(
         "antientropy.scan_rate",
         Kind::Size(0..=100 * GIB),
         "\"1MiB\"",
-        "Rate at which everything is read again, so that damage on disk is found, per second; 0B for never. \
-         One round takes at least six times `age_target`.",
+        "Rate per second at which all data is re-read to detect disk corruption. 0B disables \
+         scrubbing. One pass takes at least six times `age_target`.",
     ),
     key(
         "floor.interval",
         Kind::Time(0..=30 * 24 * HOUR),
         "\"30m\"",
-        "Tombstones and expired values of a partition are dropped about this often, as soon as they are older than \
-         `deadline_max` and twice `clock.drift_max` together (and `queue.lifetime`, where there is a queue), and \
-         as long as all members are alive; 0s for never. Nodes have to agree on all of these.",
+        "Approximate interval between collections of a partition's tombstones and expired values. \
+         They are collected once older than `deadline_max` plus twice `clock.drift_max` (plus \
+         `queue.lifetime` if there is a queue), and only while all members are alive. 0s disables \
+         collection. All of these settings must match on every node.",
     ),
     key(
         "gossip.interval",
@@ -444,36 +447,34 @@ pub(super) static KEYS: &[Key] = &[
         "storage.block_cache",
         Kind::Size(MIB..=TIB),
         "\"64MiB\"",
-        "RocksDB's block cache. \
-         Without it: derived from `memory`.",
+        "Size of RocksDB's block cache. Default: derived from `memory`.",
     ),
     optional(
         "storage.record_cache",
         Kind::Size(0..=TIB),
         "\"64MiB\"",
-        "Records that are read often are kept in memory ready to be answered, up to that much; 0B for none. \
-         Without it: derived from `memory`.",
+        "Size of the in-memory cache of frequently read records. 0B disables it. Default: derived \
+         from `memory`.",
     ),
     optional(
         "storage.write_buffer",
         Kind::Size(MIB..=16 * GIB),
         "\"32MiB\"",
-        "RocksDB's memtable; each start takes up to a quarter less, by chance, so that replicas do not all flush at once. \
-         Without it: derived from `memory`.",
+        "Size of RocksDB's memtable. Each start reduces it by a random amount of up to 25%, so \
+         that replicas do not flush at the same time. Default: derived from `memory`.",
     ),
     optional(
         "storage.reserve",
         Kind::Size(0..=TIB),
         "\"64MiB\"",
-        "Free space on the disk below which writes are refused. \
-         Without it: derived from `memory`.",
+        "Minimum free disk space; below it, writes are refused. Default: derived from `memory`.",
     ),
 ];
 
 /// Keys of earlier versions that mean nothing any more, and why; they are passed by with a warning.
 static RETIRED: &[(&str, &str)] = &[(
     "ring_changes_preview",
-    "ring changes are always on; remove it from the configuration",
+    "ring changes are always enabled; remove it from the configuration",
 )];
 
 /// Why a key of an earlier version is no longer needed.
@@ -553,9 +554,11 @@ fn distance(left: &str, right: &str) -> usize {
 pub fn default_config() -> String {
     let mut text = String::from(
         "# torc.toml: all keys with their defaults.\n\
-         # Overridden by environment variables (TORC_NAME, TORC_LIMITS_VALUE_BYTES, ...), and these by flags.\n\
-         # Sizes and times have units: \"64MiB\", \"250ms\".\n\
-         # The log's level is no key: TORC_LOG=debug, or TORC_LOG=torc_node=debug,info.\n",
+         # Environment variables (TORC_NAME, TORC_LIMITS_VALUE_BYTES, ...) override this file; \
+         flags override both.\n\
+         # Sizes and durations need units: \"64MiB\", \"250ms\".\n\
+         # The log level is set only by environment: TORC_LOG=debug, or \
+         TORC_LOG=torc_node=debug,info.\n",
     );
     let mut last = "";
     for key in all() {

@@ -552,15 +552,15 @@ fn raw(value: &Spanned<DeValue<'_>>) -> Raw {
     match value.get_ref() {
         DeValue::String(text) => Raw::Text(text.to_string()),
         DeValue::Integer(integer) => i64::from_str_radix(integer.as_str(), integer.radix())
-            .map_or(Raw::Other("a number beyond 64 bits"), Raw::Integer),
+            .map_or(Raw::Other("a number larger than 64 bits"), Raw::Integer),
         DeValue::Boolean(flag) => Raw::Flag(*flag),
         DeValue::Array(items) => items
             .iter()
             .map(|item| item.get_ref().as_str().map(str::to_owned))
             .collect::<Option<Vec<_>>>()
-            .map_or(Raw::Other("a list of other things than strings"), Raw::List),
+            .map_or(Raw::Other("a list with non-string items"), Raw::List),
         DeValue::Table(_) => Raw::Other("a section"),
-        DeValue::Float(_) => Raw::Other("a number with a fraction"),
+        DeValue::Float(_) => Raw::Other("a fractional number"),
         DeValue::Datetime(_) => Raw::Other("a date"),
     }
 }

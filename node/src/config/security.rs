@@ -60,7 +60,7 @@ pub(super) static KEYS: &[Key] = &[
         "cors.origins",
         Kind::Origins,
         "[\"https://app.example\"]",
-        "Origins whose web pages may use the API; `*` allows all. Without it: none.",
+        "Origins whose web pages may use the API; `*` allows all. Default: none.",
     ),
 ];
 

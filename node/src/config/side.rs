@@ -83,33 +83,33 @@ pub(super) static KEYS: &[Key] = &[
         "cache.redis",
         Kind::HostPort,
         "\"127.0.0.1:6379\"",
-        "Redis as read cache, a database of its own: one server. With Sentinel name `cache.sentinels` \
-         instead. Without either there is no cache.",
+        "Address of a single Redis server to use as the read cache, with a database of its own. \
+         For Sentinel, set `cache.sentinels` instead. If neither is set, the cache is disabled.",
     ),
     optional(
         "cache.sentinels",
         Kind::HostPorts,
         "[\"127.0.0.1:26379\"]",
-        "Redis Sentinels that know which server is the master.",
+        "Addresses of the Redis Sentinels that report the master.",
     ),
     key(
         "cache.master",
         Kind::Name,
         "\"torc\"",
-        "Name by which the sentinels know the master.",
+        "Name of the master in Sentinel.",
     ),
-    optional("cache.user", Kind::Name, "\"torc\"", "User of Redis."),
+    optional("cache.user", Kind::Name, "\"torc\"", "Redis user name."),
     optional(
         "cache.password_file",
         Kind::Path,
         "\"/run/secrets/redis\"",
-        "File that holds the password of Redis.",
+        "File with the Redis password.",
     ),
     optional(
         "cache.sentinel_password_file",
         Kind::Path,
         "\"/run/secrets/sentinel\"",
-        "File that holds the password of the sentinels, where they have one.",
+        "File with the Sentinel password, if there is one.",
     ),
     key(
         "cache.tls",
@@ -127,59 +127,58 @@ pub(super) static KEYS: &[Key] = &[
         "cache.ttl",
         Kind::Time(100..=DAY),
         "\"10s\"",
-        "Greatest age of what is served from the cache: a change that did not reach it is overlooked for at \
-         most this long.",
+        "Maximum age of a cached value, which bounds staleness after a missed invalidation.",
     ),
     optional(
         "cache.buckets",
         Kind::Buckets,
         "[\"default\"]",
-        "Buckets whose reads may be served from the cache although they do not ask for `r=one`. A read that \
-         asks for more than one replica never is.",
+        "Buckets whose reads may be served from the cache even without `r=one`. A read that \
+         explicitly requests more than one replica always bypasses it.",
     ),
     key(
         "cache.keys",
         Kind::Number(1..=1_000_000_000),
         "1000000",
-        "Keys in the cache; beyond, those that were not used for long go.",
+        "Maximum number of cached keys; beyond it, the least recently used are evicted.",
     ),
     key(
         "cache.bytes",
         Kind::Size(MIB..=TIB),
         "\"256MiB\"",
-        "Size of Redis in memory from which on keys go. Set Redis' own maxmemory a little above it.",
+        "Redis memory use at which keys are evicted. Set Redis's own maxmemory slightly higher.",
     ),
     key(
         "cache.value_bytes",
         Kind::Size(1..=16 * MIB),
         "\"64KiB\"",
-        "Greatest value that is cached.",
+        "Maximum size of a cached value.",
     ),
     key(
         "cache.budget",
         Kind::Time(1..=SECOND),
         "\"2ms\"",
-        "Time that Redis has to answer; after it the request goes on without the cache.",
+        "Redis timeout; after it, the request bypasses the cache.",
     ),
     optional(
         "queue.brokers",
         Kind::HostPorts,
         "[\"127.0.0.1:5672\"]",
-        "RabbitMQ as write queue and change feed; the first one that answers is used. Without it there is no \
-         queue.",
+        "RabbitMQ brokers for the write queue and the change feed; the first that responds is \
+         used. If unset, the queue is disabled.",
     ),
     optional(
         "queue.vhost",
         Kind::Name,
         "\"torc\"",
-        "Virtual host of RabbitMQ; one for each cluster. Without it: `/`.",
+        "RabbitMQ virtual host; use one per cluster. Default: `/`.",
     ),
-    key("queue.user", Kind::Name, "\"guest\"", "User of RabbitMQ."),
+    key("queue.user", Kind::Name, "\"guest\"", "RabbitMQ user name."),
     optional(
         "queue.password_file",
         Kind::Path,
         "\"/run/secrets/rabbitmq\"",
-        "File that holds the password of RabbitMQ. Without it RabbitMQ's default one is used, on loopback only.",
+        "File with the RabbitMQ password. Default: RabbitMQ's default password, on loopback only.",
     ),
     key(
         "queue.tls",
@@ -197,14 +196,14 @@ pub(super) static KEYS: &[Key] = &[
         "queue.length",
         Kind::Number(1..=100_000_000),
         "1000000",
-        "Writes that may wait; more are refused with 503. Nodes and workers have to agree on it.",
+        "Maximum number of queued writes; more are refused with 503. Must match on all nodes and workers.",
     ),
     key(
         "queue.lifetime",
         Kind::Time(SECOND..=30 * DAY),
         "\"1d\"",
-        "Age from which on a queued write is not applied any more, and `/writes/{id}` knows nothing of it. \
-         Nodes have to agree on it.",
+        "Maximum age of a queued write; an older one is not applied, and `/writes/{id}` no longer \
+         reports it. Must match on all nodes.",
     ),
     key(
         "queue.changes",
@@ -216,7 +215,7 @@ pub(super) static KEYS: &[Key] = &[
         "queue.changes_max",
         Kind::Number(1..=1_000_000_000),
         "1000000",
-        "Changes that may wait for RabbitMQ on this node; more are dropped, counted, and told of as a gap.",
+        "Maximum number of unpublished changes on this node; more are dropped, counted and reported as a gap.",
     ),
 ];
 

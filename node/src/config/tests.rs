@@ -32,7 +32,7 @@ fn every_commented_example_is_accepted_too() {
     let text: String = default_config()
         .lines()
         .map(|line| match line.strip_prefix("# ") {
-            // One server and sentinels exclude each other.
+            // One server and sentinels mutually exclusive.
             Some(rest) if rest.starts_with("redis =") => String::new(),
             Some(rest) if rest.split(' ').nth(1) == Some("=") => format!("{rest}\n"),
             _ => format!("{line}\n"),
@@ -78,7 +78,7 @@ fn each_source_overrides_the_one_before() {
 #[test]
 fn how_a_node_starts_is_one_choice() {
     let both = refused("bootstrap = true\njoin = [\"a:1\"]");
-    assert!(both.contains("exclude each other"), "{both}");
+    assert!(both.contains("mutually exclusive"), "{both}");
     let mut layers = Layers::new();
     layers.file("bootstrap = true").expect("file");
     layers
@@ -120,7 +120,7 @@ fn a_key_that_is_no_longer_needed_is_passed_by_with_a_warning_wherever_it_stands
     let places = ["line 2", "environment variable TORC_RING", "flag --set"];
     for (warning, place) in warnings.iter().zip(places) {
         assert!(warning.contains(place), "{warning}");
-        assert!(warning.contains("always on"), "{warning}");
+        assert!(warning.contains("always enabled"), "{warning}");
     }
     assert_eq!(layers.settings().expect("valid").name, "n");
 }
@@ -187,26 +187,26 @@ fn bad_values_name_key_place_and_what_is_right() {
     for (text, expected) in [
         (
             "weight = 0",
-            "line 1: weight = 0 is not a whole number from 1 to 10000",
+            "line 1: weight = 0 is not an integer from 1 to 10000",
         ),
-        (
-            "weight = \"many\"",
-            "weight = \"many\" is not a whole number",
-        ),
-        ("weight = 1.5", "weight = a number with a fraction is not"),
+        ("weight = \"many\"", "weight = \"many\" is not an integer"),
+        ("weight = 1.5", "weight = a fractional number is not"),
         ("weight = -1", "weight = -1 is not"),
         ("name = \"a b\"", "name = \"a b\" is not a name"),
         ("name = 3", "name = 3 is not a name"),
-        ("http = \"localhost:80\"", "is not an address as IP:PORT"),
-        ("http = \"127.0.0.1:0\"", "a port above 0"),
-        ("deadline = 2", "deadline = 2 is not a time from 1ms to 10m"),
+        ("http = \"localhost:80\"", "is not an IP:PORT address"),
+        ("http = \"127.0.0.1:0\"", "a nonzero port"),
+        (
+            "deadline = 2",
+            "deadline = 2 is not a duration from 1ms to 10m",
+        ),
         ("deadline = \"2\"", "deadline = \"2\" is not a time"),
         ("deadline = \"11m\"", "deadline = \"11m\" is not a time"),
         (
             "deadline = \"90s\"",
-            "deadline = 90s is above deadline_max = 1m",
+            "deadline = 90s must not exceed deadline_max = 1m",
         ),
-        ("[limits]\nvalue_bytes = 1048576", "with its unit"),
+        ("[limits]\nvalue_bytes = 1048576", "with a unit"),
         (
             "[limits]\nvalue_bytes = \"65MiB\"",
             "is not a size from 1B to 64MiB",
@@ -218,28 +218,33 @@ fn bad_values_name_key_place_and_what_is_right() {
             "is not one of fsync, interval, os",
         ),
         ("insecure = \"yes\"", "is not true or false"),
-        ("join = []", "a list of 1-100 addresses"),
-        ("join = [1]", "a list of 1-100 addresses"),
-        ("join = [\"nowhere\"]", "a list of 1-100 addresses"),
+        ("join = []", "a list of 1-100 HOST:PORT addresses"),
+        ("join = [1]", "a list of 1-100 HOST:PORT addresses"),
+        (
+            "join = [\"nowhere\"]",
+            "a list of 1-100 HOST:PORT addresses",
+        ),
         (
             "admin = \"127.0.0.1:8081\"",
             "http and admin are both 127.0.0.1:8081",
         ),
-        ("name = ", "line 1: not TOML"),
-        ("name = \"a\"\nname = \"b\"", "not TOML"),
+        ("name = ", "line 1: invalid TOML"),
+        ("name = \"a\"\nname = \"b\"", "invalid TOML"),
     ] {
         let message = refused(text);
         assert!(message.contains(expected), "{text:?}: {message}");
         assert!(!message.contains('\n'), "one line: {message}");
     }
-    assert!(refused(&" ".repeat(FILE_BYTES_MAX + 1)).contains("at most"));
+    assert!(
+        refused(&" ".repeat(FILE_BYTES_MAX + 1)).contains("the limit for a configuration file is")
+    );
 }
 
 #[test]
 fn beyond_loopback_a_node_wants_to_be_told_that_this_is_meant() {
     let message = refused("http = \"10.1.2.3:8081\"");
     assert!(
-        message.contains("no tokens") && message.contains("--insecure"),
+        message.contains("authentication is disabled") && message.contains("--insecure"),
         "{message}"
     );
     let message = refused("peer = \"10.1.2.3:7081\"\ninsecure = true");

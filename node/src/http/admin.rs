@@ -24,7 +24,7 @@ const JSON: &str = "application/json";
 
 /// Scrape metrics
 ///
-/// OpenMetrics if `Accept` asks for it, otherwise the Prometheus text format.
+/// OpenMetrics if `Accept` requests it, otherwise the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "health",
     responses((status = 200, description = "All series", content((String = "text/plain"), (String = "application/openmetrics-text")))),
 )]
@@ -61,7 +61,7 @@ pub(super) fn ring(call: &Call<'_>) -> Reply {
 #[utoipa::path(get, path = "/ring/owners", tag = "cluster",
     params(params::NamedKey),
     responses(
-        (status = 200, description = "Owners and stand-ins, in order of preference", body = api::Owners),
+        (status = 200, description = "Replicas and fallback nodes, in order of preference", body = api::Owners),
         (status = 404, description = "No such bucket"),
     ),
 )]
@@ -77,11 +77,11 @@ pub(super) fn owners(call: &Call<'_>) -> Reply {
 
 /// Compare the replicas of a key
 ///
-/// Asks all owners now, those of both rings during a change. Repairs nothing.
+/// Reads all replicas, from both rings during a ring change. Repairs nothing.
 #[utoipa::path(get, path = "/ring/verify", tag = "cluster",
     params(params::NamedKey),
     responses(
-        (status = 200, description = "The version that each owner holds", body = VerifyView),
+        (status = 200, description = "The version on each replica", body = VerifyView),
         (status = 404, description = "No such bucket"),
     ),
 )]
@@ -139,13 +139,13 @@ pub(super) fn named_key(call: &Call<'_>) -> Result<(String, Bytes), Refused> {
 
 /// Show this node's anti-entropy status
 #[utoipa::path(get, path = "/repair", tag = "cluster",
-    responses((status = 200, description = "How far its replicas are verified", body = Agreement)),
+    responses((status = 200, description = "The verification status of its replicas", body = Agreement)),
 )]
 pub(super) fn agreement(call: &Call<'_>) -> Response<Body> {
     json_response(&views::agreement(call.handle()))
 }
 
-/// Compare all of this node's replicas now
+/// Run anti-entropy repair on this node now
 #[utoipa::path(post, path = "/repair", tag = "cluster",
     responses((status = 202, description = "Started; `GET` shows the progress", body = Agreement)),
 )]
@@ -169,9 +169,9 @@ pub(super) fn cluster(call: &Call<'_>) -> Reply {
     )))
 }
 
-/// Show the cluster's verdict
+/// Show the cluster's health
 #[utoipa::path(get, path = "/status", tag = "cluster",
-    responses((status = 200, description = "As `torc status --output json`, without `notices`", body = Object, content_type = "application/json")),
+    responses((status = 200, description = "Same as `torc status --output json`, without `notices`", body = Object, content_type = "application/json")),
 )]
 pub(super) async fn status(call: &Call<'_>) -> Reply {
     let (handle, view) = (call.handle(), plain(call)?);

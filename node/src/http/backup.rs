@@ -10,7 +10,8 @@ use super::response::{Reply, no_content};
 
 /// Report a completed backup
 ///
-/// Sets this node's `torc_backup_last_success_timestamp_seconds`. It takes no backup: `torc backup create` does.
+/// Sets this node's `torc_backup_last_success_timestamp_seconds`. It does not create a backup;
+/// `torc backup create` does.
 #[utoipa::path(post, path = "/backup", tag = "cluster",
     request_body = api::BackupReport,
     responses((status = 204, description = "Recorded")),

@@ -99,10 +99,11 @@ fn parse_ttl(ttl: &Json) -> Result<Duration, Refused> {
     }
 }
 
-/// Run many operations
+/// Run a batch of operations
 ///
-/// Up to 1,000 lines such as `{"op":"put","key":"k","value":"v"}`; `op` may also be `get`, `delete` or `incr`. Not a
-/// transaction. Clients that cannot send NDJSON may label the same bytes `application/octet-stream`, and get that type back.
+/// Up to 1,000 lines such as `{"op":"put","key":"k","value":"v"}`; `op` may also be `get`, `delete`
+/// or `incr`. Not a transaction. Clients that cannot send NDJSON may label the same bytes
+/// `application/octet-stream`, and get that type back.
 #[utoipa::path(post, path = "/kv/{bucket}/_batch", tag = "keys",
     params(params::Deadline),
     request_body(content((Binary = "application/octet-stream"), (String = "application/x-ndjson"))),
@@ -144,7 +145,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     // Of an array with one element on each line, only the last would parse and be applied.
     if text.trim_ascii_start().starts_with(b"[") {
         return Err(Problem::bad_json(
-            "the body is a JSON array; send one object on each line",
+            "the body is a JSON array; send one object per line",
         ));
     }
     let lines = split(&text);
@@ -216,8 +217,9 @@ struct Rules {
 }
 
 fn plan(text: &Bytes, rules: &Rules) -> Planned {
-    const FORM: &str = "a line is {\"op\":\"put\"|\"get\"|\"delete\",\"key\":…} with \"value\" for put, and optionally \
-                        \"encoding\":\"base64\", \"content_type\", \"ttl\", \"expires_ms\", \"r\", \"w\"";
+    const FORM: &str = "each line must be {\"op\":\"put\"|\"get\"|\"delete\",\"key\":…} with \
+        \"value\" for put, and optionally \"encoding\":\"base64\", \"content_type\", \"ttl\", \
+        \"expires_ms\", \"r\", \"w\"";
     let line: Line<'_> = serde_json::from_slice(text).map_err(|error| {
         // Its lines are not those of the batch.
         let what = error
@@ -238,12 +240,12 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
         line.idempotency_key.as_deref(),
     )?;
     if line.by.is_some() && line.op != Op::Incr {
-        return Err(Problem::bad_json("only an incr has \"by\""));
+        return Err(Problem::bad_json("\"by\" is only allowed for incr"));
     }
     let op = match (line.op, line.value) {
         (Op::Incr, None) if line.expires_ms.is_some() => {
             return Err(Problem::bad_json(
-                "an incr takes \"ttl\", not \"expires_ms\"",
+                "incr accepts \"ttl\", not \"expires_ms\"",
             ));
         }
         (Op::Incr, None) => {
@@ -268,14 +270,15 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
                 return Err(Problem::content_type_too_long(content_type.len()));
             }
             HeaderValue::from_bytes(&content_type)
-                .map_err(|_| Problem::bad_json("content_type is no header value"))?;
+                .map_err(|_| Problem::bad_json("content_type is not a valid header value"))?;
             let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
             if line
                 .expires_ms
                 .is_some_and(|at| ttl.is_some() || at > EXPIRES_MS_MAX)
             {
                 return Err(Problem::bad_json(
-                    "expires_ms is in milliseconds since 1970, before the year 10000, and excludes ttl",
+                    "expires_ms must be in milliseconds since 1970, before the year 10000, and \
+                     cannot be combined with ttl",
                 ));
             }
             let value = Value {
@@ -287,9 +290,9 @@ fn plan(text: &Bytes, rules: &Rules) -> Planned {
             write(key.clone(), Some(value), quorum("w", line.w, rules.n)?)
         }
         (Op::Delete, None) => write(key.clone(), None, quorum("w", line.w, rules.n)?),
-        (Op::Put, None) => return Err(Problem::bad_json("a put needs a \"value\"")),
+        (Op::Put, None) => return Err(Problem::bad_json("put requires a \"value\"")),
         (Op::Get | Op::Delete | Op::Incr, Some(_)) => {
-            return Err(Problem::bad_json("only a put has a \"value\""));
+            return Err(Problem::bad_json("\"value\" is only allowed for put"));
         }
     };
     let op = guard.protect_line(op, rules.has_registers, rules.n)?;
@@ -303,7 +306,7 @@ fn with_context(op: ClientOp, context: Option<&str>, rules: &Rules) -> Result<Cl
     };
     let (ClientOp::Put { key, .. }, Some(contexts)) = (&op, &rules.contexts) else {
         return Err(Problem::bad_json(
-            "only a put or delete in a `siblings` bucket has a \"context\"",
+            "\"context\" is only allowed for put and delete in a `siblings` bucket",
         ));
     };
     let seen = contexts.decode(key, context.as_bytes())?;
@@ -329,7 +332,7 @@ fn bytes(line: &Bytes, text: Cow<'_, str>, encoding: Option<Encoding>) -> Result
             Cow::Owned(text) => Bytes::from(text),
         }),
         Some(Encoding::Base64) => STANDARD.decode(&*text).map(Bytes::from).map_err(|_| {
-            Problem::bad_json("key or value is not the base64 that \"encoding\" says")
+            Problem::bad_json("\"encoding\" is base64, but the key or value is not valid base64")
         }),
     }
 }

@@ -42,7 +42,7 @@ struct Data {
     value: Option<String>,
 }
 
-/// Show statistics of the read cache
+/// Show read cache statistics
 #[utoipa::path(get, path = "/cache/stats", tag = "compatible",
     responses((status = 200, description = "The statistics", body = api::CacheStats)),
 )]

@@ -71,9 +71,9 @@ const VALUE_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'"
 /// Which opener may reach into a window with the page: none of another origin.
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 
-/// The web console
+/// Serve the web console
 #[utoipa::path(get, path = "/", tag = "console",
-    responses((status = 200, description = "A page", body = String, content_type = "text/html")),
+    responses((status = 200, description = "An HTML page", body = String, content_type = "text/html")),
 )]
 pub(super) fn page(call: &Call<'_>) -> Response<Body> {
     // The name is checked to hold nothing that HTML would read otherwise.
@@ -93,7 +93,7 @@ pub(super) fn page(call: &Call<'_>) -> Response<Body> {
     document(HTML, Bytes::from(text), POLICY)
 }
 
-/// A file of the console
+/// Serve a console asset
 #[utoipa::path(get, path = "/assets/{file}", tag = "console",
     responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript"), (String = "image/svg+xml")))),
 )]
@@ -110,15 +110,15 @@ pub(super) fn asset(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     ))
 }
 
-/// This document in Swagger UI
+/// Show this document in Swagger UI
 #[utoipa::path(get, path = "/docs", tag = "console",
-    responses((status = 200, description = "A page", body = String, content_type = "text/html")),
+    responses((status = 200, description = "An HTML page", body = String, content_type = "text/html")),
 )]
 pub(super) fn docs() -> Response<Body> {
     document(HTML, Bytes::from_static(DOCS.as_bytes()), DOCS_POLICY)
 }
 
-/// A file of Swagger UI
+/// Serve a Swagger UI asset
 #[utoipa::path(get, path = "/docs/{file}", tag = "console",
     responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript")))),
 )]
@@ -143,7 +143,7 @@ pub(super) fn docs_file(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     Ok(response)
 }
 
-/// This document
+/// Serve this OpenAPI document
 #[utoipa::path(get, path = "/openapi.json", tag = "console",
     responses((status = 200, description = "OpenAPI 3.1", body = Object, content_type = "application/json")),
 )]

@@ -10,7 +10,7 @@ use super::{Call, legacy};
 
 /// Liveness probe
 #[utoipa::path(get, path = "/health/live", tag = "health",
-    responses((status = 200, description = "The process responds", body = Probe)),
+    responses((status = 200, description = "The process is responsive", body = Probe)),
 )]
 pub(super) fn live() -> Response<Body> {
     json_response(&Probe {
@@ -22,7 +22,7 @@ pub(super) fn live() -> Response<Body> {
 #[utoipa::path(get, path = "/health/ready", tag = "health",
     responses(
         (status = 200, description = "The node has a configuration and sees a majority", body = Probe),
-        (status = 503, description = "The node does not serve"),
+        (status = 503, description = "The node is not ready"),
     ),
 )]
 pub(super) fn ready(call: &Call<'_>) -> Reply {
@@ -37,8 +37,8 @@ pub(super) fn ready(call: &Call<'_>) -> Reply {
 /// Show the health of each component
 #[utoipa::path(get, path = "/health", tag = "health",
     responses(
-        (status = 200, description = "The node serves", body = Health),
-        (status = 503, description = "The node does not serve", body = Health),
+        (status = 200, description = "The node is ready", body = Health),
+        (status = 503, description = "The node is not ready", body = Health),
     ),
 )]
 pub(super) fn components(call: &Call<'_>) -> Response<Body> {

@@ -109,7 +109,7 @@ pub(super) fn refuse_path(error: KeyPathError, path: &str) -> Refused {
         (status = 304, description = "Unchanged"),
         (status = 404, description = "No such key or bucket"),
         (status = 416, description = "The range is outside the value"),
-        (status = 503, description = "No quorum in time"),
+        (status = 503, description = "No quorum before the deadline"),
     ),
 )]
 pub(super) async fn get(call: &Call<'_>) -> Reply {
@@ -122,11 +122,11 @@ pub(super) async fn get(call: &Call<'_>) -> Reply {
     params(params::Write, params::WriteHeaders, params::Conditions, params::Deadline),
     responses(
         (status = 204, description = "Deleted, whether or not it existed"),
-        (status = 202, description = "Queued; `Location` names its status", body = api::QueuedWrite),
+        (status = 202, description = "Queued; `Location` is the URL of its status", body = api::QueuedWrite),
         (status = 404, description = "No such bucket"),
-        (status = 412, description = "The condition does not hold"),
+        (status = 412, description = "The precondition failed"),
         (status = 422, description = "The idempotency key was used for a different request"),
-        (status = 503, description = "No quorum in time; `outcome` says whether the write may still take effect"),
+        (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
         (status = 507, description = "A disk is full"),
     ),
 )]
@@ -389,16 +389,16 @@ pub(super) fn stamped(
 /// The response has `ETag`, `X-Torc-Context`, and `X-Torc-Superseded: true` if a newer version already existed.
 #[utoipa::path(put, path = "/kv/{bucket}/{key}", tag = "keys",
     params(params::Write, params::Ttl, params::WriteHeaders, params::Conditions, params::Deadline),
-    request_body(content = Binary, content_type = "application/octet-stream", description = "Any `Content-Type` is accepted and kept"),
+    request_body(content = Binary, content_type = "application/octet-stream", description = "Any `Content-Type` is accepted and stored"),
     responses(
         (status = 204, description = "Stored"),
-        (status = 202, description = "Queued; `Location` names its status", body = api::QueuedWrite),
+        (status = 202, description = "Queued; `Location` is the URL of its status", body = api::QueuedWrite),
         (status = 404, description = "No such bucket"),
-        (status = 412, description = "The condition does not hold"),
+        (status = 412, description = "The precondition failed"),
         (status = 422, description = "The idempotency key was used for a different request"),
         (status = 409, description = "The key has too many siblings"),
         (status = 413, description = "The value exceeds `limit` bytes"),
-        (status = 503, description = "No quorum in time; `outcome` says whether the write may still take effect"),
+        (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
         (status = 507, description = "A disk is full"),
     ),
 )]

@@ -37,7 +37,7 @@ pub(super) async fn finalize(call: &Call<'_>, body: Incoming) -> Reply {
 #[utoipa::path(post, path = "/ring/recover/plan", tag = "cluster",
     request_body = api::RecoveryRequest,
     responses(
-        (status = 200, description = "What may be lost", body = api::RecoveryPlan),
+        (status = 200, description = "The possible data loss", body = api::RecoveryPlan),
         (status = 409, description = "The kept members are not the reachable minority"),
     ),
 )]
@@ -51,7 +51,7 @@ pub(super) async fn plan_recovery(call: &Call<'_>, body: Incoming) -> Reply {
 
 /// Force a recovery without a majority
 ///
-/// Excludes all other members for good. Acknowledged writes may be lost.
+/// Permanently excludes all other members. Acknowledged writes may be lost.
 #[utoipa::path(post, path = "/ring/recover", tag = "cluster",
     request_body = api::RecoveryRequest,
     responses(

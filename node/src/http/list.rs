@@ -51,7 +51,8 @@ const ENTRY_BYTES: usize = 256;
 
 /// List keys
 ///
-/// Each key once, in hash order. A cursor survives ring changes. `Accept: application/x-ndjson` streams one key a line.
+/// Returns each key once, in hash order. A cursor survives ring changes. `Accept:
+/// application/x-ndjson` streams one key per line.
 #[utoipa::path(get, path = "/kv/{bucket}", tag = "keys",
     params(params::List, params::Deadline),
     responses(

@@ -17,11 +17,11 @@ const SCHEMAS: &str = "#/components/schemas/";
 #[schema(value_type = String, format = Binary)]
 pub(super) struct Binary(#[allow(dead_code, reason = "only its schema is used")] Vec<u8>);
 
-/// An error (RFC 9457). Some types have further members.
+/// An error (RFC 9457). Some types have additional members.
 #[derive(ToSchema)]
 #[allow(dead_code, reason = "only its schema is used")]
 struct Problem {
-    /// `urn:torc:problem:` and the kind of error.
+    /// `urn:torc:problem:` followed by the kind of error.
     r#type: String,
     title: String,
     status: u16,

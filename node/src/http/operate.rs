@@ -20,8 +20,8 @@ const BODY_BYTES_MAX: usize = 256 << 10;
 #[utoipa::path(post, path = "/ring/plan", tag = "cluster",
     request_body = api::RingChanges,
     responses(
-        (status = 200, description = "What would move", body = PlanView),
-        (status = 409, description = "Another change is running or was decided first"),
+        (status = 200, description = "The data that would move", body = PlanView),
+        (status = 409, description = "Another change is running or was committed first"),
     ),
 )]
 pub(super) async fn plan(call: &Call<'_>, body: Incoming) -> Reply {
@@ -32,12 +32,12 @@ pub(super) async fn plan(call: &Call<'_>, body: Incoming) -> Reply {
 
 /// Start ring changes
 ///
-/// Responds once a majority has stored the decision. The data moves afterwards.
+/// Responds once a majority has stored the new configuration. The data moves afterwards.
 #[utoipa::path(post, path = "/ring/commit", tag = "cluster",
     request_body = api::RingChanges,
     responses(
         (status = 200, description = "Decided", body = Decided),
-        (status = 409, description = "Another change is running or was decided first"),
+        (status = 409, description = "Another change is running or was committed first"),
     ),
 )]
 pub(super) async fn commit(call: &Call<'_>, body: Incoming) -> Reply {
@@ -75,13 +75,13 @@ pub(super) async fn change(call: &Call<'_>) -> Reply {
 
 /// Create a bucket or change its settings
 ///
-/// A new `n` moves data as a ring change does, and must be changed alone.
+/// Changing `n` moves data like a ring change, and must be done alone.
 #[utoipa::path(put, path = "/buckets/{bucket}", tag = "cluster",
     request_body = api::BucketRequest,
     responses(
         (status = 200, description = "Changed", body = api::Bucket),
         (status = 201, description = "Created", body = api::Bucket),
-        (status = 409, description = "Another change is running or was decided first"),
+        (status = 409, description = "Another change is running or was committed first"),
     ),
 )]
 pub(super) async fn put_bucket(call: &Call<'_>, body: Incoming) -> Reply {
@@ -96,12 +96,12 @@ pub(super) async fn put_bucket(call: &Call<'_>, body: Incoming) -> Reply {
     Ok(json_status(StatusCode::CREATED, &created))
 }
 
-/// Delete a bucket with all of its keys
+/// Delete a bucket and all of its keys
 #[utoipa::path(delete, path = "/buckets/{bucket}", tag = "cluster",
     responses(
         (status = 204, description = "Deleted"),
         (status = 404, description = "No such bucket"),
-        (status = 409, description = "Another change is running or was decided first"),
+        (status = 409, description = "Another change is running or was committed first"),
     ),
 )]
 pub(super) async fn delete_bucket(call: &Call<'_>) -> Reply {

@@ -20,13 +20,13 @@ pub struct KeyPath<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyPathError {
     /// It does not begin with `/kv/` and a bucket.
-    #[error("the path does not begin with /kv/{{bucket}}/")]
+    #[error("the path does not start with /kv/{{bucket}}/")]
     Prefix,
     /// A `%` without two hexadecimal digits.
     #[error("a `%` is not followed by two hexadecimal digits")]
     Escape,
     /// The bucket's name breaks its rule.
-    #[error("a bucket name is 1-64 bytes of a-z 0-9 _ -")]
+    #[error("a bucket name must be 1-64 bytes of a-z 0-9 _ -")]
     Bucket,
     /// Nothing follows the bucket.
     #[error("the key is empty")]

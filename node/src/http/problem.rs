@@ -147,7 +147,7 @@ impl Problem {
                 )
             }
             ClientError::Unavailable { required, alive } => {
-                let problem = Self::new(unavailable, "unavailable", "Too few replicas alive", text);
+                let problem = Self::new(unavailable, "unavailable", "Too few live replicas", text);
                 told(
                     problem
                         .with("required", required)
@@ -171,7 +171,7 @@ impl Problem {
                 received,
                 maybe_applied,
             } => {
-                let detail = format!("{text}; reads are served; free or add disk space");
+                let detail = format!("{text}; reads are still served; free or add disk space");
                 let problem = Self::new(
                     StatusCode::INSUFFICIENT_STORAGE,
                     "disk-full",
@@ -186,8 +186,9 @@ impl Problem {
                 )
             }
             ClientError::ClockDrift => {
-                let detail = "this node's clock has jumped or is outside the allowed drift from its peers, so it takes no writes; \
-                              try another node, and see to this node's clock";
+                let detail = "this node refuses writes because its clock has jumped or exceeds \
+                    the allowed drift from its peers; try another node, and correct this node's \
+                    clock";
                 told(
                     Self::new(unavailable, "clock-drift", "Clock not trusted", detail).retry(5),
                     false,
@@ -285,9 +286,7 @@ impl Problem {
 pub(super) fn for_refused_head(status: u16, line: usize, header_bytes: usize) -> Bytes {
     let problem = match status {
         431 if line <= TARGET_MAX => {
-            let detail = format!(
-                "the request's head is larger than {header_bytes} bytes or has more than 100 headers"
-            );
+            let detail = format!("the request headers exceed {header_bytes} bytes or 100 fields");
             Problem::new(
                 StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
                 "header-too-large",
@@ -298,7 +297,7 @@ pub(super) fn for_refused_head(status: u16, line: usize, header_bytes: usize) ->
         }
         414 | 431 => *Problem::uri_too_long(),
         _ => {
-            let detail = "this is no valid HTTP/1.1: request line, a header, or the body's length is malformed";
+            let detail = "invalid HTTP/1.1 request: the request line, a header or the body length is malformed";
             Problem::bad("malformed", "Malformed request", detail)
         }
     };
@@ -318,7 +317,7 @@ pub(super) fn for_plain_http() -> Bytes {
 
 /// What a client is told that is one connection too many.
 pub(super) fn for_connection_limit(limit: usize) -> Bytes {
-    let detail = format!("this node has {limit} connections open already; try another node");
+    let detail = format!("this node has reached its connection limit of {limit}; try another node");
     Problem::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "too-many-connections",

@@ -79,7 +79,7 @@ pub(super) fn for_each(
             Err(_) => Err(Problem::bad_parameter(
                 name,
                 &String::from_utf8_lossy(value),
-                "text in UTF-8",
+                "UTF-8 text",
             )),
         }
     })
@@ -139,7 +139,7 @@ fn boolean(name: &'static str, value: &str) -> Result<bool, Refused> {
 
 pub(super) fn ttl(value: &str) -> Result<Duration, Refused> {
     let expected =
-        "a time such as 60 (seconds), 500ms, 1h30m or 7d, above zero and at most a hundred years";
+        "a positive duration of at most 100 years, such as 60 (seconds), 500ms, 1h30m or 7d";
     crate::config::parse_ttl(value)
         .filter(|ttl| *ttl <= TTL_MAX)
         .ok_or_else(|| Problem::bad_parameter("ttl", value, expected))
@@ -148,7 +148,7 @@ pub(super) fn ttl(value: &str) -> Result<Duration, Refused> {
 /// A deadline, of the query or of the header.
 pub(super) fn deadline(value: &str) -> Result<Duration, Refused> {
     duration(value).filter(|d| !d.is_zero()).ok_or_else(|| {
-        Problem::bad_parameter("deadline", value, "a time such as 250ms or 2s, above zero")
+        Problem::bad_parameter("deadline", value, "a positive duration such as 250ms or 2s")
     })
 }
 
@@ -159,7 +159,7 @@ fn wait(value: &str) -> Result<Duration, Refused> {
             Problem::bad_parameter(
                 "wait",
                 value,
-                "a time such as 30s, above zero and at most 5m",
+                "a positive duration of at most 5m, such as 30s",
             )
         })
 }

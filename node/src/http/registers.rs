@@ -63,7 +63,7 @@ impl WriteGuard {
         if query.sloppy == Some(true) {
             return Err(Problem::not_linearizable(
                 "`sloppy=true`",
-                "only a key's owners take part in its consensus",
+                "only a key's replicas take part in its consensus",
             ));
         }
         if writes::is_preferred(call) {
@@ -79,7 +79,7 @@ impl WriteGuard {
             .is_some()
         {
             return Err(Problem::not_linearizable(
-                "a condition on a date",
+                "a date condition",
                 "a key can change twice in a second; use `If-Match`",
             ));
         }
@@ -126,7 +126,7 @@ impl WriteGuard {
                 update: self.protect(*update),
             }),
             _ => Err(Problem::bad_json(
-                "only a write has a condition or an idempotency key",
+                "conditions and idempotency keys are only allowed on writes",
             )),
         }
     }
@@ -190,13 +190,13 @@ pub(super) fn increment(by: i64, ttl: Option<Duration>) -> Update {
 #[utoipa::path(post, path = "/kv/{bucket}/{key}", tag = "keys",
     params(("incr" = i64, Query, description = "The number to add"), params::Ttl, params::Conditions, params::Deadline),
     responses(
-        (status = 200, description = "The new number", body = String, content_type = "text/plain"),
+        (status = 200, description = "The new value", body = String, content_type = "text/plain"),
         (status = 404, description = "No such bucket"),
         (status = 405, description = "`incr` is missing"),
         (status = 409, description = "The value is not a number, or the sum overflows"),
-        (status = 412, description = "The condition does not hold"),
+        (status = 412, description = "The precondition failed"),
         (status = 422, description = "The idempotency key was used for a different request"),
-        (status = 503, description = "No quorum in time; `outcome` says whether the write may still take effect"),
+        (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
         (status = 507, description = "A disk is full"),
     ),
 )]

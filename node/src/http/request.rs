@@ -99,7 +99,7 @@ impl<'a> Heads<'a> {
                 return Err(Problem::bad_parameter(
                     "X-Torc-Deadline",
                     "?",
-                    "a time such as 250ms or 2s",
+                    "a duration such as 250ms or 2s",
                 ));
             }
         };

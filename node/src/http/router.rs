@@ -128,7 +128,7 @@ fn wrong_method(call: &Call<'_>, resource: &Resource) -> Refused {
     if resource.routes[0].template == "/kv/{bucket}" {
         let name = call.parts.uri.path().trim_start_matches("/kv/");
         problem.detail = format!(
-            "this path names a bucket, which GET lists; keys are at /kv/BUCKET/KEY, such as /kv/default/{name:.64}"
+            "this path is a bucket, which GET lists; keys are at /kv/BUCKET/KEY, such as /kv/default/{name:.64}"
         )
         .into();
     }
@@ -175,7 +175,7 @@ fn log(call: &Call<'_>, (status, took): (StatusCode, Duration), watching: bool) 
     if notable && !probe {
         let second = call.handle().now().mono.0 / torc_protocol::time::SECOND;
         if let Some(left_out) = call.facade.quiet.admits(second) {
-            tracing::warn!(%request_id, %method, path, status = status.as_u16(), took_us, left_out, "request slow or failed");
+            tracing::warn!(%request_id, %method, path, status = status.as_u16(), took_us, left_out, "slow or failed request");
         }
         return;
     }

@@ -78,7 +78,7 @@ impl Listeners {
             && !(settings.http.ip().is_loopback() && settings.admin.ip().is_loopback())
         {
             tracing::warn!(
-                "tokens and values cross the network unencrypted; set --tls-cert and --tls-key"
+                "TLS is disabled: tokens and values are sent unencrypted; set --tls-cert and --tls-key"
             );
         }
         Ok(Self {
@@ -177,7 +177,7 @@ async fn listen(
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, for one: without a pause this loop would take a whole core.
-                tracing::warn!(%error, "cannot accept a connection; pausing for 50 ms");
+                tracing::warn!(%error, "failed to accept a connection; pausing for 50 ms");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }

@@ -49,7 +49,7 @@ pub(super) async fn usage(call: &Call<'_>) -> Reply {
 /// Show this node's last requested compaction
 #[utoipa::path(get, path = "/compact", tag = "cluster",
     responses(
-        (status = 200, description = "Its state", body = api::Compaction),
+        (status = 200, description = "The compaction's state", body = api::Compaction),
         (status = 503, description = "The node is starting"),
     ),
 )]

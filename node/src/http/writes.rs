@@ -125,7 +125,7 @@ fn queue<'a>(call: &'a Call<'_>) -> Result<&'a Queue, Refused> {
 /// Show the state of an asynchronous write
 #[utoipa::path(get, path = "/writes/{id}", tag = "keys",
     responses(
-        (status = 200, description = "Its state", body = QueuedWrite),
+        (status = 200, description = "The compaction's state", body = QueuedWrite),
         (status = 404, description = "Unknown, too old, or the node has no queue"),
     ),
 )]
@@ -155,7 +155,7 @@ pub(super) async fn status(call: &Call<'_>) -> Reply {
     };
     let Some(bucket) = view.bucket(id.bucket) else {
         said.state = "failed".into();
-        said.reason = Some("its bucket is gone".into());
+        said.reason = Some("its bucket was deleted".into());
         return Ok(json_response(&said));
     };
     said.bucket = Some(bucket.name.clone());
@@ -179,7 +179,7 @@ pub(super) async fn status(call: &Call<'_>) -> Reply {
             said.reason = Some(failure.unwrap_or_default());
         }
         WriteState::Forgotten => {
-            return Err(Problem::no_write("it was accepted too long ago"));
+            return Err(Problem::no_write("it is older than queue.lifetime"));
         }
     }
     Ok(json_response(&said))
@@ -222,7 +222,7 @@ fn note_key(version: Version) -> Bytes {
     format!("{NOTES}{:016x}-{:016x}", version.hlc.0, version.node.0).into()
 }
 
-/// Apply a queued write, as workers do
+/// Apply a queued write (used by workers)
 #[utoipa::path(post, path = "/writes", tag = "keys",
     params(("give_up" = Option<String>, Query, description = "Record the write as failed for this reason")),
     request_body(content = Binary, content_type = "application/octet-stream", description = "A signed message from the queue; also accepted as `application/vnd.torc.write`"),

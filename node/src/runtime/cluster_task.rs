@@ -141,8 +141,8 @@ async fn raise_format(store: &Store, format: torc_ring::ClusterVersion) -> bool 
     if store.format() < format {
         let store = store.clone();
         let raise = move || match store.raise_format(format) {
-            Ok(()) => info!(%format, "raised the data format"),
-            Err(error) => warn!(%format, %error, "failed to raise the data format"),
+            Ok(()) => info!(%format, "upgraded the data format"),
+            Err(error) => warn!(%format, %error, "failed to upgrade the data format"),
         };
         let _ = tokio::task::spawn_blocking(raise).await;
     }
@@ -307,22 +307,22 @@ impl ClusterTask {
                     .handle
                     .update_state(|state| state.not_ready = None);
                 self.on_gossip();
-                info!("this node serves");
+                info!("node ready");
             }
             ClusterOutput::Recovered => self.settle_dirty_boot(),
             ClusterOutput::MajorityTime(time) => self.to_shards(|| Input::MajorityTime(time)),
             ClusterOutput::ClockTrusted(trusted) => {
                 self.to_shards(|| Input::ClockTrusted(trusted));
                 if trusted {
-                    info!("this node's clock is within the allowed drift again: it takes writes");
+                    info!("clock back within the allowed drift; accepting writes");
                 } else {
                     warn!(
-                        "this node's clock is outside the allowed drift of the majority's: it takes no fresh writes; set its clock"
+                        "clock exceeds the allowed drift from the majority; refusing new writes until it is corrected"
                     );
                 }
             }
             ClusterOutput::JoinRefused(refusal) if !refusal.is_final() => {
-                warn!(%refusal, "cannot join yet, trying again");
+                warn!(%refusal, "cannot join yet; retrying");
             }
             ClusterOutput::JoinRefused(refusal) => return Err(NodeError::JoinRefused(refusal)),
             ClusterOutput::BootstrapRefused(refusal) => {
@@ -349,7 +349,7 @@ impl ClusterTask {
                     .update_state(|state| state.not_ready = not_ready);
                 info!(
                     version = version.0,
-                    "this node has left the ring, and its data is elsewhere: it stops"
+                    "node left the ring and transferred its data; shutting down"
                 );
                 self.left = Some(Left { version });
             }
@@ -461,12 +461,12 @@ impl ClusterTask {
         if dead != self.dead {
             for node in &self.dead {
                 if !dead.contains(node) {
-                    info!(peer = %node, "peer is alive again");
+                    info!(peer = %node, "peer is up again");
                 }
             }
             for node in &dead {
                 if !self.dead.contains(node) {
-                    warn!(peer = %node, "peer is believed to be dead");
+                    warn!(peer = %node, "peer marked down");
                 }
             }
             self.dead.clone_from(&dead);
@@ -560,7 +560,7 @@ impl ClusterTask {
                 info!(
                     version = config.version.0,
                     ranges = found.len(),
-                    "drops what this node does not own any more"
+                    "dropping data that this node no longer owns"
                 );
             }
             let input = ClusterInput::Leftovers(config.version, found);
@@ -572,8 +572,8 @@ impl ClusterTask {
     fn settle_dirty_boot(&self) {
         let store = self.tools.store.clone();
         tokio::task::spawn_blocking(move || match store.settle_dirty_boot() {
-            Ok(()) => info!("everything that may have been lost has come back from other nodes"),
-            Err(error) => warn!(%error, "that nothing is missing any more could not be noted"),
+            Ok(()) => info!("recovered all possibly lost writes from other nodes"),
+            Err(error) => warn!(%error, "failed to persist recovery completion"),
         });
     }
 
@@ -583,15 +583,15 @@ impl ClusterTask {
             let ok = match tokio::time::timeout(DIAL, transport.dial(&member.peer)).await {
                 Ok(Ok(id)) if id == member.id => true,
                 Ok(Ok(id)) => {
-                    warn!(joiner = %member.name, address = %member.peer, found = %id, "another node answers at the address of one that wants to join");
+                    warn!(joiner = %member.name, address = %member.peer, found = %id, "a different node responded at the joining node's address");
                     false
                 }
                 Ok(Err(error)) => {
-                    warn!(joiner = %member.name, address = %member.peer, %error, "cannot reach a node that wants to join");
+                    warn!(joiner = %member.name, address = %member.peer, %error, "cannot reach the joining node");
                     false
                 }
                 Err(_) => {
-                    warn!(joiner = %member.name, address = %member.peer, "a node that wants to join does not answer at its address");
+                    warn!(joiner = %member.name, address = %member.peer, "connection to the joining node timed out");
                     false
                 }
             };
@@ -615,7 +615,7 @@ impl ClusterTask {
                     version = version.0,
                     ring = ring.0,
                     members,
-                    "config is applied"
+                    "config applied"
                 );
             }
             ClusterEvent::PeerClock {
@@ -632,53 +632,57 @@ impl ClusterTask {
             } => {
                 warn!(
                     drift_us,
-                    "this node's clock differs from the majority's; check its time synchronisation"
+                    "clock differs from the majority; check time synchronization"
                 );
             }
             ClusterEvent::ClockDrift {
                 drift_us,
                 warn: false,
-            } => info!(drift_us, "this node's clock is near the majority's again"),
+            } => info!(drift_us, "clock back in sync with the majority"),
             ClusterEvent::StartWaits { confirmed, members } => {
                 info!(
                     confirmed,
                     members,
-                    "start check: waiting for members to confirm that this disk is the newest"
+                    "start check: waiting for members to confirm that this data directory is up to date"
                 );
             }
             ClusterEvent::JoinerRefused { joiner, refusal } => {
-                warn!(%joiner, %refusal, "a node was refused");
+                warn!(%joiner, %refusal, "join request refused");
             }
             ClusterEvent::Change { joiners, outcome } => {
                 let joiners: Vec<String> = joiners.iter().map(ToString::to_string).collect();
-                info!(?joiners, ?outcome, "change of members");
+                info!(?joiners, ?outcome, "membership change");
             }
             ClusterEvent::Switching { ring } => {
-                info!(ring = ring.0, "everybody is complete: the ring is switched");
+                info!(
+                    ring = ring.0,
+                    "all transfers complete; switching to the new ring"
+                );
             }
             ClusterEvent::TargetLost { ring } => {
                 warn!(
                     ring = ring.0,
-                    "too few owners of the target ring have been heard of for too long: the change of the ring is taken back"
+                    "ring change aborted: too few replicas of the target ring were reachable for too long"
                 );
             }
             ClusterEvent::Recovering { ring } => {
                 info!(
                     ring = ring.0,
-                    "the cluster knows that this node may have lost writes: it gets them back from the other owners, and counts for no read until then"
+                    "recovering possibly lost writes from other replicas; this node is excluded from reads until then"
                 );
             }
             ClusterEvent::Foreign { peer, cluster } => {
-                warn!(%peer, %cluster, "a node of another cluster talks to this one; it is refused");
+                warn!(%peer, %cluster, "refused a node of another cluster");
             }
             ClusterEvent::BadConfig { peer } => {
-                warn!(%peer, "peer sent a config that cannot be used");
+                warn!(%peer, "peer sent an invalid config");
             }
             ClusterEvent::FarBehind { peer, have, oldest } => {
-                warn!(%peer, have = have.0, oldest = oldest.0, "this node was away for so long that no peer keeps the configs that it lacks; it can only come back as a new node: empty its data directory and join");
+                warn!(%peer, have = have.0, oldest = oldest.0, "node was down too long: no peer retains the \
+                    configs that it missed; empty its data directory and join as a new node");
             }
             ClusterEvent::StoreFailed { error } => {
-                debug!(%error, "cluster state could not be stored, trying again");
+                debug!(%error, "failed to persist cluster state; retrying");
             }
         }
     }

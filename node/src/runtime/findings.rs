@@ -69,7 +69,14 @@ pub(super) fn local(
             format!("{node} is not ready: {reason}."),
         );
         if 2 * state.alive(&config.current) <= config.current.len() && !config.is_forced() {
-            found.problem("majority-lost", format!("{node} reaches no majority: start the missing members (with --join if addresses have changed), or, if they are gone for good, run `torc ring recover --keep NODE[,NODE...] --unsafe`."));
+            found.problem(
+                "majority-lost",
+                format!(
+                    "{node} cannot reach a majority: start the missing \
+                members (with --join if addresses have changed), or, if they are permanently \
+                lost, run `torc ring recover --keep NODE[,NODE...] --unsafe`."
+                ),
+            );
         }
     }
     if state.disk_corrupt {
@@ -108,7 +115,8 @@ fn writes(found: &mut Findings<'_>, state: &State, config: &Config) {
         }
         // These have reports of their own.
         _ if state.disk_full || state.disk_corrupt => {}
-        Some(ClockFault::BoundNotStored) => found.problem("writes-refused", format!("{node} cannot write because its storage fails: see its log, and repair the disk or replace the node (`--replace {node}`).")),
+        Some(ClockFault::BoundNotStored) => found.problem("writes-refused", format!("{node} cannot write because its storage is \
+            failing: see its log, and repair the disk or replace the node (`--replace {node}`).")),
         None => {
             if let Some((_, reasons)) = state.write_refused.filter(|(at, _)| at.elapsed() < REFUSED_SHOWN) {
                 found.problem("writes-refused", format!("Writes through {node} fail: {reasons}. `torc status` shows the findings of the replicas."));
@@ -148,7 +156,9 @@ fn identities(found: &mut Findings<'_>, transport: &Transport) {
     {
         let member = &refusal.member;
         match refusal.reason {
-            Reason::OtherCluster => found.problem("identity-conflict", format!("Another cluster answered at the address of {member}: if {member} has lost its data, empty its data directory and start it with `--join ADDRESS --replace {member}`.")),
+            Reason::OtherCluster => found.problem("identity-conflict", format!("Another cluster responded at the address of \
+                {member}: if {member} has lost its data, empty its data directory and start it \
+                with `--join ADDRESS --replace {member}`.")),
             Reason::Certificate => found.problem("peer-refused", format!("{node} and {member} reject each other's certificates: check ca.pem, and renew an expired one with `torc pki issue NAME`.")),
             Reason::OtherNode | Reason::SelfDial => {}
             reason => found.problem("peer-refused", format!("{node} cannot connect to {member}: {reason}.")),
@@ -156,7 +166,14 @@ fn identities(found: &mut Findings<'_>, transport: &Transport) {
     }
     let conflicts = transport.conflicts();
     if conflicts.claimed.is_some_and(is_recent) {
-        found.problem("identity-conflict", format!("Another cluster dials {node} as its own member: stop the cluster that was created by mistake, and let its nodes join the other with --replace."));
+        found.problem(
+            "identity-conflict",
+            format!(
+                "Another cluster treats {node} as its own member: \
+            stop the cluster that was created by mistake, and join its nodes to the other with \
+            --replace."
+            ),
+        );
     }
     if let Some((_, name)) = conflicts.duplicate.filter(|(at, _)| is_recent(*at)) {
         found.notice("identity-conflict", format!("A second process with the identity of {name} was refused: delete the copy of its data directory."));

@@ -16,7 +16,7 @@ const DUPLICATE_GRACE: Duration = Duration::from_secs(10);
 pub(crate) async fn check_vacated(transport: &Transport, address: &str) -> Result<(), NodeError> {
     match tokio::time::timeout(OLD_ADDRESS_TIMEOUT, transport.dial(address)).await {
         Ok(Err(error)) if error.reason() == Some(Reason::OwnId) => Err(NodeError::Duplicate {
-            evidence: format!("it answers at {address}"),
+            evidence: format!("it responds at {address}"),
         }),
         _ => Ok(()),
     }

@@ -46,7 +46,7 @@ pub(crate) async fn contact(
                     }
                 }
                 Ok(Err(error)) if is_final(&error) => {
-                    warn!(%address, %error, "this node cannot join through this address");
+                    warn!(%address, %error, "cannot join through this address");
                     candidates.retain(|candidate| *candidate != address);
                     // At a member's address it is the other node that is in the wrong cluster.
                     let foreign = error.reason() == Some(Reason::OtherCluster)
@@ -68,11 +68,11 @@ pub(crate) async fn contact(
                     }
                 }
                 Ok(Err(error)) => {
-                    warn!(%address, %error, "cannot reach a node to join, trying again");
+                    warn!(%address, %error, "cannot reach the join address; retrying");
                     still.push(address);
                 }
                 Err(_) => {
-                    warn!(%address, "a node to join does not answer, trying again");
+                    warn!(%address, "join request timed out; retrying");
                     still.push(address);
                 }
             }

@@ -115,7 +115,7 @@ impl Outbox {
                     let dropped = self.dropped.load(Ordering::Relaxed);
                     warn!(
                         limit = self.limit,
-                        dropped, "changes are not noted for the feed: too many wait for the broker"
+                        dropped, "change feed backlog is full; dropping changes"
                     );
                 }
                 return false;

@@ -380,7 +380,7 @@ impl Task {
             Output::Event(Event::Clock(fault)) => {
                 self.tools.handle.set_clock_fault(index, fault);
                 if let Some(ClockFault::IssuedAhead(hlc)) = fault {
-                    warn!(issued = %hlc, "the clock was set back: writes wait for the members to raise the clock offset");
+                    warn!(issued = %hlc, "clock was set back; writes are blocked until the members raise the clock offset");
                     self.tell(ShardNews::IssuedAhead(hlc));
                 }
             }
@@ -442,7 +442,7 @@ impl Task {
             } => {
                 let second = handle.now().mono.0 / torc_protocol::time::SECOND;
                 if let Some(left_out) = self.quiet.admits(second) {
-                    warn!(%target, count, reason, partition = partition.0, left_out, "hints are dropped; the partition needs repair");
+                    warn!(%target, count, reason, partition = partition.0, left_out, "hints dropped; the partition needs repair");
                 }
             }
             Event::Agreement {
@@ -458,7 +458,7 @@ impl Task {
             } => {
                 debug!(
                     partition = partition.0,
-                    step, reason, "a floor is not raised now, and is tried again"
+                    step, reason, "failed to raise the floor; retrying later"
                 );
             }
             Event::Progress {
@@ -481,7 +481,7 @@ impl Task {
                 partition,
                 reason,
             } => {
-                debug!(%peer, partition = partition.0, reason, "a comparison with another owner ended early and is tried again");
+                debug!(%peer, partition = partition.0, reason, "anti-entropy exchange aborted; retrying later");
             }
             Event::SiblingsWritten { bucket, count }
                 if *count >= torc_protocol::siblings::SIBLINGS_WARN =>
@@ -502,7 +502,8 @@ impl Task {
             Event::VersionCollision { partition } => {
                 error!(
                     partition = partition.0,
-                    "two values under one version were merged: a fault; the greater hash was kept"
+                    "bug: merged two different values with the same version; kept the one with \
+                     the higher hash"
                 );
             }
             Event::Coordinated {

@@ -51,7 +51,7 @@ impl From<ConfigError> for Failure {
 
 impl From<JoinError> for Failure {
     fn from(error: JoinError) -> Self {
-        tracing::error!(%error, "an admin task failed");
+        tracing::error!(%error, "admin task failed");
         Self::Internal
     }
 }
@@ -70,7 +70,7 @@ pub(crate) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminR
             .iter()
             .any(|f| f.kind == "majority-lost")
     {
-        detail.push_str("; if the majority is gone for good, see `torc ring recover --help`");
+        detail.push_str("; if the majority is permanently lost, see `torc ring recover --help`");
     }
     if detail.contains("node ")
         && let Ok(AdminReply::Status(status)) = handle.admin(AdminRequest::Status).await
@@ -104,7 +104,7 @@ pub(crate) async fn status(handle: &Handle) -> Result<Status, Failure> {
 }
 
 fn unexpected(reply: &AdminReply) -> Failure {
-    tracing::error!(?reply, "unexpected reply from the cluster machine");
+    tracing::error!(?reply, "unexpected reply from the cluster state machine");
     Failure::Internal
 }
 
@@ -150,7 +150,7 @@ pub(crate) async fn put_bucket(
 ) -> Result<api::Bucket, Failure> {
     if let Some(other) = written.name.filter(|other| *other != name) {
         let detail = format!(
-            "`name` is {other:?}, and the path names the bucket `{name}`: buckets keep their names"
+            "`name` is {other:?}, but the path names bucket `{name}`: buckets cannot be renamed"
         );
         return Err(Failure::Invalid(detail));
     }
@@ -211,14 +211,16 @@ fn ttl_ms(text: &str) -> Result<u64, Failure> {
     crate::config::parse_ttl(text)
         .map(|ttl| ttl.as_millis() as u64)
         .ok_or_else(|| {
-            Failure::Invalid("`ttl` is a time above zero, such as 60 (seconds), 1h30m or 7d".into())
+            Failure::Invalid(
+                "`ttl` must be a positive duration, such as 60 (seconds), 1h30m or 7d".into(),
+            )
         })
 }
 
 /// From names to ids.
 async fn resolve(handle: &Handle, written: Vec<Change>) -> Result<Vec<RingChange>, Failure> {
     if written.is_empty() || written.len() > CHANGES_MAX {
-        let detail = format!("`changes` holds 1 to {CHANGES_MAX} changes");
+        let detail = format!("`changes` must have 1 to {CHANGES_MAX} entries");
         return Err(Failure::Invalid(detail));
     }
     let status = status(handle).await?;

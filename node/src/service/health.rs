@@ -36,7 +36,7 @@ impl Handle {
         let clock = if state.clock_trusted {
             HealthStatus::Ok.into()
         } else {
-            degraded("clock outside the allowed drift: fresh writes are refused")
+            degraded("clock exceeds the allowed drift: new writes are refused")
         };
         let membership = self.membership(&state);
         let (cache, queue) = (component(&state.cache), component(&state.queue));

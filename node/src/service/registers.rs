@@ -17,7 +17,7 @@ pub(super) fn check_settings(
     let is_linearizable = bucket.conflict == ConflictMode::Linearizable;
     if revision_floor.is_some_and(|floor| !is_linearizable || floor > REVISION_FLOOR_MAX) {
         return Err(Failure::Invalid(format!(
-            "`revision_floor` is for `linearizable` buckets, and at most {REVISION_FLOOR_MAX}"
+            "`revision_floor` is only for `linearizable` buckets, and must not exceed {REVISION_FLOOR_MAX}"
         )));
     }
     if bucket.conflict == ConflictMode::Siblings {
@@ -32,7 +32,8 @@ pub(super) fn check_settings(
         .require(Feature::Linearizable)
         .map_err(AdminError::from)?;
     if bucket.sloppy || !bucket.r.is_majority(bucket.n) || !bucket.w.is_majority(bucket.n) {
-        let detail = "a `linearizable` bucket needs a majority of each key's owners: `r` and `w` cannot be lower, and `sloppy` must be false";
+        let detail = "a `linearizable` bucket needs a majority of each key's replicas: `r` and \
+            `w` cannot be lower, and `sloppy` must be false";
         return Err(Failure::Invalid(detail.to_owned()));
     }
     Ok(())

@@ -33,7 +33,7 @@ fn hash(secret: &str) -> Result<SecretHash, AuthError> {
         return Ok(SecretHash(blake3::hash(secret.as_bytes()).into()));
     }
     Err(AuthError::Invalid(
-        "a token is 16 to 1024 visible ASCII characters; generate one with `openssl rand -hex 32`",
+        "a token must be 16 to 1024 visible ASCII characters; generate one with `openssl rand -hex 32`",
     ))
 }
 
@@ -79,7 +79,7 @@ pub(crate) async fn create(
         let lifetime = parse_duration(text)
             .filter(|time| (1..=3_650 * 86_400_000).contains(&time.as_millis()));
         let lifetime = lifetime.ok_or(AuthError::Invalid(
-            "`expires` is a time such as 12h or 90d, at most 3650d",
+            "`expires` must be a duration of at most 3650d, such as 12h or 90d",
         ));
         lifetime.map(|time| handle.now().wall.0 / 1_000 + time.as_millis() as u64)
     };
@@ -138,7 +138,7 @@ pub(crate) async fn register_admin(handle: Handle, hash: SecretHash) {
             }
         }
         if !handle.tokens().enabled {
-            warn!("authentication is off; turn it on with `torc auth enable`");
+            warn!("authentication is disabled; enable it with `torc auth enable`");
         }
         return;
     }

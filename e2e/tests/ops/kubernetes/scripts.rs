@@ -515,7 +515,7 @@ fn a_pod_without_its_volume_makes_no_second_cluster() {
     pods.start(0, "none");
     wait::until("the pod to look for others", READY_MAX, || {
         let log = fs::read_to_string(pods.at("torc-0.log")).unwrap_or_default();
-        if log.contains("cannot reach a node to join") || log.contains("does not answer") {
+        if log.contains("cannot reach the join address") || log.contains("join request timed out") {
             Ok(())
         } else {
             Err(log)

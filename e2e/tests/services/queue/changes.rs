@@ -157,7 +157,10 @@ fn changes_beyond_the_bound_are_counted_and_told_as_a_gap() {
     }
     let dropped = node.metric("torc_changes_total", &[("result", "dropped")]);
     assert_eq!(dropped, Ok(Some(15.0)));
-    assert!(node.log().contains("changes are not noted"), "it is said");
+    assert!(
+        node.log().contains("change feed backlog is full"),
+        "it is said"
+    );
     rabbit.restart(0);
     let gap = wait::until("the gap", SOON, || {
         // It is of no key.

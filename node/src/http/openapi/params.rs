@@ -40,7 +40,7 @@ pub(in crate::http) struct Write {
     /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
     #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
     w: Option<String>,
-    /// Whether other nodes may stand in for dead owners.
+    /// Whether other nodes may substitute for replicas that are down (sloppy quorum).
     sloppy: Option<bool>,
     /// `fsync`: each replica syncs its WAL before it acknowledges.
     #[param(pattern = "^fsync$")]
@@ -69,7 +69,7 @@ pub(in crate::http) struct WriteHeaders {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct List {
-    /// Only keys that start with this.
+    /// List only keys with this prefix.
     prefix: Option<String>,
     /// Maximum number of keys.
     #[param(minimum = 1, maximum = 10000)]

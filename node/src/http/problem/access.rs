@@ -94,11 +94,11 @@ impl Problem {
     }
 
     pub(in crate::http) fn cross_origin() -> Refused {
-        let detail = "a web page of another origin sent this request; add it to `cors.origins` to allow that";
+        let detail = "this request came from a web page of another origin; to allow it, add the origin to `cors.origins`";
         Self::new(
             StatusCode::FORBIDDEN,
             "origin",
-            "Page of another site",
+            "Cross-origin request refused",
             detail,
         )
         .boxed()

@@ -39,46 +39,37 @@ impl Problem {
                 unavailable("clock-drift", "Clock not trusted", text).retry(5)
             }
             AdminError::Unknown { version } => {
-                unavailable("no-majority", "No majority has answered", text)
+                unavailable("no-majority", "No response from a majority", text)
                     .with("config_version", version.0)
                     .with("outcome", "unknown")
             }
-            AdminError::Busy(status) => {
-                conflict("change-running", "A change of the ring is running", text)
-                    .with("phase", status.phase.name())
-                    .with("config_version", status.config.version.0)
-                    .with("ring_version", status.config.ring_version.0)
-            }
+            AdminError::Busy(status) => conflict("change-running", "Ring change in progress", text)
+                .with("phase", status.phase.name())
+                .with("config_version", status.config.version.0)
+                .with("ring_version", status.config.ring_version.0),
             AdminError::Stage(StageError::Running) => {
-                conflict("change-running", "A change of the ring is running", text)
+                conflict("change-running", "Ring change in progress", text)
             }
             AdminError::NothingToAbort => {
-                conflict("nothing-to-abort", "No change of the ring is running", text)
+                conflict("nothing-to-abort", "No ring change in progress", text)
             }
             AdminError::Moved { now, .. } => {
-                conflict("plan-outdated", "The plan is outdated", text)
-                    .with("config_version", now.0)
+                conflict("plan-outdated", "Plan outdated", text).with("config_version", now.0)
             }
             AdminError::Overtaken { version } => {
-                conflict("overtaken", "Another change was decided first", text)
+                conflict("overtaken", "Another change was committed first", text)
                     .with("config_version", version.0)
             }
             AdminError::NotFinalized(_) | AdminError::Config(ConfigError::NotFinalized(_)) => {
-                conflict(
-                    "upgrade-not-finalized",
-                    "The upgrade is not finalized",
-                    text,
-                )
+                conflict("upgrade-not-finalized", "Upgrade not finalized", text)
             }
             AdminError::UpgradeBlocked { .. } => {
-                conflict("upgrade-blocked", "The upgrade cannot be finalized", text)
+                conflict("upgrade-blocked", "Cannot finalize the upgrade", text)
             }
-            AdminError::Recovery(_) => {
-                conflict("recovery-refused", "The recovery is refused", text)
-            }
-            AdminError::Alive { .. } => conflict("node-alive", "The node is alive", text),
+            AdminError::Recovery(_) => conflict("recovery-refused", "Recovery refused", text),
+            AdminError::Alive { .. } => conflict("node-alive", "Node is alive", text),
             AdminError::ConflictMode { .. } => {
-                conflict("conflict-mode", "The conflict mode cannot change", text)
+                conflict("conflict-mode", "Cannot change the conflict mode", text)
             }
             AdminError::NoBucket { .. } => Self::new(
                 StatusCode::NOT_FOUND,
@@ -94,7 +85,7 @@ impl Problem {
             )
             .retry(1),
             AdminError::Stage(_) | AdminError::Config(_) | AdminError::ReplicasAlone { .. } => {
-                Self::bad("change", "This change cannot be made", text)
+                Self::bad("change", "Invalid change", text)
             }
         };
         problem.boxed()
@@ -102,12 +93,12 @@ impl Problem {
 
     /// The cluster machine did not answer in time.
     pub(in crate::http) fn operator_unanswered() -> Refused {
-        let detail = "this node did not come to an answer in time; what was asked for may still come true: \
-                      look at GET /ring/change, and try again";
+        let detail = "the request timed out on this node and may still take effect; check GET \
+            /ring/change, then retry";
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "no-answer",
-            "No answer in time",
+            "Request timed out",
             detail,
         )
         .with("outcome", "unknown")
@@ -118,8 +109,8 @@ impl Problem {
     /// A name or id of no node.
     pub(in crate::http) fn no_node(given: &str) -> Refused {
         let detail = format!(
-            "`{}` is neither a member of the ring nor a node that asks to join it; GET /ring and \
-             GET /ring/change name them",
+            "`{}` is neither a ring member nor waiting to join; GET /ring and GET /ring/change \
+             list these nodes",
             shorten(given)
         );
         Self::bad("node", "No such node", detail).boxed()

@@ -26,15 +26,15 @@ impl Problem {
     pub(in crate::http) fn bad_bucket_name() -> Refused {
         Self::bad(
             "bucket-name",
-            "Bad bucket name",
-            "a bucket name is 1-64 bytes of a-z 0-9 _ -",
+            "Invalid bucket name",
+            "a bucket name must be 1-64 bytes of a-z 0-9 _ -",
         )
         .with("limit", 64)
         .boxed()
     }
 
     pub(in crate::http) fn bad_escape() -> Refused {
-        let detail = "the path or query holds a `%` that two hexadecimal digits do not follow; write a `%` itself as %25";
+        let detail = "the path or query has a `%` that is not followed by two hexadecimal digits; encode a literal `%` as %25";
         Self::bad("percent-encoding", "Malformed percent-encoding", detail).boxed()
     }
 
@@ -42,7 +42,7 @@ impl Problem {
         Self::bad(
             "key",
             "Empty key",
-            "a key is 1-1024 bytes; the path ends after the bucket's name",
+            "the path ends after the bucket name; a key must be 1-1024 bytes",
         )
         .boxed()
     }
@@ -57,7 +57,7 @@ impl Problem {
 
     pub(in crate::http) fn uri_too_long() -> Refused {
         let limit = TARGET_MAX;
-        let detail = format!("the request target is longer than the limit of {limit} bytes");
+        let detail = format!("the request target exceeds the limit of {limit} bytes");
         Self::new(
             StatusCode::URI_TOO_LONG,
             "uri-too-long",
@@ -76,13 +76,13 @@ impl Problem {
         let name = shorten(name);
         let detail = match (nearest, known) {
             (Some(nearest), _) => {
-                format!("query parameter `{name}` is not known here; did you mean `{nearest}`?")
+                format!("unknown query parameter `{name}`; did you mean `{nearest}`?")
             }
             (None, []) => {
-                format!("query parameter `{name}` is not known here: this request takes none")
+                format!("unknown query parameter `{name}`; this request accepts none")
             }
             (None, known) => format!(
-                "query parameter `{name}` is not known here; known are {}",
+                "unknown query parameter `{name}`; accepted parameters: {}",
                 known.join(", ")
             ),
         };
@@ -92,10 +92,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn repeated_parameter(name: &str) -> Refused {
-        let detail = format!(
-            "query parameter `{}` stands there more than once",
-            shorten(name)
-        );
+        let detail = format!("query parameter `{}` appears more than once", shorten(name));
         Self::bad("query", "Repeated query parameter", detail)
             .with("parameter", shorten(name))
             .boxed()
@@ -113,15 +110,18 @@ impl Problem {
         given: &str,
         expected: &'static str,
     ) -> Refused {
-        let detail = format!("`{name}` is `{}`; expected: {expected}", shorten(given));
-        Self::bad("query", "Bad parameter", detail)
+        let detail = format!(
+            "invalid value `{}` for `{name}`; expected: {expected}",
+            shorten(given)
+        );
+        Self::bad("query", "Invalid parameter", detail)
             .with("parameter", name)
             .boxed()
     }
 
     pub(in crate::http) fn deadline_too_long(given: Duration, max: Duration) -> Refused {
         let detail = format!(
-            "a deadline of {} ms was asked for; this node allows at most {} ms",
+            "the requested deadline of {} ms exceeds this node's maximum of {} ms",
             given.as_millis(),
             max.as_millis()
         );
@@ -131,8 +131,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn quorum_too_large(name: &'static str, given: Quorum, n: u8) -> Refused {
-        let detail =
-            format!("{name} = {given} replicas were asked for, but the bucket has n = {n}");
+        let detail = format!("{name} = {given} exceeds the bucket's replica count, n = {n}");
         Self::bad("quorum-size", "Quorum larger than n", detail)
             .with("limit", n)
             .boxed()
@@ -153,7 +152,7 @@ impl Problem {
         Self::bad(
             "context",
             "Repeated context",
-            "X-Torc-Context stands there more than once",
+            "X-Torc-Context appears more than once",
         )
         .boxed()
     }
@@ -165,11 +164,12 @@ impl Problem {
             ConflictMode::Linearizable => "linearizable",
         };
         let detail = format!(
-            "`{header}` on a write cannot be honoured in a bucket with conflict mode `{mode}`: nodes accept writes \
-             without asking each other, so another one may pass the same condition; X-Torc-Context orders a write \
-             after what it has seen, and a `linearizable` bucket supports conditions"
+            "`{header}` is not supported on writes to a bucket with conflict mode `{mode}`: nodes \
+             accept writes independently, so two writes could pass the same condition; use \
+             X-Torc-Context to order a write after a read, or a `linearizable` bucket for \
+             conditional writes"
         );
-        Self::bad("condition", "Condition cannot be honoured", detail)
+        Self::bad("condition", "Conditional write not supported", detail)
             .with("conflict", mode)
             .boxed()
     }
@@ -184,16 +184,16 @@ impl Problem {
     }
 
     pub(in crate::http) fn bad_wait() -> Refused {
-        let detail = "`wait` needs If-None-Match with the one ETag that you know, so that there is something to wait for; \
-                      for a key that is not there yet, any other one, such as \"none\"";
-        Self::bad("query", "Bad parameter", detail)
+        let detail = "`wait` requires If-None-Match with exactly one ETag, the current one; to \
+            wait for a key that does not exist yet, send any other, such as \"none\"";
+        Self::bad("query", "Invalid parameter", detail)
             .with("parameter", "wait")
             .boxed()
     }
 
     pub(in crate::http) fn bad_cursor() -> Refused {
         let detail =
-            "`cursor` is not one that a list of this bucket gave out; begin again without it";
+            "`cursor` does not come from a listing of this bucket; restart the listing without it";
         Self::bad("cursor", "Malformed cursor", detail).boxed()
     }
 
@@ -201,7 +201,7 @@ impl Problem {
         Self::bad(
             "body",
             "Truncated or malformed body",
-            "the body ended early or its framing is broken",
+            "the body is truncated or its framing is invalid",
         )
         .closing()
         .boxed()
@@ -212,11 +212,12 @@ impl Problem {
     }
 
     pub(in crate::http) fn foreign_page() -> Refused {
-        let detail = "a web page of another site asks for this change, and this listener is for this machine alone: use a page that this machine serves, or `curl` or `torc`";
+        let detail = "a web page of another origin sent this change to a loopback-only listener; \
+            use a page served from this machine, `curl` or `torc`";
         Self::new(
             StatusCode::FORBIDDEN,
             "origin",
-            "Page of another site",
+            "Cross-origin request refused",
             detail,
         )
         .boxed()
@@ -224,13 +225,13 @@ impl Problem {
 
     /// The request line has a `#`. Nobody can tell whether it was meant to be a part of the key.
     pub(in crate::http) fn fragment() -> Refused {
-        let detail = "the path has a `#`, which ends it; write it as %23 where it belongs to a key";
+        let detail = "the path contains `#`, which starts a fragment; encode it as %23 in a key";
         Self::bad("percent-encoding", "Malformed percent-encoding", detail).boxed()
     }
 
     pub(in crate::http) fn no_route(path: &str) -> Refused {
         let detail = format!(
-            "nothing is served at `{}`; keys are at /kv/{{bucket}}/{{key}}",
+            "no route matches `{}`; keys are at /kv/{{bucket}}/{{key}}",
             shorten(path)
         );
         Self::new(StatusCode::NOT_FOUND, "not-found", "Not found", detail).boxed()
@@ -243,19 +244,19 @@ impl Problem {
             _ => ("--http", 8081),
         };
         let detail = format!(
-            "`{}` is served by the {name} listener, not by this one (`{flag}` of the node, port {port} by default)",
+            "`{}` is served by the {name} listener, not this one (the node's `{flag}`, port {port} by default)",
             shorten(path)
         );
         Self::new(StatusCode::NOT_FOUND, "not-found", "Not found", detail).boxed()
     }
 
     pub(in crate::http) fn no_queue() -> Refused {
-        let detail = "this node has no queue, so there are no asynchronous writes";
+        let detail = "this node has no queue configured, so asynchronous writes are disabled";
         Self::new(StatusCode::NOT_FOUND, "not-found", "Not found", detail).boxed()
     }
 
     pub(in crate::http) fn no_write(why: &str) -> Refused {
-        let detail = format!("nothing is known of a write with this id: {why}");
+        let detail = format!("no write with this id is known: {why}");
         Self::new(
             StatusCode::NOT_FOUND,
             "no-such-write",
@@ -266,14 +267,14 @@ impl Problem {
     }
 
     pub(in crate::http) fn bad_message(why: &str) -> Refused {
-        let detail = format!("this is no queued write: {why}");
+        let detail = format!("invalid queued write: {why}");
         Self::bad("body", "Malformed body", detail).boxed()
     }
 
     pub(in crate::http) fn write_too_old(lifetime_ms: u64) -> Refused {
         let limit = super::super::writes::age(lifetime_ms);
         let detail = format!(
-            "the write was accepted more than {limit} ago (queue.lifetime); it is not stored any more"
+            "the write was accepted more than {limit} ago (queue.lifetime) and can no longer be applied"
         );
         Self::new(StatusCode::GONE, "write-too-old", "Write too old", detail)
             .with("limit", limit)
@@ -282,8 +283,8 @@ impl Problem {
 
     pub(in crate::http) fn not_asynchronous(name: &'static str) -> Refused {
         let detail =
-            format!("`{name}` cannot go with Prefer: respond-async; leave out one of the two");
-        Self::bad("parameter", "Bad parameter", detail).boxed()
+            format!("`{name}` cannot be combined with Prefer: respond-async; omit one of them");
+        Self::bad("parameter", "Invalid parameter", detail).boxed()
     }
 
     pub(in crate::http) fn queue(error: PublishError) -> Refused {
@@ -321,7 +322,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn no_bucket(name: &str) -> Refused {
-        let detail = format!("there is no bucket `{}`", shorten(name));
+        let detail = format!("bucket `{}` does not exist", shorten(name));
         Self::new(
             StatusCode::NOT_FOUND,
             "no-such-bucket",
@@ -352,7 +353,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn method(allow: &str) -> Refused {
-        let detail = format!("this resource answers {allow}");
+        let detail = format!("this resource allows {allow}");
         let mut problem = Self::new(
             StatusCode::METHOD_NOT_ALLOWED,
             "method",
@@ -364,9 +365,8 @@ impl Problem {
     }
 
     pub(in crate::http) fn not_acceptable(offered: &'static str) -> Refused {
-        let detail = format!(
-            "none of the media types in Accept can be served; this resource offers {offered}"
-        );
+        let detail =
+            format!("Accept lists no supported media type; this resource offers {offered}");
         Self::new(
             StatusCode::NOT_ACCEPTABLE,
             "not-acceptable",
@@ -382,7 +382,7 @@ impl Problem {
         Self::new(
             StatusCode::REQUEST_TIMEOUT,
             "too-slow",
-            "Too slow to send",
+            "Request too slow",
             detail,
         )
         .with("limit_ms", limit.as_millis() as u64)
@@ -392,13 +392,13 @@ impl Problem {
 
     pub(super) fn head_too_slow(limit: Duration) -> Self {
         let detail = format!(
-            "the request's head did not arrive within {} ms",
+            "the request headers did not arrive within {} ms",
             limit.as_millis()
         );
         Self::new(
             StatusCode::REQUEST_TIMEOUT,
             "too-slow",
-            "Too slow to send",
+            "Request too slow",
             detail,
         )
         .with("limit_ms", limit.as_millis() as u64)
@@ -406,7 +406,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn precondition_failed() -> Refused {
-        let detail = "the key's state is not the one that the condition names";
+        let detail = "the key's current state does not match the condition";
         Self::new(
             StatusCode::PRECONDITION_FAILED,
             "condition-failed",
@@ -417,7 +417,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn body_too_large(limit: usize) -> Refused {
-        let detail = format!("the body is larger than the limit of {limit} bytes");
+        let detail = format!("the body exceeds the limit of {limit} bytes");
         Self::new(
             StatusCode::PAYLOAD_TOO_LARGE,
             "too-large",
@@ -431,7 +431,7 @@ impl Problem {
 
     pub(in crate::http) fn too_many_lines(received: usize, limit: usize) -> Refused {
         let detail =
-            format!("the batch has {received} lines; the limit is {limit}; nothing was done");
+            format!("the batch has {received} lines; the limit is {limit}; no operation was run");
         Self::new(
             StatusCode::PAYLOAD_TOO_LARGE,
             "too-large",
@@ -444,7 +444,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn media_type(expected: &'static str) -> Refused {
-        let detail = format!("the body's Content-Type has to be {expected}");
+        let detail = format!("Content-Type must be {expected}");
         Self::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "media-type",
@@ -455,7 +455,8 @@ impl Problem {
     }
 
     pub(in crate::http) fn content_encoding() -> Refused {
-        let detail = "values are stored as they are sent and without a Content-Encoding; leave the header out";
+        let detail =
+            "Content-Encoding is not supported, because values are stored as sent; omit the header";
         Self::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "content-encoding",
@@ -478,7 +479,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn range(len: u64) -> Refused {
-        let detail = format!("no part of the range lies within the value's {len} bytes");
+        let detail = format!("the range is outside the value, whose length is {len}");
         let mut problem = Self::new(
             StatusCode::RANGE_NOT_SATISFIABLE,
             "range",
@@ -490,7 +491,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn expectation() -> Refused {
-        let detail = "the only expectation that is understood is 100-continue";
+        let detail = "the only supported expectation is 100-continue";
         Self::new(
             StatusCode::EXPECTATION_FAILED,
             "expectation",
@@ -501,8 +502,9 @@ impl Problem {
     }
 
     pub(in crate::http) fn too_many_requests(limit: usize) -> Refused {
-        let detail =
-            format!("this node works on {limit} requests already; try again, or another node");
+        let detail = format!(
+            "this node has reached its limit of requests in flight ({limit}); retry, or use another node"
+        );
         Self::new(
             StatusCode::TOO_MANY_REQUESTS,
             "too-many-requests",
@@ -519,8 +521,8 @@ impl Problem {
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "deadline",
-            "Deadline over",
-            "the batch's deadline was over before it was this line's turn: nothing was done for it",
+            "Deadline exceeded",
+            "the batch's deadline expired before this operation started; it was not run",
         )
         .with("outcome", "not-written")
         .retry(1)
@@ -528,8 +530,8 @@ impl Problem {
     }
 
     pub(in crate::http) fn no_room_for_body() -> Refused {
-        let detail = "this node holds as many bytes of other requests and answers as `limits.bodies` allows; \
-                      try again, or another node";
+        let detail = "this node's request and response buffers are full (`limits.bodies`); retry, \
+            or use another node";
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "overloaded",
@@ -560,7 +562,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn internal() -> Refused {
-        let detail = "the node gave itself an answer that does not fit the question; its log and this request's id help to report it";
+        let detail = "unexpected internal response; please report this with the node's log and the request id";
         Self::new(
             StatusCode::INTERNAL_SERVER_ERROR,
             "internal",

@@ -7,7 +7,7 @@ use super::{Problem, Refused};
 impl Problem {
     pub(in crate::http) fn compaction_running() -> Refused {
         let detail =
-            "this node is still running a requested compaction; try again when it has finished";
+            "this node is still running a requested compaction; retry when it has finished";
         Self::new(
             StatusCode::CONFLICT,
             "compaction-running",

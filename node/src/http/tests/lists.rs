@@ -361,7 +361,7 @@ async fn a_batch_answers_each_line_in_order() {
     ] {
         let detail = lines[line]["error"]["detail"].to_string();
         assert!(
-            detail.contains(wrong) && detail.contains("a line is"),
+            detail.contains(wrong) && detail.contains("each line must be"),
             "{detail}"
         );
     }

@@ -282,7 +282,7 @@ async fn who_asks_the_wrong_listener_is_told_so() {
     let key = detail(admin.ask("GET", "/kv/default/k", &[], b"").await.json());
     assert!(key.contains("served by the data listener"), "{key}");
     let nowhere = detail(facade.get("/nope").await.json());
-    assert!(nowhere.starts_with("nothing is served at"), "{nowhere}");
+    assert!(nowhere.starts_with("no route matches"), "{nowhere}");
 }
 
 #[tokio::test]

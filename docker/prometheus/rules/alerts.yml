@@ -8,40 +8,45 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ if $labels.instance }}{{ $labels.instance }} does not answer{{ else }}members that are believed dead: {{ $value }}{{ end }}"
-          description: "One node of three is not missed by clients. Start it again; its data directory knows the rest. If the disk is gone, replace the node."
+          summary: "{{ if $labels.instance }}{{ $labels.instance }} is down{{ else }}members marked down: {{ $value }}{{ end }}"
+          description: "With n = 3, clients are not affected by one node that is down. Restart it; it rejoins from its data directory. If the disk is lost, replace the node."
+          runbook: "docs/runbook.md#torcnodedown"
 
       - alert: TorcQuorumInDanger
         expr: job:torc_nodes_dead:max > 1
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} members are believed dead"
-          description: "With n = 3 some keys have lost two of their three replicas: quorum requests for them fail."
+          summary: "{{ $value }} members are down"
+          description: "With n = 3, some keys have lost two of their three replicas, so quorum requests for them fail."
+          runbook: "docs/runbook.md#torcquorumindanger"
 
       - alert: TorcNodeNotReady
         expr: torc_ready == 0
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} runs but does not serve"
-          description: "GET /health/ready on the node says why."
+          summary: "{{ $labels.instance }} is running but not ready"
+          description: "GET /health/ready on the node gives the reason."
+          runbook: "docs/runbook.md#torcnodenotready"
 
       - alert: TorcQuorumFailures
         expr: job:torc_quorum_failures:ratio_rate5m > 0.01
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of requests find no quorum"
-          description: "Clients get 503. See which nodes are down, slow or cut off (dashboard Cluster)."
+          summary: "{{ $value | humanizePercentage }} of requests fail to reach a quorum"
+          description: "Clients get 503. Check the Cluster dashboard for nodes that are down, slow or partitioned."
+          runbook: "docs/runbook.md#torcquorumfailures"
 
       - alert: TorcHintsGrowing
         expr: job_target:torc_hints_waiting:sum > 0 and deriv(job_target:torc_hints_waiting:sum[10m]) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value }} hints wait for {{ $labels.target }}, and more come"
-          description: "It is away or too slow to take what it missed. After hints.age, or beyond hints.bytes_per_target, hints are dropped and repair has to make up for them."
+          summary: "hint backlog for {{ $labels.target }} is growing: {{ $value }} pending"
+          description: "The node is down, or too slow to receive the writes that it missed. Hints older than hints.age or beyond hints.bytes_per_target are dropped, and repair must then restore those writes."
+          runbook: "docs/runbook.md#torchintsgrowing"
 
       - alert: TorcHintsDropped
         # A reason has no series before its first drop, so `increase` does not see the first ones.
@@ -51,15 +56,17 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "hints were dropped: {{ $labels.reason }}"
-          description: "Nothing acknowledged is lost, but the node that was away lacks writes until read repair or anti-entropy finds them."
+          description: "No acknowledged write is lost, but the node that was down lacks some writes until read repair or anti-entropy restores them."
+          runbook: "docs/runbook.md#torchintsdropped"
 
       - alert: TorcFloorFrozen
         expr: torc_floor_age_seconds > 21600
         for: 30m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has kept what was deleted for {{ $value | humanizeDuration }} longer than needed"
-          description: "Nothing is wrong but the room that it takes. Tombstones are collected only while every member is alive, in agreement, and free of hints that counted towards a sloppy quorum. A node that is dead for good: replace or remove it (docs/ring.md)."
+          summary: "tombstone collection on {{ $labels.instance }} is {{ $value | humanizeDuration }} overdue"
+          description: "The only effect is wasted disk space. Tombstones are collected only while every member is alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/ring.md)."
+          runbook: "docs/runbook.md#torcfloorfrozen"
 
       - alert: TorcRingChangeStuck
         expr: >-
@@ -68,15 +75,17 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "the ring changes, and nothing has moved for half an hour"
-          description: "Until it is over, keys that move need a quorum of two sets of owners. `torc ring follow` names whom it waits for: start that node again, or take the change back with `torc ring abort`."
+          summary: "ring change has made no progress for 30 minutes"
+          description: "Until it ends, moving keys need a quorum in both the old and the new ring. `torc ring follow` shows which node it is waiting for: restart that node, or abort the change with `torc ring abort`."
+          runbook: "docs/runbook.md#torcringchangestuck"
 
       - alert: TorcDiskFull
         expr: torc_disk_full == 1
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} refuses writes: its disk is full"
-          description: "Reads are served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. It takes writes again by itself when there is room (storage.reserve)."
+          description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Writes resume automatically once free space exceeds storage.reserve."
+          runbook: "docs/runbook.md#torcdiskfull"
 
       - alert: TorcDiskFilling
         expr: torc_disk_free_bytes < 50 * 1024 * 1024 * 1024 and predict_linear(torc_disk_free_bytes[6h], 24 * 3600) < 0
@@ -84,7 +93,8 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the disk of {{ $labels.instance }} will be full within a day"
-          description: "{{ $value | humanize1024 }}B are left, and they go as fast as in the last 6 hours."
+          description: "{{ $value | humanize1024 }}B are free. The prediction assumes the same growth rate as in the last 6 hours."
+          runbook: "docs/runbook.md#torcdiskfilling"
 
       - alert: TorcClockDrift
         expr: max by (job, instance, peer) (abs(torc_clock_drift_seconds)) > 1
@@ -92,15 +102,17 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the clocks of {{ $labels.instance }} and {{ $labels.peer }} are {{ $value | humanizeDuration }} apart"
-          description: "Of two writes the one with the later time stays, so clocks that differ let an older write win. Beyond clock.drift_max a node takes no fresh writes. Check NTP."
+          description: "The write with the later timestamp wins, so clock skew can let an older write win. Beyond clock.drift_max, a node refuses new writes. Check NTP."
+          runbook: "docs/runbook.md#torcclockdrift"
 
       - alert: TorcClockUntrusted
         expr: torc_clock_trusted == 0
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} takes no fresh writes: its clock is outside the allowed drift"
-          description: "Check NTP there, and correct the clock with `chronyc makestep`."
+          summary: "{{ $labels.instance }} refuses new writes: its clock exceeds the allowed drift"
+          description: "Check NTP on that node, and correct the clock with `chronyc makestep`."
+          runbook: "docs/runbook.md#torcclockuntrusted"
 
       - alert: TorcCertificateExpires
         expr: torc_certificate_seconds_left < 14 * 86400
@@ -108,7 +120,8 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "After that its peers refuse it. Issue a new one with `torc pki issue`; no restart is needed."
+          description: "Peers refuse an expired certificate. Renew it with `torc pki issue`; no restart is needed."
+          runbook: "docs/runbook.md#torccertificateexpires"
 
       - alert: TorcClockAhead
         expr: torc_finding{kind="clock-ahead"} == 1
@@ -117,6 +130,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has issued timestamps far ahead of its clock"
           description: "Correct all clocks. If an upgrade is pending, run `torc upgrade finalize --yes`."
+          runbook: "docs/runbook.md#torcclockahead"
 
       - alert: TorcWritesRefused
         expr: torc_finding{kind="writes-refused"} == 1
@@ -125,6 +139,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot coordinate writes"
           description: "`torc status` gives the reason and the remedy."
+          runbook: "docs/runbook.md#torcwritesrefused"
 
       - alert: TorcMemoryExhausted
         expr: torc_finding{kind="memory-exhausted"} == 1
@@ -133,21 +148,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses large values for lack of memory"
           description: "Restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."
+          runbook: "docs/runbook.md#torcmemoryexhausted"
 
       - alert: TorcMajorityLost
         expr: torc_finding{kind="majority-lost"} == 1
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} reaches no majority"
-          description: "Start the missing members. If they are gone for good: `torc ring recover --keep NODE[,NODE...] --unsafe`."
+          summary: "{{ $labels.instance }} cannot reach a majority"
+          description: "Start the missing members. If they are permanently lost, run `torc ring recover --keep NODE[,NODE...] --unsafe`."
+          runbook: "docs/runbook.md#torcmajoritylost"
 
       - alert: TorcIdentityConflict
         expr: torc_finding{kind="identity-conflict"} == 1
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has met a copied or wiped node"
-          description: "`torc status` names it. Delete a copy; start a wiped node with `--join ADDRESS --replace NAME`."
+          summary: "{{ $labels.instance }} has detected a cloned or wiped node"
+          description: "`torc status` names the node. Delete a cloned data directory; start a wiped node with `--join ADDRESS --replace NAME`."
+          runbook: "docs/runbook.md#torcidentityconflict"
 
       - alert: TorcCertificateUnusable
         expr: torc_finding{kind=~"certificate-expired|certificate-invalid"} == 1
@@ -156,6 +174,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has an expired or invalid peer certificate"
           description: "Renew it with `torc pki issue NAME`; no restart is needed."
+          runbook: "docs/runbook.md#torccertificateunusable"
 
       - alert: TorcPeerRefused
         expr: torc_finding{kind="peer-refused"} == 1
@@ -164,6 +183,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} and another member refuse each other"
           description: "`torc status` gives the reason and the remedy."
+          runbook: "docs/runbook.md#torcpeerrefused"
 
       - alert: TorcAddressNotRecorded
         expr: torc_finding{kind="address-not-recorded"} == 1
@@ -172,36 +192,41 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} runs at addresses that the ring does not list"
           description: "Recording them needs a majority and `torc upgrade finalize --yes`."
+          runbook: "docs/runbook.md#torcaddressnotrecorded"
 
       - alert: TorcConfigDiverged
         expr: max by (job) (torc_config_version) - min by (job) (torc_config_version) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "nodes have applied different versions of the ring"
-          description: "They do not serve each other across versions. One that does not catch up is cut off or stuck: see its log."
+          summary: "nodes have applied different config versions"
+          description: "Nodes on different ring versions refuse each other's requests. A node that does not catch up is partitioned or stuck: check its log."
+          runbook: "docs/runbook.md#torcconfigdiverged"
 
       - alert: TorcVersionCollision
         expr: increase(torc_version_collisions_total[1h]) > 0
         labels: {severity: page}
         annotations:
-          summary: "two different values with one version on {{ $labels.instance }}"
-          description: "Must never happen. A data directory was copied or restored while its node lives on? Keep the logs of all nodes."
+          summary: "two different values have the same version on {{ $labels.instance }}"
+          description: "This must never happen. Check whether a data directory was copied or restored while its node kept running. Keep the logs of all nodes."
+          runbook: "docs/runbook.md#torcversioncollision"
 
       - alert: TorcStoreCorrupt
         expr: torc_rocksdb_corrupt == 1
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} has met corrupt data and refuses writes"
-          description: "Its log names the file. Replace the node: its peers have everything."
+          summary: "{{ $labels.instance }} has found corrupt data and refuses writes"
+          description: "Its log names the file. Replace the node; the other replicas have its data."
+          runbook: "docs/runbook.md#torcstorecorrupt"
 
       - alert: TorcWritesStalled
         expr: torc_rocksdb_stalled == 1
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "RocksDB holds back writes on {{ $labels.instance }}"
-          description: "Flushes or compaction do not keep up with what is written: the disk is too slow for the load."
+          summary: "RocksDB is stalling writes on {{ $labels.instance }}"
+          description: "Flushes or compactions cannot keep up with the write rate: the disk is too slow for the load."
+          runbook: "docs/runbook.md#torcwritesstalled"
 
       - alert: TorcBackupOld
         # Only the node that a backup reported to knows of it, and that node may be down.
@@ -213,14 +238,16 @@ groups:
         annotations:
           summary: "the last backup of bucket {{ $labels.bucket }} is {{ $value | humanizeDuration }} old"
           description: "Check the log of the job that runs `torc backup create`."
+          runbook: "docs/runbook.md#torcbackupold"
 
       - alert: TorcSlow
         expr: job_op:torc_coordinator_seconds:p99_rate5m > 0.5
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "one {{ $labels.op }} in a hundred takes {{ $value | humanizeDuration }} or longer"
-          description: "Dashboard Latency shows whether the disk, the network or the node itself is slow."
+          summary: "p99 latency of {{ $labels.op }} is {{ $value | humanizeDuration }}"
+          description: "The Latency dashboard shows whether the disk, the network or the node itself is slow."
+          runbook: "docs/runbook.md#torcslow"
 
       - alert: TorcShedding
         # `peer_queue` counts messages between nodes, above all to one that is dead.
@@ -228,5 +255,6 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} requests a second are refused early: {{ $labels.reason }}"
-          description: "The cluster gets more than it can do, or a limit is too low for it. Add nodes."
+          summary: "load shedding refuses {{ $value | humanize }} requests/s: {{ $labels.reason }}"
+          description: "The cluster is overloaded, or a limit is too low for the load. Add nodes, or raise the limit."
+          runbook: "docs/runbook.md#torcshedding"

@@ -21,67 +21,76 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "some copies on {{ $labels.instance }} were last compared {{ $value | humanizeDuration }} ago"
-          description: "antientropy.age_target is 10 min unless it was changed. A member that is away cannot be compared with; else antientropy.rate is too low for what is stored, or torc_antientropy_sessions_failed_total says what fails."
+          summary: "some replicas on {{ $labels.instance }} were last verified {{ $value | humanizeDuration }} ago"
+          description: "antientropy.age_target defaults to 10 min. Replicas on a member that is down cannot be compared. Otherwise, antientropy.rate is too low for the data size, or torc_antientropy_sessions_failed_total shows what fails."
+          runbook: "docs/runbook.md#torcantientropyold"
 
       - alert: TorcCacheAway
         expr: torc_cache_connected == 0
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has no cache"
-          description: "Reads are answered by the nodes, which have more to do. See whether Redis and the sentinels run, and whether the password is theirs."
+          summary: "{{ $labels.instance }} is not connected to the cache"
+          description: "Reads bypass the cache, which increases the load on the nodes. Check that Redis and the sentinels are running and that the password is correct."
+          runbook: "docs/runbook.md#torccacheaway"
 
       - alert: TorcQueueAway
         expr: torc_queue_connected == 0
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} refuses asynchronous writes: no broker"
-          description: "Clients of PUT and DELETE /kv, and of Prefer: respond-async, get 503. See whether most of the brokers run. All other requests are served."
+          summary: "{{ $labels.instance }} refuses asynchronous writes: no broker is reachable"
+          description: "PUT and DELETE /kv, and writes with Prefer: respond-async, get 503. Check that a majority of the brokers is running. All other requests are served."
+          runbook: "docs/runbook.md#torcqueueaway"
 
       - alert: TorcQueueGrowing
         expr: job:torc_queue_depth:max > 1000 and deriv(job:torc_queue_depth:max[10m]) > 0
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value }} queued writes wait, and more come"
-          description: "The workers do not keep up, or no node stores what they hand over. Start more workers; beyond queue.length writes are refused, and after queue.lifetime they are given up."
+          summary: "write queue is growing: {{ $value }} pending"
+          description: "The workers cannot keep up, or no node accepts their writes. Start more workers. New writes are refused beyond queue.length, and queued ones expire after queue.lifetime."
+          runbook: "docs/runbook.md#torcqueuegrowing"
 
       - alert: TorcNoWorker
         expr: job:torc_queue_depth:max > 0 unless on () sum(torc_worker_connected) > 0
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} queued writes wait, and no worker takes them"
-          description: "They are accepted and not stored. Start a worker; it applies them."
+          summary: "no worker is consuming the write queue: {{ $value }} pending"
+          description: "These writes were accepted but are not stored yet. Start a worker to apply them."
+          runbook: "docs/runbook.md#torcnoworker"
 
       - alert: TorcWritesGivenUp
         expr: max by (job) (torc_queue_dead{job="torc"}) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value }} queued writes were given up"
-          description: "GET /writes/{id} says why, and so does the log of the workers. When the cause is gone, `torc worker --redrive` puts them back (in a worker's container of Compose: `sh /etc/torc/start.sh worker --redrive`). What is too old or of another cluster comes back at once: `rabbitmqctl purge_queue torc.writes.dead` removes all of them."
+          summary: "writes in the dead-letter queue: {{ $value }}"
+          description: "GET /writes/{id} and the workers' logs give the reason. After fixing the cause, requeue them with `torc worker --redrive` (in a Compose worker container: `sh /etc/torc/start.sh worker --redrive`). Writes that are too old or from another cluster fail again immediately; `rabbitmqctl purge_queue torc.writes.dead` deletes all dead letters."
+          runbook: "docs/runbook.md#torcwritesgivenup"
 
       - alert: TorcChangesDropped
         # A node without a change feed has no such series; one that drops for the first time has it at 0 before.
         expr: increase(torc_changes_total{result="dropped"}[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} does not tell of all changes"
-          description: "More changes wait for the broker than queue.changes_max. Who listens gets an event `gap` and has to list the keys."
+          summary: "{{ $labels.instance }} is dropping change feed events"
+          description: "The backlog for the broker exceeds queue.changes_max. Consumers receive a `gap` event and must list the keys again."
+          runbook: "docs/runbook.md#torcchangesdropped"
 
       - alert: TorcAutoscalerStuck
         expr: torc_autoscale_ready == 0
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "the autoscaler cannot do its work"
-          description: "GET /health on it says why: Prometheus, most of the nodes, or the Docker engine do not answer it."
+          summary: "the autoscaler is not ready"
+          description: "Its GET /health gives the reason: it cannot reach Prometheus, a majority of the nodes, or the Docker engine."
+          runbook: "docs/runbook.md#torcautoscalerstuck"
 
       - alert: TorcAutoscaleFailed
         expr: increase(torc_autoscale_changes_total{outcome="failed"}[30m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "a {{ $labels.kind }} could not be changed: {{ $labels.change }}"
-          description: "The autoscaler's log says why. It tries again after its cooldown."
+          summary: "the autoscaler failed to {{ $labels.change }} a {{ $labels.kind }}"
+          description: "The autoscaler's log gives the reason. It retries after its cooldown."
+          runbook: "docs/runbook.md#torcautoscalefailed"

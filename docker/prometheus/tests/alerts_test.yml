@@ -21,8 +21,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
-              summary: "node-1:9081 does not answer"
-              description: "One node of three is not missed by clients. Start it again; its data directory knows the rest. If the disk is gone, replace the node."
+              summary: "node-1:9081 is down"
+              description: "With n = 3, clients are not affected by one node that is down. Restart it; it rejoins from its data directory. If the disk is lost, replace the node."
+              runbook: "docs/runbook.md#torcnodedown"
   - name: a pod is gone, and only the other nodes miss it
     interval: 15s
     input_series:
@@ -37,8 +38,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: ticket}
             exp_annotations:
-              summary: "members that are believed dead: 1"
-              description: "One node of three is not missed by clients. Start it again; its data directory knows the rest. If the disk is gone, replace the node."
+              summary: "members marked down: 1"
+              description: "With n = 3, clients are not affected by one node that is down. Restart it; it rejoins from its data directory. If the disk is lost, replace the node."
+              runbook: "docs/runbook.md#torcnodedown"
   - name: two members of three are dead
     interval: 15s
     input_series:
@@ -51,8 +53,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: page}
             exp_annotations:
-              summary: "2 members are believed dead"
-              description: "With n = 3 some keys have lost two of their three replicas: quorum requests for them fail."
+              summary: "2 members are down"
+              description: "With n = 3, some keys have lost two of their three replicas, so quorum requests for them fail."
+              runbook: "docs/runbook.md#torcquorumindanger"
   - name: a change of the ring waits for a node that is gone
     interval: 1m
     input_series:
@@ -65,8 +68,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: ticket}
             exp_annotations:
-              summary: "the ring changes, and nothing has moved for half an hour"
-              description: "Until it is over, keys that move need a quorum of two sets of owners. `torc ring follow` names whom it waits for: start that node again, or take the change back with `torc ring abort`."
+              summary: "ring change has made no progress for 30 minutes"
+              description: "Until it ends, moving keys need a quorum in both the old and the new ring. `torc ring follow` shows which node it is waiting for: restart that node, or abort the change with `torc ring abort`."
+              runbook: "docs/runbook.md#torcringchangestuck"
   - name: nothing that was deleted is collected, because a node is away
     interval: 1m
     input_series:
@@ -78,8 +82,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
-              summary: "node-1:9081 has kept what was deleted for 6h 40m 0s longer than needed"
-              description: "Nothing is wrong but the room that it takes. Tombstones are collected only while every member is alive, in agreement, and free of hints that counted towards a sloppy quorum. A node that is dead for good: replace or remove it (docs/ring.md)."
+              summary: "tombstone collection on node-1:9081 is 6h 40m 0s overdue"
+              description: "The only effect is wasted disk space. Tombstones are collected only while every member is alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/ring.md)."
+              runbook: "docs/runbook.md#torcfloorfrozen"
   - name: a node runs but does not serve
     interval: 15s
     input_series:
@@ -91,8 +96,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
-              summary: "node-1:9081 runs but does not serve"
-              description: "GET /health/ready on the node says why."
+              summary: "node-1:9081 is running but not ready"
+              description: "GET /health/ready on the node gives the reason."
+              runbook: "docs/runbook.md#torcnodenotready"
   - name: one request in ten finds no quorum
     interval: 15s
     input_series:
@@ -105,8 +111,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: page}
             exp_annotations:
-              summary: "10% of requests find no quorum"
-              description: "Clients get 503. See which nodes are down, slow or cut off (dashboard Cluster)."
+              summary: "10% of requests fail to reach a quorum"
+              description: "Clients get 503. Check the Cluster dashboard for nodes that are down, slow or partitioned."
+              runbook: "docs/runbook.md#torcquorumfailures"
   - name: hints pile up for a node
     interval: 15s
     input_series:
@@ -118,8 +125,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, target: node-3, severity: ticket}
             exp_annotations:
-              summary: "1030 hints wait for node-3, and more come"
-              description: "It is away or too slow to take what it missed. After hints.age, or beyond hints.bytes_per_target, hints are dropped and repair has to make up for them."
+              summary: "hint backlog for node-3 is growing: 1030 pending"
+              description: "The node is down, or too slow to receive the writes that it missed. Hints older than hints.age or beyond hints.bytes_per_target are dropped, and repair must then restore those writes."
+              runbook: "docs/runbook.md#torchintsgrowing"
   - name: the first drop of a reason counts
     interval: 15s
     input_series:
@@ -132,7 +140,8 @@ tests:
           - exp_labels: {job: torc, reason: bytes, severity: ticket}
             exp_annotations:
               summary: "hints were dropped: bytes"
-              description: "Nothing acknowledged is lost, but the node that was away lacks writes until read repair or anti-entropy finds them."
+              description: "No acknowledged write is lost, but the node that was down lacks some writes until read repair or anti-entropy restores them."
+              runbook: "docs/runbook.md#torchintsdropped"
   - name: the disk is full
     interval: 15s
     input_series:
@@ -145,7 +154,8 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
               summary: "node-1:9081 refuses writes: its disk is full"
-              description: "Reads are served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. It takes writes again by itself when there is room (storage.reserve)."
+              description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Writes resume automatically once free space exceeds storage.reserve."
+              runbook: "docs/runbook.md#torcdiskfull"
   - name: the disk loses a gigabyte an hour
     interval: 15s
     input_series:
@@ -159,7 +169,8 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
               summary: "the disk of node-1:9081 will be full within a day"
-              description: "13.5GiB are left, and they go as fast as in the last 6 hours."
+              description: "13.5GiB are free. The prediction assumes the same growth rate as in the last 6 hours."
+              runbook: "docs/runbook.md#torcdiskfilling"
   - name: clocks are 90 s apart
     interval: 15s
     input_series:
@@ -173,7 +184,8 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, peer: node-2, severity: ticket}
             exp_annotations:
               summary: "the clocks of node-1:9081 and node-2 are 1m 30s apart"
-              description: "Of two writes the one with the later time stays, so clocks that differ let an older write win. Beyond clock.drift_max a node takes no fresh writes. Check NTP."
+              description: "The write with the later timestamp wins, so clock skew can let an older write win. Beyond clock.drift_max, a node refuses new writes. Check NTP."
+              runbook: "docs/runbook.md#torcclockdrift"
   - name: a clock is outside the drift
     interval: 15s
     input_series:
@@ -185,8 +197,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
-              summary: "node-1:9081 takes no fresh writes: its clock is outside the allowed drift"
-              description: "Check NTP there, and correct the clock with `chronyc makestep`."
+              summary: "node-1:9081 refuses new writes: its clock exceeds the allowed drift"
+              description: "Check NTP on that node, and correct the clock with `chronyc makestep`."
+              runbook: "docs/runbook.md#torcclockuntrusted"
   - name: a certificate ends
     interval: 1m
     input_series:
@@ -199,7 +212,8 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
               summary: "the certificate of node-1:9081 expires in 13d 23h 49m 0s"
-              description: "After that its peers refuse it. Issue a new one with `torc pki issue`; no restart is needed."
+              description: "Peers refuse an expired certificate. Renew it with `torc pki issue`; no restart is needed."
+              runbook: "docs/runbook.md#torccertificateexpires"
   - name: a node reports clock-ahead
     interval: 1m
     input_series:
@@ -213,6 +227,7 @@ tests:
             exp_annotations:
               summary: "node-1:9081 has issued timestamps far ahead of its clock"
               description: "Correct all clocks. If an upgrade is pending, run `torc upgrade finalize --yes`."
+              runbook: "docs/runbook.md#torcclockahead"
   - name: a node reports writes-refused
     interval: 1m
     input_series:
@@ -226,6 +241,7 @@ tests:
             exp_annotations:
               summary: "node-1:9081 cannot coordinate writes"
               description: "`torc status` gives the reason and the remedy."
+              runbook: "docs/runbook.md#torcwritesrefused"
   - name: a node reports memory-exhausted
     interval: 1m
     input_series:
@@ -239,6 +255,7 @@ tests:
             exp_annotations:
               summary: "node-1:9081 refuses large values for lack of memory"
               description: "Restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."
+              runbook: "docs/runbook.md#torcmemoryexhausted"
   - name: a node reports majority-lost
     interval: 1m
     input_series:
@@ -250,8 +267,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, kind: majority-lost, severity: page}
             exp_annotations:
-              summary: "node-1:9081 reaches no majority"
-              description: "Start the missing members. If they are gone for good: `torc ring recover --keep NODE[,NODE...] --unsafe`."
+              summary: "node-1:9081 cannot reach a majority"
+              description: "Start the missing members. If they are permanently lost, run `torc ring recover --keep NODE[,NODE...] --unsafe`."
+              runbook: "docs/runbook.md#torcmajoritylost"
   - name: a node reports identity-conflict
     interval: 1m
     input_series:
@@ -263,8 +281,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, kind: identity-conflict, severity: ticket}
             exp_annotations:
-              summary: "node-1:9081 has met a copied or wiped node"
-              description: "`torc status` names it. Delete a copy; start a wiped node with `--join ADDRESS --replace NAME`."
+              summary: "node-1:9081 has detected a cloned or wiped node"
+              description: "`torc status` names the node. Delete a cloned data directory; start a wiped node with `--join ADDRESS --replace NAME`."
+              runbook: "docs/runbook.md#torcidentityconflict"
   - name: a node reports certificate-expired
     interval: 1m
     input_series:
@@ -278,6 +297,7 @@ tests:
             exp_annotations:
               summary: "node-1:9081 has an expired or invalid peer certificate"
               description: "Renew it with `torc pki issue NAME`; no restart is needed."
+              runbook: "docs/runbook.md#torccertificateunusable"
   - name: a node reports peer-refused
     interval: 1m
     input_series:
@@ -291,6 +311,7 @@ tests:
             exp_annotations:
               summary: "node-1:9081 and another member refuse each other"
               description: "`torc status` gives the reason and the remedy."
+              runbook: "docs/runbook.md#torcpeerrefused"
   - name: a node reports address-not-recorded
     interval: 1m
     input_series:
@@ -304,6 +325,7 @@ tests:
             exp_annotations:
               summary: "node-1:9081 runs at addresses that the ring does not list"
               description: "Recording them needs a majority and `torc upgrade finalize --yes`."
+              runbook: "docs/runbook.md#torcaddressnotrecorded"
   - name: one node stays behind
     interval: 15s
     input_series:
@@ -316,8 +338,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: ticket}
             exp_annotations:
-              summary: "nodes have applied different versions of the ring"
-              description: "They do not serve each other across versions. One that does not catch up is cut off or stuck: see its log."
+              summary: "nodes have applied different config versions"
+              description: "Nodes on different ring versions refuse each other's requests. A node that does not catch up is partitioned or stuck: check its log."
+              runbook: "docs/runbook.md#torcconfigdiverged"
   - name: a collision
     interval: 15s
     input_series:
@@ -329,8 +352,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
-              summary: "two different values with one version on node-1:9081"
-              description: "Must never happen. A data directory was copied or restored while its node lives on? Keep the logs of all nodes."
+              summary: "two different values have the same version on node-1:9081"
+              description: "This must never happen. Check whether a data directory was copied or restored while its node kept running. Keep the logs of all nodes."
+              runbook: "docs/runbook.md#torcversioncollision"
   - name: corrupt data
     interval: 15s
     input_series:
@@ -342,8 +366,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
-              summary: "node-1:9081 has met corrupt data and refuses writes"
-              description: "Its log names the file. Replace the node: its peers have everything."
+              summary: "node-1:9081 has found corrupt data and refuses writes"
+              description: "Its log names the file. Replace the node; the other replicas have its data."
+              runbook: "docs/runbook.md#torcstorecorrupt"
   - name: writes are held back
     interval: 15s
     input_series:
@@ -355,8 +380,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
-              summary: "RocksDB holds back writes on node-1:9081"
-              description: "Flushes or compaction do not keep up with what is written: the disk is too slow for the load."
+              summary: "RocksDB is stalling writes on node-1:9081"
+              description: "Flushes or compactions cannot keep up with the write rate: the disk is too slow for the load."
+              runbook: "docs/runbook.md#torcwritesstalled"
   - name: half of the puts take longer than 400 ms
     interval: 15s
     input_series:
@@ -370,8 +396,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, op: put, severity: ticket}
             exp_annotations:
-              summary: "one put in a hundred takes 792ms or longer"
-              description: "Dashboard Latency shows whether the disk, the network or the node itself is slow."
+              summary: "p99 latency of put is 792ms"
+              description: "The Latency dashboard shows whether the disk, the network or the node itself is slow."
+              runbook: "docs/runbook.md#torcslow"
   - name: a backup is overdue
     interval: 5m
     input_series:
@@ -388,6 +415,7 @@ tests:
             exp_annotations:
               summary: "the last backup of bucket carts is 1d 3h 0m 0s old"
               description: "Check the log of the job that runs `torc backup create`."
+              runbook: "docs/runbook.md#torcbackupold"
   - name: requests are refused early
     interval: 15s
     input_series:
@@ -401,5 +429,6 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, reason: requests, severity: ticket}
             exp_annotations:
-              summary: "10 requests a second are refused early: requests"
-              description: "The cluster gets more than it can do, or a limit is too low for it. Add nodes."
+              summary: "load shedding refuses 10 requests/s: requests"
+              description: "The cluster is overloaded, or a limit is too low for the load. Add nodes, or raise the limit."
+              runbook: "docs/runbook.md#torcshedding"

@@ -17,8 +17,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
-              summary: "some copies on node-1:9081 were last compared 1h 6m 40s ago"
-              description: "antientropy.age_target is 10 min unless it was changed. A member that is away cannot be compared with; else antientropy.rate is too low for what is stored, or torc_antientropy_sessions_failed_total says what fails."
+              summary: "some replicas on node-1:9081 were last verified 1h 6m 40s ago"
+              description: "antientropy.age_target defaults to 10 min. Replicas on a member that is down cannot be compared. Otherwise, antientropy.rate is too low for the data size, or torc_antientropy_sessions_failed_total shows what fails."
+              runbook: "docs/runbook.md#torcantientropyold"
   - name: a node loses its cache
     interval: 15s
     input_series:
@@ -30,8 +31,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
-              summary: "node-1:9081 has no cache"
-              description: "Reads are answered by the nodes, which have more to do. See whether Redis and the sentinels run, and whether the password is theirs."
+              summary: "node-1:9081 is not connected to the cache"
+              description: "Reads bypass the cache, which increases the load on the nodes. Check that Redis and the sentinels are running and that the password is correct."
+              runbook: "docs/runbook.md#torccacheaway"
   - name: a node loses its broker
     interval: 15s
     input_series:
@@ -43,8 +45,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
-              summary: "node-1:9081 refuses asynchronous writes: no broker"
-              description: "Clients of PUT and DELETE /kv, and of Prefer: respond-async, get 503. See whether most of the brokers run. All other requests are served."
+              summary: "node-1:9081 refuses asynchronous writes: no broker is reachable"
+              description: "PUT and DELETE /kv, and writes with Prefer: respond-async, get 503. Check that a majority of the brokers is running. All other requests are served."
+              runbook: "docs/runbook.md#torcqueueaway"
   - name: the queue grows
     interval: 15s
     input_series:
@@ -57,8 +60,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: ticket}
             exp_annotations:
-              summary: "7900 queued writes wait, and more come"
-              description: "The workers do not keep up, or no node stores what they hand over. Start more workers; beyond queue.length writes are refused, and after queue.lifetime they are given up."
+              summary: "write queue is growing: 7900 pending"
+              description: "The workers cannot keep up, or no node accepts their writes. Start more workers. New writes are refused beyond queue.length, and queued ones expire after queue.lifetime."
+              runbook: "docs/runbook.md#torcqueuegrowing"
   - name: nobody takes what is queued
     interval: 15s
     input_series:
@@ -73,8 +77,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: page}
             exp_annotations:
-              summary: "5 queued writes wait, and no worker takes them"
-              description: "They are accepted and not stored. Start a worker; it applies them."
+              summary: "no worker is consuming the write queue: 5 pending"
+              description: "These writes were accepted but are not stored yet. Start a worker to apply them."
+              runbook: "docs/runbook.md#torcnoworker"
   - name: a queued write is given up
     interval: 15s
     input_series:
@@ -87,8 +92,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: ticket}
             exp_annotations:
-              summary: "2 queued writes were given up"
-              description: "GET /writes/{id} says why, and so does the log of the workers. When the cause is gone, `torc worker --redrive` puts them back (in a worker's container of Compose: `sh /etc/torc/start.sh worker --redrive`). What is too old or of another cluster comes back at once: `rabbitmqctl purge_queue torc.writes.dead` removes all of them."
+              summary: "writes in the dead-letter queue: 2"
+              description: "GET /writes/{id} and the workers' logs give the reason. After fixing the cause, requeue them with `torc worker --redrive` (in a Compose worker container: `sh /etc/torc/start.sh worker --redrive`). Writes that are too old or from another cluster fail again immediately; `rabbitmqctl purge_queue torc.writes.dead` deletes all dead letters."
+              runbook: "docs/runbook.md#torcwritesgivenup"
   - name: changes are not told
     interval: 15s
     input_series:
@@ -100,8 +106,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, result: dropped, severity: ticket}
             exp_annotations:
-              summary: "node-1:9081 does not tell of all changes"
-              description: "More changes wait for the broker than queue.changes_max. Who listens gets an event `gap` and has to list the keys."
+              summary: "node-1:9081 is dropping change feed events"
+              description: "The backlog for the broker exceeds queue.changes_max. Consumers receive a `gap` event and must list the keys again."
+              runbook: "docs/runbook.md#torcchangesdropped"
   - name: the autoscaler has nobody to ask
     interval: 15s
     input_series:
@@ -113,8 +120,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "autoscaler:9182", job: torc-autoscaler, severity: ticket}
             exp_annotations:
-              summary: "the autoscaler cannot do its work"
-              description: "GET /health on it says why: Prometheus, most of the nodes, or the Docker engine do not answer it."
+              summary: "the autoscaler is not ready"
+              description: "Its GET /health gives the reason: it cannot reach Prometheus, a majority of the nodes, or the Docker engine."
+              runbook: "docs/runbook.md#torcautoscalerstuck"
   - name: a change of the autoscaler fails
     interval: 15s
     input_series:
@@ -126,8 +134,9 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "autoscaler:9182", job: torc-autoscaler, kind: node, change: add, outcome: failed, severity: ticket}
             exp_annotations:
-              summary: "a node could not be changed: add"
-              description: "The autoscaler's log says why. It tries again after its cooldown."
+              summary: "the autoscaler failed to add a node"
+              description: "The autoscaler's log gives the reason. It retries after its cooldown."
+              runbook: "docs/runbook.md#torcautoscalefailed"
   - name: hits of the cache, and the queue as nodes with a broker see it
     interval: 15s
     input_series:

@@ -40,46 +40,46 @@ PARTS := fmt-check length purity script-lint deny clippy doc-check
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-deps: ## install what the build needs and this machine lacks (asks for sudo only then)
+deps: ## install missing build dependencies (uses sudo only if any are missing)
 	@scripts/deps.sh
 
 services: ## install the side services that tests start (Redis, RabbitMQ, Nginx, Prometheus, a browser)
 	@scripts/services.sh
 
-build: deps ## build the `torc` binary, optimised
+build: deps ## build an optimized `torc` binary
 	$(ENV) $(RELEASE)
 	@$(ENV) echo "built $$CARGO_TARGET_DIR/release/torc"
 
-install: build ## put torc, its man pages and completions below PREFIX (~/.local)
+install: build ## install torc, its man pages and completions under PREFIX (~/.local)
 	@$(ENV) scripts/install.sh "$$CARGO_TARGET_DIR/release/torc" "$(PREFIX)"
 
 .PHONY: dist
 dist: $(if $(TORC_BIN),,build) ## write a tarball, a .deb and checksums to dist/ (TORC_BIN=... packages that binary)
 	@$(ENV) packaging/dist.sh "$${TORC_BIN:-$$CARGO_TARGET_DIR/release/torc}" "$${DIST_DIR:-dist}"
 
-demo: deps ## start a cluster on this machine (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
+demo: deps ## start a local cluster (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
 	@$(ENV) $(RELEASE) && \
 	  exec "$$CARGO_TARGET_DIR/release/torc" demo --nodes $(NODES) $(DEMO_ARGS)
 
-up: ## start the platform in containers, healthy when this returns (PROFILE=core or full; SECURE=1 for tokens and TLS)
+up: ## start the Compose stack and wait until it is healthy (PROFILE=core or full; SECURE=1 for tokens and TLS)
 	@docker/up.sh $(PROFILE)
 
-down: ## end the platform in containers (DATA=1 removes its data too)
+down: ## stop the Compose stack (DATA=1 also deletes its data)
 	@docker/down.sh $(if $(DATA),--data)
 
-check: deps ## the quick loop: format, clippy, unit tests, transcripts, a short simulation
+check: deps ## run the quick checks: format, clippy, unit tests, transcripts, a short simulation
 	@$(ENV) scripts/test.sh check $(LOCKED) $(TEST_ARGS)
 
-test: deps services ## what CI runs: lint and every test, then a list of what was skipped
+test: deps services ## run lint and all tests, as CI does, then list skipped tests
 	@$(ENV) scripts/test.sh full $(LOCKED) $(TEST_ARGS)
 
-test-long: deps services ## every test in its long form, with fresh seeds (hours)
+test-long: deps services ## run the long version of every test, with new seeds (takes hours)
 	@$(ENV) scripts/test.sh long $(LOCKED) $(TEST_ARGS)
 
-mutant-seeds: deps ## rewrite the table of seeds that expose the simulator's mutants
+mutant-seeds: deps ## regenerate the table of seeds that expose the simulator's mutants
 	@$(ENV) UPDATE_MUTANT_SEEDS=1 $(CARGO) test $(LOCKED) -p torc-sim --test sim every_deliberate_bug -- --nocapture
 
-lint: deps $(PARTS) ## format, sizes, purity of the core, scripts, licences and advisories, clippy, docs
+lint: deps $(PARTS) ## check formatting, file sizes, core purity, scripts, licences and advisories, clippy, docs
 
 # The parts of lint in this order, also under `make -j`: what is quick to fail comes first.
 .NOTPARALLEL:
@@ -113,20 +113,20 @@ doc: deps ## build the API documentation
 	@$(ENV) RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --no-deps --workspace && \
 	  echo "open $$CARGO_TARGET_DIR/doc/torc_protocol/index.html"
 
-bench: deps ## measure torc beside its limits, and write the ratios to target/bench.json (docs/performance.md)
+bench: deps ## benchmark torc against its baselines and write the ratios to target/bench.json (docs/performance.md)
 	@$(ENV) scripts/bench.sh
 
-fuzz: deps ## fuzz everything that parses bytes from outside (FUZZ_SECONDS=... or FUZZ_RUNS=...)
+fuzz: deps ## fuzz all parsers of external input (FUZZ_SECONDS=... or FUZZ_RUNS=...)
 	@$(ENV) scripts/fuzz.sh
 
-upgrade-test: deps ## a rolling upgrade from the released commit, under load (TORC_OLD_BIN=...)
+upgrade-test: deps ## test a rolling upgrade from the released commit under load (TORC_OLD_BIN=...)
 	@CARGO="$(CARGO)" scripts/upgrade-test.sh $(LOCKED)
 
-chaos: deps ## faults of every kind on a cluster of processes under load (CHAOS_SECONDS=120, CHAOS_SEED=...)
+chaos: deps ## inject random faults into a cluster under load (CHAOS_SECONDS=120, CHAOS_SEED=...)
 	@$(ENV) $(CARGO) build $(LOCKED) -p torc && CHAOS_SECONDS=$(CHAOS_SECONDS) $(if $(CHAOS_SEED),CHAOS_SEED=$(CHAOS_SEED)) \
 	  $(CARGO) test $(LOCKED) -p torc-e2e --test faults chaos:: -- --nocapture --test-threads=1
 
-soak: deps ## a cluster under a steady load must not grow (SOAK_SECONDS=86400)
+soak: deps ## check a cluster under steady load for resource leaks (SOAK_SECONDS=86400)
 	@$(ENV) $(CARGO) build $(LOCKED) -p torc && SOAK_SECONDS=$(SOAK_SECONDS) \
 	  $(CARGO) test $(LOCKED) -p torc-e2e --test cluster soak:: -- --nocapture
 

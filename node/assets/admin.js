@@ -1,6 +1,6 @@
 // Bucket sizes, the replicas of a key, and ring changes.
 
-import { $, button, confirmed, describe, json, make, offer, onSubmit, size, table } from "./common.js";
+import { $, button, confirmed, describe, json, make, offer, onSubmit, plural, size, table } from "./common.js";
 
 /** Estimating sizes reads the disk. */
 const USAGE_INTERVAL_MS = 30000;
@@ -34,7 +34,7 @@ function layouts(plan) {
   return plan.layouts.flatMap((layout) => [
     line(`${layout.buckets.join(", ")}: ${layout.partitions_moving} of ${plan.partitions} partitions move.`),
     ...layout.partitions_majority_abandoned
-      ? [line(`${layout.partitions_majority_abandoned} partitions lose a majority of their replicas: acknowledged writes may be lost.`, "bad")] : [],
+      ? [line(`${plural(layout.partitions_majority_abandoned, "partition")} would lose a majority of replicas: acknowledged writes may be lost.`, "bad")] : [],
     table(["Node", "Replicas", "After", "Gains", "Loses"], layout.nodes.map((node) => [node.name, node.before, node.after, node.gains, node.loses])),
   ]);
 }
@@ -51,13 +51,13 @@ async function planChange() {
   const question = `${$("change").selectedOptions[0].text}: ${change.node}?`;
   const plan = await json("/ring/plan", { changes: [change] });
   const commit = () => decide(question, "Commit", "/ring/commit", { changes: [change], config_version: plan.config_version });
-  return [...layouts(plan), line(plan.estimated_bytes ? `About ${size(plan.estimated_bytes)} to copy.` : ""), button("Commit", commit, "")];
+  return [...layouts(plan), line(plan.estimated_bytes ? `About ${size(plan.estimated_bytes)} to transfer.` : ""), button("Commit", commit, "")];
 }
 
 function progress({ phase, done, total, bytes, seconds_left: left, waits_for: waits }) {
   const eta = left === null ? "no estimate yet" : `about ${left} s left`;
   return [make("progress", { max: total || 1, value: done }),
-    line(`${phase}: ${done} of ${total} partitions, ${size(bytes)} copied, ${eta}.${waits.length ? ` Waiting for ${waits.join(", ")}.` : ""}`)];
+    line(`${phase}: ${done} of ${total} bucket partitions, ${size(bytes)} transferred, ${eta}.${waits.length ? ` Waiting for ${waits.join(", ")}.` : ""}`)];
 }
 
 export async function refreshAdmin(cluster, status) {

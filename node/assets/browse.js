@@ -72,7 +72,7 @@ function render() {
   $("crumbs").replaceChildren(...[bucket, ...steps].map((name, depth) => button(name, () => navigate(steps.slice(0, depth).join("")))));
   $("more").hidden = !cursor || keys.size >= KEYS_MAX;
   if (cursor) note(`Incomplete: ${counted(keys.size)} loaded. Keys and folders may be missing anywhere in this list; a longer prefix narrows it.`, "warn");
-  else note(keys.size ? `${counted(keys.size)}, ${size(bytes)}.` : "No such keys.");
+  else note(keys.size ? `${counted(keys.size)}, ${size(bytes)}.` : "No matching keys.");
 }
 
 /** Shows what the address names, or else the token's scope. */
@@ -80,7 +80,7 @@ export function followAddress(token) {
   const address = new URLSearchParams(location.hash.slice(1));
   const bucket = address.get("bucket") ?? token?.bucket ?? $("bucket").value;
   if (!Array.from($("bucket").options).some((option) => option.value === bucket)) {
-    note(`There is no bucket “${bucket}”.`, "bad");
+    note(`Bucket “${bucket}” does not exist.`, "bad");
     return;
   }
   $("bucket").value = bucket;

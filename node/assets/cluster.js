@@ -1,6 +1,6 @@
 // The nodes, their health and the cluster's verdict.
 
-import { $, make, offer, size, svg } from "./common.js";
+import { $, make, offer, plural, size, svg } from "./common.js";
 
 const hue = (at) => `hsl(${(38 + at * 137.5) % 360} 55% 52%)`;
 
@@ -32,7 +32,7 @@ function nodeRow(node, at, self) {
   const dot = make("span", { className: "dot" });
   dot.style.background = hue(at);
   const name = make("td", {}, dot, node.name, node.id === self ? " (this)" : "");
-  const state = node.alive ? node.state : `${node.state}, does not answer`;
+  const state = node.alive ? node.state : `${node.state}, down`;
   const bar = make("span", { className: "bar" }, make("i"));
   bar.firstChild.style.width = `${Math.min(100, 100 * node.share)}%`;
   bar.firstChild.style.background = hue(at);
@@ -59,10 +59,10 @@ export function showCluster(picture) {
   const copies = Math.max(0, ...picture.buckets.filter((bucket) => bucket.name === "default").map((bucket) => bucket.n));
   const moving = nodes.filter((node) => node.state !== "member").map((node) => `${node.name} is ${node.state}`);
   const said = [];
-  if (alive < nodes.length) said.push(`${nodes.length - alive} of ${nodes.length} nodes ${nodes.length - alive === 1 ? "does" : "do"} not answer.`);
-  if (nodes.length < copies) said.push(`Keys should have ${copies} copies; with ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"} they have ${nodes.length}.`);
+  if (alive < nodes.length) said.push(`${nodes.length - alive} of ${nodes.length} nodes ${nodes.length - alive === 1 ? "is" : "are"} down.`);
+  if (nodes.length < copies) said.push(`Keys need ${copies} replicas, but the cluster has ${plural(nodes.length, "node")}.`);
   if (moving.length) said.push(`${moving.join(", ")}.`);
-  $("verdict").textContent = said.join(" ") || `All ${nodes.length} nodes answer; each key has ${Math.min(copies, nodes.length)} copies.`;
+  $("verdict").textContent = said.join(" ") || `${nodes.length} of ${plural(nodes.length, "node")} alive; each key has ${plural(Math.min(copies, nodes.length), "replica")}.`;
   $("versions").textContent = `Cluster ${picture.cluster} · config ${picture.config_version} · ring ${picture.ring_version}`;
   for (const id of ["bucket", "replica-bucket"]) offer($(id), picture.buckets.map((bucket) => bucket.name));
   picture.buckets.forEach((bucket, at) => { $("bucket").options[at].dataset.conflict = bucket.conflict; });
@@ -91,6 +91,6 @@ export function showHealth(health) {
 export function showStatus({ verdict, reasons, failures_survived: spare }) {
   Object.assign($("health"), { textContent: verdict, className: `pill ${MOODS[verdict]}` });
   const margin = verdict === "unavailable" ? "Some keys cannot be read or written."
-    : `Every key is available, and ${spare || "no"} more ${spare === 1 ? "node" : "nodes"} may fail.`;
+    : `Every key is available; the cluster tolerates ${plural(spare, "more node failure")}.`;
   $("verdict").textContent = [margin, ...reasons].join(" ");
 }

@@ -33,8 +33,8 @@ export async function ask(path, options = {}) {
     return await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS), ...options, headers });
   } catch (error) {
     const late = error.name === "TimeoutError";
-    throw new Refused(late ? "No answer in time" : "The node does not answer",
-      late ? `Nothing came within ${PATIENCE_MS / 1000} s. A write may still have taken effect.`
+    throw new Refused(late ? "Request timed out" : "The node is unreachable",
+      late ? `No response within ${PATIENCE_MS / 1000} s. A write may still have taken effect.`
         : "It may have stopped, or the network is down. A write may still have taken effect.");
   }
 }
@@ -101,6 +101,7 @@ export function svg(tag, attributes, text = "") {
 
 export const utf8 = (text) => new TextEncoder().encode(text);
 export const named = (key) => readable(key) ?? `base64 ${base64(key)}`;
+export const plural = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 export const describe = (error) => `${error.message}. ${error.detail ?? ""}`;
 
 /** The bytes of a key or value in the API's JSON. */

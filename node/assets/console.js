@@ -51,14 +51,14 @@ async function refresh() {
   try {
     await update();
     offline.hidden = true;
-    $("seen").textContent = `Seen ${new Date().toLocaleTimeString()}`;
+    $("seen").textContent = `Updated ${new Date().toLocaleTimeString()}`;
   } catch (error) {
     if (error.status === 401) { askForToken(); return; }
-    const said = `${describe(error)} Trying again.`;
+    const said = `${describe(error)} Retrying.`;
     // Said once: a screen reader reads out every change.
     if (offline.hidden || offline.textContent !== said) offline.textContent = said;
     offline.hidden = false;
-    if (!error.status) { $("health").textContent = "no answer"; $("health").className = "pill bad"; }
+    if (!error.status) { $("health").textContent = "unreachable"; $("health").className = "pill bad"; }
   }
 }
 

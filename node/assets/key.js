@@ -14,12 +14,12 @@ let seen = {};
 
 function chosenKey() {
   const text = $("key").value;
-  if (text === "") throw new Refused("Which key?", "A key has 1 to 1024 bytes.");
+  if (text === "") throw new Refused("Key required", "A key must be 1 to 1024 bytes.");
   if ($("key-form-of").value === "text") return new TextEncoder().encode(text);
   try {
     return unbase64(text);
   } catch {
-    throw new Refused("This is no base64", "Choose “text” to use the key as it stands.");
+    throw new Refused("Invalid base64", "Choose “text” to use the key as typed.");
   }
 }
 
@@ -89,10 +89,10 @@ async function getKey() {
   const reply = await read(at, $("one").checked ? "?r=one" : "");
   if (reply.status === 404) {
     remember(at, reply);
-    if (reply.context) reply.error.detail = "It was deleted, or its time to live is over.";
+    if (reply.context) reply.error.detail = "It was deleted, or has expired.";
   }
   if (reply.error) throw reply.error;
-  if (editor.isChanged() && !await confirmed("The editor has changes that are not stored.", "Discard")) return restoreKey();
+  if (editor.isChanged() && !await confirmed("The editor has unsaved changes.", "Discard")) return restoreKey();
   remember(at, reply);
   holdKey();
   $("ttl").value = "";
@@ -141,7 +141,7 @@ async function write(at, value) {
   document.dispatchEvent(new CustomEvent("written", { detail: { ...at, size: value?.bytes.length } }));
   const what = value ? `Stored ${size(value.bytes.length)} as ${named(at.key)}` : `Deleted ${named(at.key)}`;
   if (reply.status === 202) return follow(what, reply.response);
-  return say(reply.superseded ? "warn" : "good", what, reply.superseded ? "A newer version was there already, and stays." : "", { ETag: reply.etag });
+  return say(reply.superseded ? "warn" : "good", what, reply.superseded ? "A newer version already exists and is kept." : "", { ETag: reply.etag });
 }
 
 async function putKey() {
@@ -160,16 +160,16 @@ async function follow(what, response) {
   const write = response.headers.get("Location");
   const more = { ETag: response.headers.get("ETag"), Write: write };
   const until = Date.now() + FOLLOW_MS;
-  say("good", "Accepted, and waits for a worker", what, more);
+  say("good", "Accepted; waiting for a worker", what, more);
   while (Date.now() < until) {
     const { state, superseded, reason } = await json(write);
     if (state === "applied") {
-      return say(superseded ? "warn" : "good", `${what}, by a worker`, superseded ? "A newer version was there already, and stays." : "", more);
+      return say(superseded ? "warn" : "good", `${what}, by a worker`, superseded ? "A newer version already exists and is kept." : "", more);
     }
-    if (state === "failed") return say("bad", "The write was given up", reason ?? "", more);
+    if (state === "failed") return say("bad", "The queued write failed", reason ?? "", more);
     await new Promise((done) => setTimeout(done, 500));
   }
-  return say("warn", "Accepted, and still waits for a worker", what, more);
+  return say("warn", "Accepted; still waiting for a worker", what, more);
 }
 
 const blobUrls = [];
@@ -199,13 +199,13 @@ function shown(bytes, type, blobUrl) {
   if (bytes.length === 0) return [make("p", { className: "detail" }, "The value is empty.")];
   if (text !== null) {
     const parts = [make("pre", { className: "shown", tabIndex: 0 }, text.slice(0, TEXT_SHOWN_MAX))];
-    if (text.length > TEXT_SHOWN_MAX) parts.push(make("p", { className: "hint" }, "Only the beginning is shown; the download is whole."));
+    if (text.length > TEXT_SHOWN_MAX) parts.push(make("p", { className: "hint" }, "Only the beginning is shown; the download has the full value."));
     return parts;
   }
   const hex = make("pre", { className: "shown hex", tabIndex: 0 }, hexDump(bytes.subarray(0, HEX_SHOWN_MAX)));
   const note = bytes.length > HEX_SHOWN_MAX ? `Binary; the first ${HEX_SHOWN_MAX} bytes are shown.` : "Binary.";
   const parts = [make("p", { className: "hint" }, note), hex];
-  if (PICTURES.includes(type)) parts.unshift(make("img", { className: "picture", alt: "The value, as a picture", src: blobUrl }));
+  if (PICTURES.includes(type)) parts.unshift(make("img", { className: "picture", alt: "Image preview of the value", src: blobUrl }));
   return parts;
 }
 

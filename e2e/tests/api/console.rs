@@ -45,7 +45,7 @@ fn a_person_puts_gets_and_deletes_and_watches_the_cluster() {
 
     // What the page shows is live: it needs no reload to see a node die.
     cluster.nodes[2].kill();
-    let dead = "document.querySelector('#nodes').innerText.includes('does not answer')";
+    let dead = "document.querySelector('#nodes').innerText.includes(', down')";
     browser.until("a node that does not answer", dead);
     browser.until(
         "a degraded node",
@@ -60,7 +60,7 @@ fn a_person_puts_gets_and_deletes_and_watches_the_cluster() {
 
     // The node itself goes away, and the page says so.
     cluster.nodes[0].kill();
-    browser.until("word of the silence", "!document.querySelector('#offline').hidden && document.querySelector('#health').innerText === 'no answer'");
+    browser.until("word of the silence", "!document.querySelector('#offline').hidden && document.querySelector('#health').innerText === 'unreachable'");
 
     assert_eq!(browser.complaints(), <&[String]>::default());
     for request in browser.requests() {
@@ -169,7 +169,7 @@ fn values_that_are_not_text(browser: &mut Browser, cluster: &Cluster) {
 fn errors_are_explained(browser: &mut Browser) {
     browser.fill("#key", "");
     browser.click("#get");
-    browser.until("a word on the empty key", &result_says("Which key?"));
+    browser.until("a word on the empty key", &result_says("Key required"));
     browser.fill("#key", "k");
     browser.fill("#value", "v");
     browser.fill("#ttl", "soon");

@@ -141,7 +141,10 @@ fn a_person_does_the_same_in_a_browser_through_nginx() {
     browser.fill("#key", "chain");
     browser.fill("#value", "from the page");
     browser.click("#put");
-    browser.until("word that it is queued", &result_says("waits for a worker"));
+    browser.until(
+        "word that it is queued",
+        &result_says("waiting for a worker"),
+    );
     for node in &platform.cluster.nodes {
         assert_eq!(node.get("/kv/default/chain"), None, "{}", node.name);
     }

@@ -35,13 +35,13 @@ pub enum WireError {
     #[error("peer frame is empty")]
     Empty,
     /// Another version of the format.
-    #[error("peer speaks wire version {theirs}, this node {WIRE_VERSION}; upgrade the older node")]
+    #[error("peer uses wire version {theirs}, this node {WIRE_VERSION}; upgrade the older node")]
     Version {
         /// What the peer speaks.
         theirs: u8,
     },
     /// Over the limit.
-    #[error("peer frame of {len} bytes is over the limit of {MESSAGE_LEN_MAX}")]
+    #[error("peer frame of {len} bytes exceeds the limit of {MESSAGE_LEN_MAX}")]
     TooLong {
         /// Length in bytes.
         len: usize,
@@ -50,7 +50,7 @@ pub enum WireError {
     #[error("peer frame cannot be decoded: {0}")]
     Decode(#[from] DecodeError),
     /// Bytes after the end of the message.
-    #[error("peer frame has {left} bytes too many")]
+    #[error("peer frame has trailing bytes ({left})")]
     Trailing {
         /// How many.
         left: usize,
@@ -188,7 +188,8 @@ pub fn decode_config(bytes: &[u8]) -> Result<Config, WireError> {
         });
     }
     if form(&value).0 != version {
-        let error = DecodeError::Other("a configuration is encoded in another form than its own");
+        let error =
+            DecodeError::Other("a configuration is encoded in the wrong format for its version");
         return Err(error.into());
     }
     value.validate()?;
@@ -275,7 +276,7 @@ impl<'de> BorrowDecode<'de, Frame> for RecordKey {
         let token = Token(u64::decode(decoder)?);
         let key = Blob::borrow_decode(decoder)?.0;
         if key.is_empty() || key.len() > KEY_LEN_MAX {
-            return Err(DecodeError::Other("key is empty or over its limit"));
+            return Err(DecodeError::Other("key is empty or too long"));
         }
         Ok(Self { bucket, token, key })
     }

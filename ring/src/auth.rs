@@ -118,7 +118,7 @@ impl ApiToken {
             return Ok(());
         }
         Err(AuthError::Invalid(
-            "a token name is 1-64 bytes of a-z A-Z 0-9 _ - . and does not start with a dot",
+            "a token name must be 1-64 bytes of a-z A-Z 0-9 _ - . and must not start with a dot",
         ))
     }
 
@@ -154,7 +154,7 @@ impl ApiToken {
         {
             "a bucket name must be 1-64 bytes of a-z 0-9 _ -"
         } else if self.prefix.as_ref().is_some_and(bad_prefix) {
-            "a token's prefix is 1-256 bytes"
+            "a token's prefix must be 1-256 bytes"
         } else {
             return Ok(());
         };

@@ -93,23 +93,23 @@ pub enum ChangeEnd {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // the messages say it
 pub enum StageError {
-    #[error("a change of the ring is running: wait for it, or abort it first")]
+    #[error("a ring change is running: wait for it, or abort it first")]
     Running,
     #[error("nothing would change")]
     Nothing,
-    #[error("node {node} is no member of the ring")]
+    #[error("node {node} is not a member of the ring")]
     NoMember { node: NodeId },
-    #[error("node {node} is a member already")]
+    #[error("node {node} is already a member")]
     IsMember { node: NodeId },
-    #[error("node {node} has not asked to be taken in: start it with --join, and try again")]
+    #[error("node {node} is not waiting to join: start it with --join, then retry")]
     NotWaiting { node: NodeId },
-    #[error("node {node} is named by two of the changes")]
+    #[error("node {node} appears in more than one change")]
     Twice { node: NodeId },
-    #[error("nobody would be left in the ring")]
+    #[error("no members would remain in the ring")]
     NobodyLeft,
-    #[error("there is no bucket `{bucket}`")]
+    #[error("bucket `{bucket}` does not exist")]
     NoBucket { bucket: String },
-    #[error("r or w of bucket `{bucket}` is a number above n = {n}: change that first")]
+    #[error("r or w of bucket `{bucket}` exceeds n = {n}: lower it first")]
     QuorumAboveReplicas { bucket: String, n: u8 },
     #[error(transparent)]
     Config(#[from] ConfigError),

@@ -310,41 +310,41 @@ pub enum ConfigError {
     NoMembers,
     #[error("the configuration has {count} members; the limit is {MEMBERS_MAX}")]
     TooManyMembers { count: usize },
-    #[error("members are not in order, or one of them stands there twice ({id})")]
+    #[error("members are out of order or duplicated ({id})")]
     MembersOutOfOrder { id: NodeId },
-    #[error("two members are called `{name}`; give each node its own --name")]
+    #[error("two members are named `{name}`; give each node its own --name")]
     DuplicateName { name: String },
     #[error("two members have the peer address {peer}; give each node its own --peer")]
     DuplicatePeer { peer: String },
     #[error("node name `{name}` is not 1-64 bytes of a-z A-Z 0-9 _ - .")]
     BadNodeName { name: String },
-    #[error("weight {weight} is not from 1 to {WEIGHT_MAX}")]
+    #[error("weight {weight} is not between 1 and {WEIGHT_MAX}")]
     BadWeight { weight: u32 },
     #[error("bucket name `{name}` is not 1-64 bytes of a-z 0-9 _ -")]
     BadBucketName { name: String },
-    #[error("buckets are not in order, or one of them stands there twice (`{name}`)")]
+    #[error("buckets are out of order or duplicated (`{name}`)")]
     BucketsOutOfOrder { name: String },
     #[error("the configuration has {count} buckets; the limit is {BUCKETS_MAX}")]
     TooManyBuckets { count: usize },
-    #[error("n = {n} is not from 1 to {REPLICAS_MAX}")]
+    #[error("n = {n} is not between 1 and {REPLICAS_MAX}")]
     BadReplicas { n: u8 },
-    #[error("`{given}` is no number of replicas: give one, quorum, all, or a number from 1 to n")]
+    #[error("invalid quorum `{given}`: expected one, quorum, all, or a number from 1 to n")]
     BadQuorum { given: String },
-    #[error("partition_bits = {bits} is not from 0 to {PARTITION_BITS_MAX}")]
+    #[error("partition_bits = {bits} is not between 0 and {PARTITION_BITS_MAX}")]
     BadPartitionBits { bits: u8 },
-    #[error("the configuration says what a change of the ring does, but is in no joint phase")]
+    #[error("the configuration describes a ring change, but is not in a joint phase")]
     NotJoint,
     #[error(
-        "tables of owners are not in order of n, or together name more than {OWNERS_MAX} owners"
+        "placement tables are not ordered by n, or list more than {OWNERS_MAX} replicas in total"
     )]
     TablesOutOfOrder,
-    #[error("there is a table of owners for n = {n}, but no bucket with that n")]
+    #[error("there is a placement table for n = {n}, but no bucket with that n")]
     TableWithoutBucket { n: u8 },
     #[error(
-        "the table of owners for n = {n} does not name as many distinct members as it should for each partition"
+        "the placement table for n = {n} does not list the right number of distinct members for each partition"
     )]
     BadTable { n: u8 },
-    #[error("the nodes that recover are not in order, or one of them is no member")]
+    #[error("the recovering nodes are out of order, or one of them is not a member")]
     BadRecovering,
     #[error("the ring version {ring} is above the config version {version}")]
     RingAheadOfConfig { ring: u64, version: u64 },

@@ -55,7 +55,8 @@ fn step_back() -> bool {
         return false;
     };
     if let Err(error) = setpriority_process(Some(rustix::thread::gettid()), nice) {
-        tracing::info!(kind, %error, "tables are written with the priority of requests: the system did not let it be lowered");
+        tracing::info!(kind, %error, "failed to lower the priority of background threads; SST \
+            files are written at the priority of requests");
     }
     // A thread that lets others go first may be charged for the rest of its slice, so there is to be no rest. Kernels
     // that know no such slices charge nothing.

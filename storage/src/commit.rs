@@ -310,7 +310,7 @@ pub(crate) struct EndOnPanic;
 impl Drop for EndOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!("a commit panicked; the process ends");
+            tracing::error!("commit panicked; exiting");
             std::process::abort();
         }
     }

@@ -10,28 +10,27 @@ use torc_protocol::store::StateKey;
 pub enum StorageError {
     /// What an earlier life wrote down for this start could not be deleted.
     #[error(
-        "the stored hash trees could not be deleted at the start: is there room on the disk? The log says why"
+        "cannot delete the stored Merkle trees at startup: check the free disk space and the log"
     )]
     TreesStay,
     /// Another process has it open.
     #[error(
-        "data directory {path} is in use by another process; stop that node, or give this one a directory of its own"
+        "data directory {path} is in use by another process; stop that node, or use a separate directory"
     )]
     Locked {
         /// The data directory.
         path: PathBuf,
     },
     /// A directory that holds something else.
-    #[error(
-        "{path} is not empty and not a torc data directory; give the node an empty or a new directory"
-    )]
+    #[error("{path} is not empty and not a torc data directory; use an empty or new directory")]
     Foreign {
         /// The directory.
         path: PathBuf,
     },
     /// Written by another version of torc.
     #[error(
-        "data directory {path} has format {found}, this version of torc knows format {known}; use a version that knows it"
+        "data directory {path} has format {found}, but this version of torc supports format \
+         {known}; use a version that supports it"
     )]
     Format {
         /// The data directory.
@@ -43,7 +42,8 @@ pub enum StorageError {
     },
     /// A file of our own is missing or damaged.
     #[error(
-        "{path} is missing or damaged; without it a loss of data would go unnoticed: move the data directory away and join as a replacement"
+        "{path} is missing or corrupt; without it, data loss would go undetected: move the data \
+         directory aside and join as a replacement"
     )]
     Damaged {
         /// The file.
@@ -51,7 +51,9 @@ pub enum StorageError {
     },
     /// The store came back with less than it had made durable.
     #[error(
-        "{path} came back without its last writes or with a gap before them ({found} of {expected} durable writes recovered): a disk or file lost data; move the directory away and join as a replacement"
+        "{path} is missing its latest writes or has a gap before them ({found} of {expected} \
+         durable writes recovered): a disk or file lost data; move the directory aside and join \
+         as a replacement"
     )]
     Amnesia {
         /// The data directory.
@@ -63,7 +65,7 @@ pub enum StorageError {
     },
     /// RocksDB found a file that contradicts its checksum or its place.
     #[error(
-        "data in {path} is corrupt: {source}; move the directory away and join as a replacement"
+        "data in {path} is corrupt: {source}; move the directory aside and join as a replacement"
     )]
     Corrupt {
         /// The data directory.
@@ -73,7 +75,7 @@ pub enum StorageError {
     },
     /// A piece of node state does not match its checksum.
     #[error(
-        "stored state {key:?} is corrupt; move the data directory away and join as a replacement"
+        "stored state {key:?} is corrupt; move the data directory aside and join as a replacement"
     )]
     CorruptState {
         /// Which.
@@ -103,7 +105,7 @@ pub enum StorageError {
         source: rocksdb::Error,
     },
     /// The committer of this store runs already.
-    #[error("the store's committer has been started already")]
+    #[error("the store's committer is already running")]
     CommitterRuns,
 }
 
@@ -146,7 +148,8 @@ pub enum FatalStep {
 /// says nothing about them (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{step:?} in {path} failed: {reason}; the process ends, because what the page cache holds cannot be trusted now. Check the disk, then start the node again"
+    "{step:?} in {path} failed: {reason}; exiting because the page cache can no longer be \
+     trusted. Check the disk, then restart the node"
 )]
 pub struct Fatal {
     /// What was being done.

@@ -252,7 +252,7 @@ pub(crate) fn boot_id() -> [u8; 16] {
     match std::fs::read(path) {
         Ok(text) if text.len() >= 32 => xxh3_128(text.trim_ascii()).to_be_bytes(),
         other => {
-            tracing::warn!(path, error = ?other.err(), "the machine's boot id cannot be read; every restart counts as a power cut");
+            tracing::warn!(path, error = ?other.err(), "cannot read the machine's boot id; treating every restart as a power failure");
             let now = std::time::SystemTime::now()
                 .duration_since(std::time::UNIX_EPOCH)
                 .unwrap_or_default();

@@ -76,7 +76,7 @@ impl<'a> Sum<'a> {
             tracing::error!(
                 key = %key.escape_ascii(),
                 len = operand.len(),
-                "stored state of a key is no record and is set aside; reads of the key fail until it is rebuilt from peers"
+                "quarantined an invalid stored record; reads of the key fail until it is rebuilt from peers"
             );
         }
     }

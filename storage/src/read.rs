@@ -470,7 +470,7 @@ impl Inner {
             notes.next();
         }
         notes.status().map_err(StorageError::rocks(
-            "read notes of changes",
+            "read change feed entries",
             &self.options.path,
         ))?;
         Ok(found)
@@ -492,7 +492,7 @@ impl Inner {
             notes.next();
         }
         notes.status().map_err(StorageError::rocks(
-            "count notes of changes",
+            "count change feed entries",
             &self.options.path,
         ))?;
         Ok(total)
@@ -507,7 +507,7 @@ impl Inner {
             }
             entries
                 .status()
-                .map_err(StorageError::rocks("look for records", &self.options.path))?;
+                .map_err(StorageError::rocks("scan for records", &self.options.path))?;
         }
         Ok(true)
     }
@@ -531,7 +531,7 @@ impl Miss {
             Self::Store(error) => error,
             Self::Rocks(error) => {
                 let path = inner.options.path.display();
-                tracing::error!(%path, %error, "the database cannot be read; if it is corrupt, move the data directory away and join as a replacement");
+                tracing::error!(%path, %error, "cannot read the database; if it is corrupt, move the data directory aside and join as a replacement");
                 match error.kind() {
                     ErrorKind::Corruption => StoreError::Corrupt,
                     _ => StoreError::Failed,
@@ -584,7 +584,7 @@ fn parse(key: &[u8], value: &[u8]) -> Result<Record, StoreError> {
 }
 
 fn damaged(key: &[u8], error: &RecordError) -> StoreError {
-    tracing::error!(key = %key.escape_ascii(), %error, "a stored record is corrupt and is not served");
+    tracing::error!(key = %key.escape_ascii(), %error, "stored record is corrupt and will not be served");
     StoreError::Corrupt
 }
 

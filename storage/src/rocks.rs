@@ -380,7 +380,7 @@ impl Store {
         self.inner
             .db
             .flush_wal(true)
-            .map_err(StorageError::rocks("sync the log", path))?;
+            .map_err(StorageError::rocks("sync the WAL", path))?;
         let mark = &self.inner.mark;
         mark.finish()
             .map_err(StorageError::io("write", mark.path()))?;
@@ -422,7 +422,7 @@ pub(crate) fn join(thread: JoinHandle<()>) {
         return;
     }
     if thread.join().is_err() {
-        tracing::error!("a thread of the store panicked");
+        tracing::error!("storage thread panicked");
     }
 }
 
@@ -446,7 +446,7 @@ impl Inner {
         }
         if let Err(error) = self.flush_all() {
             // Nothing is lost: the next start replays the log instead.
-            tracing::warn!(path = %self.options.path.display(), %error, "write buffers could not be flushed while closing");
+            tracing::warn!(path = %self.options.path.display(), %error, "failed to flush the memtables on close");
         }
     }
 
@@ -524,7 +524,9 @@ impl Inner {
             Failure::Rocks(error) if error.kind() == ErrorKind::Corruption => {
                 if !self.corrupt.swap(true, Ordering::AcqRel) {
                     let path = self.options.path.display();
-                    tracing::error!(%path, %error, "RocksDB met corrupt data and takes no writes any more; reads go on. Move the data directory away and join as a replacement");
+                    tracing::error!(%path, %error, "RocksDB found corrupt data: refusing writes, \
+                        still serving reads. Move the data directory aside and join as a \
+                        replacement");
                 }
                 StoreError::Corrupt
             }
@@ -643,7 +645,7 @@ fn count_hints(db: &DB, path: &std::path::Path) -> Result<Vec<HintTotal>, Storag
             let weight = schema::hint_weight(value.len());
             counter.add(at, schema::hint_counted(value), weight);
         } else {
-            tracing::error!(key = %key.escape_ascii(), "a hint has an unknown key and is left alone");
+            tracing::error!(key = %key.escape_ascii(), "skipping a hint with an unknown key");
         }
         hints.next();
     }

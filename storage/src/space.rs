@@ -147,7 +147,7 @@ impl Space {
             #[allow(clippy::useless_conversion, reason = "32 bits on macOS")]
             Ok(stat) => Some(u64::from(stat.blocks_available()) * stat.fragment_size()),
             Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "free space cannot be measured");
+                tracing::warn!(path = %self.path.display(), %error, "cannot measure free disk space");
                 None
             }
         }
@@ -161,9 +161,10 @@ impl Space {
         sample.full = full;
         let path = self.path.display();
         if full {
-            tracing::error!(%path, free, reserve = self.reserve, room_to_compact = !sample.stuck, "disk is full: writes are refused, reads served; free some space or raise it, the node goes on by itself");
+            tracing::error!(%path, free, reserve = self.reserve, room_to_compact = !sample.stuck, "disk is full: refusing writes, still serving \
+                reads; free or add disk space, and writes resume automatically");
         } else {
-            tracing::info!(%path, free, reserve = self.reserve, "disk has room again: writes are taken");
+            tracing::info!(%path, free, reserve = self.reserve, "disk space available again; accepting writes");
         }
     }
 }

@@ -176,7 +176,7 @@ fn an_old_copy_of_a_disk(cluster: &mut Cluster) {
     fs::rename(&snapshot, &node.data).expect("rename");
     let said = refusal(node);
     assert!(
-        said.contains("is older than what peer") && said.contains("Empty the data directory"),
+        said.contains("is older than peer") && said.contains("Empty the data directory"),
         "{said}"
     );
     fs::remove_dir_all(&node.data).expect("remove");

@@ -75,13 +75,13 @@ pub enum RecoveryRefusal {
     MajorityReachable,
     #[error("`{name}` is running: add it to --keep, or stop it")]
     StillRunning { name: String },
-    #[error("`{name}` is unreachable: start it, or leave it out of --keep")]
+    #[error("`{name}` is unreachable: start it, or omit it from --keep")]
     Unreachable { name: String },
     #[error("`{name}` runs an older binary: upgrade it first")]
     OldBinary { name: String },
     #[error("this node has not finished joining: send the request to a kept member")]
     NotMember,
-    #[error("the kept nodes are still starting or exchanging configs: try again in a few seconds")]
+    #[error("the kept nodes are still starting or exchanging configs: retry in a few seconds")]
     Unsettled,
     #[error(
         "a forced recovery cannot be aborted: if a kept node is lost too, run `torc ring recover` again"
@@ -252,19 +252,19 @@ impl Role {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
     /// The node has no config, or still checks its start.
-    #[error("this node does not serve yet: ask another one, or wait")]
+    #[error("this node is not ready yet: use another node, or wait")]
     NotServing,
     /// The node is no member of the current ring.
-    #[error("this node is no member of the current ring: ask a member")]
+    #[error("this node is not a member of the current ring: send the request to a member")]
     NotMember,
     /// Something else is running.
-    #[error("a change is running already ({}); see its status, and wait for it or abort it", .0.phase.name())]
+    #[error("a ring change is already running ({}); check its status, then wait for it or abort it", .0.phase.name())]
     Busy(Box<Status>),
     /// Nothing is running.
-    #[error("no change of the ring is running")]
+    #[error("no ring change is running")]
     NothingToAbort,
     /// The config is another one than the plan was made for.
-    #[error("the plan was made for config version {}, which is {} by now: plan again", .planned.0, .now.0)]
+    #[error("the plan is for config version {}, but the current version is {}: plan again", .planned.0, .now.0)]
     Moved {
         /// The plan's.
         planned: ConfigVersion,
@@ -278,14 +278,14 @@ pub enum AdminError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// Another change was decided first.
-    #[error("another change was decided first, as config version {}: look at it, and try again", .version.0)]
+    #[error("another change was committed first, as config version {}: review it, then retry", .version.0)]
     Overtaken {
         /// The version.
         version: ConfigVersion,
     },
     /// No majority of the members has answered so far.
     #[error(
-        "no majority of the members has answered; config version {} may still come through: ask for the status later",
+        "no majority of the members responded; config version {} may still be committed: check the status later",
         .version.0
     )]
     Unknown {
@@ -293,36 +293,36 @@ pub enum AdminError {
         version: ConfigVersion,
     },
     /// This node's clock is outside the allowed drift.
-    #[error("this node's clock is outside the allowed drift: ask another one")]
+    #[error("this node's clock exceeds the allowed drift: use another node")]
     ClockDrift,
     /// No such bucket.
-    #[error("there is no bucket `{name}`")]
+    #[error("bucket `{name}` does not exist")]
     NoBucket {
         /// The name asked for.
         name: String,
     },
     /// The conflict mode is for ever.
-    #[error("the conflict mode of bucket `{name}` cannot change: make another bucket")]
+    #[error("the conflict mode of bucket `{name}` cannot be changed: create another bucket")]
     ConflictMode {
         /// The bucket.
         name: String,
     },
     /// Another n moves data, which is a change of its own.
     #[error(
-        "another n of bucket `{name}` moves data: change n alone, and the rest before or after it"
+        "changing n of bucket `{name}` moves data: change n alone, and other settings before or after"
     )]
     ReplicasAlone {
         /// The bucket.
         name: String,
     },
     /// A member that is to be removed as dead is alive.
-    #[error("node {node} was heard of a moment ago: let it leave, or stop it first")]
+    #[error("node {node} is still alive: decommission it with `torc ring leave`, or stop it first")]
     Alive {
         /// Who.
         node: NodeId,
     },
     /// Too many operators at a time.
-    #[error("too many requests are waiting: try again")]
+    #[error("too many pending requests: retry later")]
     TooMany,
     /// The request needs a higher cluster version.
     #[error(transparent)]

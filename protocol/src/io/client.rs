@@ -304,7 +304,7 @@ pub struct ListedKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ClientError {
     /// Too few replicas answered before the deadline.
-    #[error("{received} of {required} replicas answered before the deadline")]
+    #[error("{received} of {required} replicas responded before the deadline")]
     Quorum {
         /// Replicas asked for.
         required: u8,
@@ -322,7 +322,7 @@ pub enum ClientError {
         alive: u8,
     },
     /// `r` or `w` is above the bucket's n.
-    #[error("{given} replicas were asked for, but the bucket has n = {n}")]
+    #[error("the requested quorum of {given} exceeds the bucket's replica count, n = {n}")]
     QuorumTooLarge {
         /// What was asked for.
         given: u8,
@@ -346,16 +346,16 @@ pub enum ClientError {
         maybe_applied: bool,
     },
     /// This node's clock is outside the allowed drift: it mints no versions.
-    #[error("this node's clock is outside the allowed drift")]
+    #[error("this node's clock exceeds the allowed drift")]
     ClockDrift,
     /// The context lies so far in the future that no honest node can have made it.
-    #[error("the context lies beyond the allowed clock drift")]
+    #[error("the context's timestamp is further ahead than the allowed clock drift")]
     ContextFromFuture,
     /// The node has too much to do, or is not ready; nothing was sent. Try again, or another node.
-    #[error("the node refuses early instead of queueing without bound")]
+    #[error("the node is overloaded and refused the request")]
     Overloaded,
     /// The node does not serve yet (no config, or still checking its start).
-    #[error("the node does not serve yet")]
+    #[error("the node is not ready yet")]
     NotReady,
     /// [`Self::Quorum`] with the reasons of the replicas that refused.
     #[error("{received} of {required} replicas succeeded; others refused: {reasons}")]

@@ -114,7 +114,8 @@ pub struct Persisted {
 pub enum PersistedError {
     /// A number that is not 8 bytes long.
     #[error(
-        "stored node state {key:?} has {len} bytes instead of 8: the data directory is damaged or of a newer version"
+        "stored node state {key:?} has {len} bytes instead of 8: the data directory is corrupt or \
+         was written by a newer version"
     )]
     Number {
         /// Which.
@@ -123,7 +124,7 @@ pub enum PersistedError {
         len: usize,
     },
     /// A decided config that cannot be read.
-    #[error("stored config {version:?} cannot be read: {source}")]
+    #[error("cannot decode stored config {version:?}: {source}")]
     Config {
         /// Its version.
         version: ConfigVersion,
@@ -131,13 +132,13 @@ pub enum PersistedError {
         source: WireError,
     },
     /// A version is missing among the decided ones, or stands under another's key.
-    #[error("stored configs have a gap or are mixed up at {version:?}")]
+    #[error("stored configs have a gap or are out of order at {version:?}")]
     Gap {
         /// Where.
         version: ConfigVersion,
     },
     /// Acceptor state that cannot be read.
-    #[error("stored votes for config {version:?} cannot be read: {source}")]
+    #[error("cannot decode the stored votes for config {version:?}: {source}")]
     Acceptor {
         /// Its version.
         version: ConfigVersion,
@@ -345,7 +346,8 @@ pub enum ClusterOutput {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapRefusal {
     /// The data directory has been used.
-    #[error("this data directory belongs to cluster {cluster} already (config version {}): start without --bootstrap, or name an empty --data directory", .version.0)]
+    #[error("this data directory already belongs to cluster {cluster} (config version {}): start \
+        without --bootstrap, or pass an empty --data directory", .version.0)]
     Used {
         /// Its cluster.
         cluster: ClusterId,
@@ -353,13 +355,15 @@ pub enum BootstrapRefusal {
         version: ConfigVersion,
     },
     /// It is joining another cluster, or being bootstrapped already.
-    #[error("this node is already joining or making a cluster: give either --bootstrap or --join")]
+    #[error(
+        "this node is already joining or creating a cluster: pass either --bootstrap or --join"
+    )]
     Busy,
     /// The first config would not be valid.
-    #[error("the first configuration is not valid: check --name, --weight and partition_bits")]
+    #[error("the initial configuration is invalid: check --name, --weight and partition_bits")]
     Invalid,
     /// It could not be stored.
-    #[error("the first configuration could not be stored: {0}")]
+    #[error("cannot store the initial configuration: {0}")]
     Store(StoreError),
 }
 

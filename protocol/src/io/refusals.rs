@@ -14,11 +14,11 @@ const REASONS: [(&str, &str); 7] = [
     ("storage", "a replica's storage failed"),
     ("disk-full", "a replica's disk is full"),
     ("overloaded", "a replica is overloaded"),
-    ("deadline", "the deadline passed at a replica"),
+    ("deadline", "the deadline expired at a replica"),
     ("too-old", "the version is older than the tombstone floor"),
     (
         "ring-change",
-        "a replica is starting, or has another ring version",
+        "a replica is starting, or has a different ring version",
     ),
 ];
 

@@ -403,7 +403,7 @@ pub struct DigestEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum StoreError {
     /// No room: writes are refused, reads served.
-    #[error("disk is full: writes are refused until there is room")]
+    #[error("disk is full: writes are refused until space is freed")]
     Full,
     /// A checksum does not match.
     #[error("stored data is corrupt")]

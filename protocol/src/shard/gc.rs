@@ -47,7 +47,9 @@ impl std::fmt::Display for MarginTooShort {
         let Self { given, least } = self;
         write!(
             f,
-            "tombstones may be collected after {given} us, which is sooner than writes can arrive: set at least {least} us (deadline + 2 x greatest clock drift + lifetime of queued writes)"
+            "a tombstone retention of {given} us is shorter than the time that writes can take to \
+             arrive: set at least {least} us (deadline + 2 x maximum clock drift + lifetime of \
+             queued writes)"
         )
     }
 }

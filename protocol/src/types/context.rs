@@ -51,17 +51,17 @@ pub enum Context {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ContextError {
     /// Longer than any that was handed out.
-    #[error("X-Torc-Context of {len} bytes is over the limit of {CONTEXT_TEXT_MAX}")]
+    #[error("X-Torc-Context of {len} bytes exceeds the limit of {CONTEXT_TEXT_MAX}")]
     TooLong {
         /// Its length in bytes.
         len: usize,
     },
     /// No URL-safe base64, or cut off.
-    #[error("X-Torc-Context is malformed: send back exactly what an answer about this key carried")]
+    #[error("X-Torc-Context is malformed: send the exact value from a response for this key")]
     Malformed,
     /// Made by another version of torc.
     #[error(
-        "X-Torc-Context has format {format}, kind {kind}, which this node does not know: read the key again"
+        "X-Torc-Context has format {format}, kind {kind}, which this node does not support: read the key again"
     )]
     Unknown {
         /// First byte.
@@ -71,7 +71,7 @@ pub enum ContextError {
     },
     /// Not made by this cluster, or not for this key.
     #[error(
-        "X-Torc-Context was not made by this cluster for this key: send back what an answer about this key carried"
+        "X-Torc-Context was not issued by this cluster for this key: send the value from a response for this key"
     )]
     Forged,
     /// More dots than fit.

@@ -83,16 +83,16 @@ impl WriteId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueuedError {
     /// Too short, too long, or lengths inside contradict each other.
-    #[error("it is malformed, or cut off")]
+    #[error("it is malformed or truncated")]
     Malformed,
     /// Made by another version of torc.
-    #[error("it has format {format}, which this node does not know")]
+    #[error("it has format {format}, which this node does not support")]
     Unknown {
         /// First byte.
         format: u8,
     },
     /// Not made by this cluster.
-    #[error("it was not made by this cluster")]
+    #[error("it was not issued by this cluster")]
     Forged,
     /// The record inside is none.
     #[error(transparent)]

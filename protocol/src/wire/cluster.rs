@@ -220,7 +220,7 @@ pub struct Standing {
 pub enum JoinRefusal {
     /// The joiner is older or newer than the cluster.
     #[error(
-        "the cluster speaks cluster protocol {cluster}, this node {joiner}: install the same version of torc"
+        "the cluster uses cluster protocol {cluster}, this node {joiner}: install the same version of torc"
     )]
     Protocol {
         /// The cluster's.
@@ -230,7 +230,8 @@ pub enum JoinRefusal {
     },
     /// The joiner's configuration is another cluster's.
     #[error(
-        "the node asked belongs to cluster {theirs}, this node to cluster {ours}: check the addresses given to --join"
+        "the contacted node belongs to cluster {theirs}, this node to cluster {ours}: check the \
+         addresses passed to --join"
     )]
     OtherCluster {
         /// The cluster that was asked.
@@ -242,38 +243,40 @@ pub enum JoinRefusal {
     },
     /// The name is taken.
     #[error(
-        "a member is called `{name}` already: if this node takes its place after a loss of data, start it with --replace {name}; otherwise give it another --name"
+        "a member named `{name}` already exists: to replace it after data loss, start this node \
+         with --replace {name}; otherwise choose another --name"
     )]
     NameTaken {
         /// The name.
         name: String,
     },
     /// The peer address is taken.
-    #[error("a member has the peer address {address} already: give this node another --peer")]
+    #[error("a member already has the peer address {address}: choose another --peer")]
     AddressTaken {
         /// The address.
         address: String,
     },
     /// The joiner's name, zone, weight or addresses are not valid.
     #[error(
-        "this node's name, zone, weight or addresses are not valid: check --name, --zone, --weight, --peer and --http"
+        "this node's name, zone, weight or addresses are invalid: check --name, --zone, --weight, --peer and --http"
     )]
     BadMember,
     /// The cluster is full.
-    #[error("the cluster has {count} members, which is the limit")]
+    #[error("the cluster already has the maximum of {count} members")]
     TooManyMembers {
         /// Members that it has.
         count: u32,
     },
     /// The member that the joiner comes in place of is not there.
-    #[error("no member is called `{name}`: check --replace")]
+    #[error("no member is named `{name}`: check --replace")]
     NoSuchMember {
         /// The name given.
         name: String,
     },
     /// The member that the joiner comes in place of is alive.
     #[error(
-        "member `{name}` was heard of a moment ago, and only a dead one is replaced: stop it first, or join without --replace and let it leave"
+        "member `{name}` is still alive, and only a dead member can be replaced: stop it first, \
+         or join without --replace and decommission it"
     )]
     Alive {
         /// The name given.
@@ -281,12 +284,13 @@ pub enum JoinRefusal {
     },
     /// An operator took back the change that was to take the joiner in.
     #[error(
-        "an operator aborted the change that was to take this node in: to let it join after all, empty its data directory and start it again"
+        "an operator aborted this node's join: to join again, empty its data directory and restart it"
     )]
     Aborted,
     /// Too few members can reach the joiner at the address that it gives.
     #[error(
-        "only {reached} of {members} members reach this node at {address}: check --peer, and that UDP is let through"
+        "only {reached} of {members} members can reach this node at {address}: check --peer, and \
+         that the firewall allows UDP"
     )]
     Unreachable {
         /// The address.

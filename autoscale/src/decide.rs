@@ -212,8 +212,8 @@ impl fmt::Display for Block {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::ChangeRunning => "the ring is changing",
-            Self::MemberMissing => "a member is not alive, which is to be mended first",
-            Self::Unknown => "no node says how the cluster is",
+            Self::MemberMissing => "a member is down and must be restored first",
+            Self::Unknown => "no node reports the cluster's state",
         })
     }
 }
@@ -233,64 +233,64 @@ impl fmt::Display for Why {
         let s = |time: &Duration| time.as_secs_f64().round();
         match self {
             Self::Blocked(block) => write!(f, "{block}"),
-            Self::BelowMin(rule) => write!(f, "there must be at least {}", rule.min),
-            Self::AboveMax(rule) => write!(f, "there may be at most {}", rule.max),
-            Self::NoFigures => f.write_str("Prometheus has no figures of the load"),
+            Self::BelowMin(rule) => write!(f, "the minimum is {}", rule.min),
+            Self::AboveMax(rule) => write!(f, "the maximum is {}", rule.max),
+            Self::NoFigures => f.write_str("Prometheus has no load data"),
             Self::High(load, rule) => write!(
                 f,
-                "the load of each is {load:.2}, at least {} for {} s",
+                "average load is {load:.2}, at least {} for {} s",
                 rule.high,
                 s(&rule.sustain)
             ),
             Self::HighSince(load, lasted, rule) => write!(
                 f,
-                "the load of each is {load:.2}, at least {} since {} s, which counts after {} s",
+                "average load is {load:.2}, at least {} for {} s of the required {} s",
                 rule.high,
                 s(lasted),
                 s(&rule.sustain)
             ),
             Self::AtMax(load, rule) => write!(
                 f,
-                "the load of each is {load:.2}, at least {}, but there may be at most {}",
+                "average load is {load:.2}, at least {}, but the maximum count is {}",
                 rule.high, rule.max
             ),
             Self::Low(load, rule) => write!(
                 f,
-                "the load of each is {load:.2}, below {} for {} s",
+                "average load is {load:.2}, below {} for {} s",
                 rule.low,
                 s(&rule.sustain)
             ),
             Self::LowSince(load, lasted, rule) => write!(
                 f,
-                "the load of each is {load:.2}, below {} since {} s, which counts after {} s",
+                "average load is {load:.2}, below {} for {} s of the required {} s",
                 rule.low,
                 s(lasted),
                 s(&rule.sustain)
             ),
             Self::AtMin(load, rule) => write!(
                 f,
-                "the load of each is {load:.2}, below {}, but there must be at least {}",
+                "average load is {load:.2}, below {}, but the minimum count is {}",
                 rule.low,
                 rule.min.max(1)
             ),
             Self::NotAdded(load, rule) => write!(
                 f,
-                "the load of each is {load:.2}, below {}, but none of them was added by the autoscaler",
+                "average load is {load:.2}, below {}, but none was added by the autoscaler",
                 rule.low
             ),
             Self::Fewer(load, then, rule) => write!(
                 f,
-                "the load of each is {load:.2}, below {}, but with one less it would be {then:.2}",
+                "average load is {load:.2}, below {}, but would be {then:.2} with one fewer",
                 rule.low
             ),
             Self::CoolingDown(left) => write!(
                 f,
-                "the last change was a moment ago; the next one is possible in {} s",
+                "cooling down; the next change is possible in {} s",
                 s(left)
             ),
             Self::Fine(load, rule) => write!(
                 f,
-                "the load of each is {load:.2}, between {} and {}",
+                "average load is {load:.2}, between {} and {}",
                 rule.low, rule.high
             ),
         }
@@ -353,13 +353,13 @@ mod tests {
         assert_eq!(
             said,
             [
-                "0: hold — the load of each is 12.00, at least 10 since 0 s, which counts after 20 s",
-                "10: hold — the load of each is 12.00, at least 10 since 10 s, which counts after 20 s",
-                "20: add — the load of each is 12.00, at least 10 for 20 s",
-                "30: hold — the last change was a moment ago; the next one is possible in 50 s",
-                "79: hold — the last change was a moment ago; the next one is possible in 1 s",
-                "80: add — the load of each is 12.00, at least 10 for 20 s",
-                "140: hold — the load of each is 12.00, at least 10, but there may be at most 5",
+                "0: hold — average load is 12.00, at least 10 for 0 s of the required 20 s",
+                "10: hold — average load is 12.00, at least 10 for 10 s of the required 20 s",
+                "20: add — average load is 12.00, at least 10 for 20 s",
+                "30: hold — cooling down; the next change is possible in 50 s",
+                "79: hold — cooling down; the next change is possible in 1 s",
+                "80: add — average load is 12.00, at least 10 for 20 s",
+                "140: hold — average load is 12.00, at least 10, but the maximum count is 5",
             ]
         );
     }
@@ -383,12 +383,12 @@ mod tests {
         assert_eq!(
             said,
             [
-                "0: hold — the load of each is 3.90, below 4 since 0 s, which counts after 20 s",
-                "10: hold — the load of each is 5.00, between 4 and 10",
-                "20: hold — the load of each is 3.00, below 4 since 0 s, which counts after 20 s",
-                "40: remove — the load of each is 3.00, below 4 for 20 s",
-                "100: hold — the load of each is 0.00, below 4, but there must be at least 3",
-                "120: hold — the load of each is 0.00, below 4, but none of them was added by the autoscaler",
+                "0: hold — average load is 3.90, below 4 for 0 s of the required 20 s",
+                "10: hold — average load is 5.00, between 4 and 10",
+                "20: hold — average load is 3.00, below 4 for 0 s of the required 20 s",
+                "40: remove — average load is 3.00, below 4 for 20 s",
+                "100: hold — average load is 0.00, below 4, but the minimum count is 3",
+                "120: hold — average load is 0.00, below 4, but none was added by the autoscaler",
             ]
         );
     }
@@ -409,7 +409,7 @@ mod tests {
         assert_eq!(decision.step, Step::Hold);
         assert_eq!(
             decision.why.to_string(),
-            "the load of each is 8.00, below 9, but with one less it would be 16.00"
+            "average load is 8.00, below 9, but would be 16.00 with one fewer"
         );
     }
 

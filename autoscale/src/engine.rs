@@ -79,9 +79,7 @@ pub enum EngineError {
         source: Bollard,
     },
     /// There is nothing to make a new one like.
-    #[error(
-        "the project {project} has no container of the service {service} to make another one like it"
-    )]
+    #[error("project {project} has no container of service {service} to use as a template")]
     NoTemplate {
         /// The Compose project.
         project: String,
@@ -89,7 +87,7 @@ pub enum EngineError {
         service: String,
     },
     /// It is not known which containers are the cluster's.
-    #[error("this is no container of a Compose project ({host}): name the project with --project")]
+    #[error("this container ({host}) is not part of a Compose project: pass --project")]
     NoProject {
         /// Its host name.
         host: String,
@@ -187,7 +185,7 @@ impl Engine {
                 ..VolumeCreateRequest::default()
             };
             let made = self.docker.create_volume(volume).await;
-            made.map_err(failed("make a volume for", name))?;
+            made.map_err(failed("create a volume for", name))?;
         }
         self.issue(name).await?;
         self.start_node(name, zone).await
@@ -285,7 +283,7 @@ impl Engine {
             .name(&container)
             .build();
         let made = self.docker.create_container(Some(options), body).await;
-        made.map_err(failed("make", &container))?;
+        made.map_err(failed("create", &container))?;
         let issued = async {
             self.docker
                 .start_container(
@@ -357,14 +355,14 @@ impl Engine {
             .name(&container)
             .build();
         let made = self.docker.create_container(Some(options), body).await;
-        made.map_err(failed("make", &container))?;
+        made.map_err(failed("create", &container))?;
         for (network, settings) in after {
             let request = NetworkConnectRequest {
                 container: container.clone(),
                 endpoint_config: Some(endpoint(settings)),
             };
             let connected = self.docker.connect_network(network, request).await;
-            connected.map_err(failed("connect to its networks", &container))?;
+            connected.map_err(failed("connect the networks of", &container))?;
         }
         Ok(())
     }
@@ -397,7 +395,7 @@ impl Engine {
         };
         let none = None::<bollard::query_parameters::InspectContainerOptions>;
         let seen = self.docker.inspect_container(&id, none).await;
-        seen.map_err(failed("look at", service))
+        seen.map_err(failed("inspect", service))
     }
 
     /// Names and states of the containers that were added here.

@@ -77,7 +77,7 @@ impl Face for Book {
     fn ready(&self) -> Result<(), String> {
         let trouble = self.trouble.lock();
         match (*self.rounds.lock(), trouble.is_empty()) {
-            (0, true) => Err("nothing was looked at yet".to_owned()),
+            (0, true) => Err("no evaluation has completed yet".to_owned()),
             (_, true) => Ok(()),
             (_, false) => Err(trouble.join("; ")),
         }
@@ -116,13 +116,13 @@ impl Face for Book {
             };
             KINDS.iter().filter_map(of_kind).collect()
         };
-        let help = "How many there are";
+        let help = "Current number of nodes or workers";
         let count = of(&|seen| Some(f64::from(seen.count)));
         family("torc_autoscale_count", "gauge", help, &count);
-        let help = "How many of them were added by the autoscaler";
+        let help = "Nodes or workers added by the autoscaler";
         let added = of(&|seen| Some(f64::from(seen.added)));
         family("torc_autoscale_added", "gauge", help, &added);
-        let help = "Load of one of them on average, as last seen";
+        let help = "Average load per node or worker, as last observed";
         family("torc_autoscale_load", "gauge", help, &of(&|seen| seen.load));
         let mut decisions = Vec::new();
         let mut changes = Vec::new();
@@ -149,13 +149,15 @@ impl Face for Book {
             help,
             &decisions,
         );
-        let help = "Changes that were made, or failed";
+        let help = "Scaling changes that succeeded or failed";
         family("torc_autoscale_changes_total", "counter", help, &changes);
         let ready = u8::from(self.ready().is_ok());
         let _ = writeln!(
             text,
-            "# HELP torc_autoscale_ready 1 while Prometheus, a node and (unless it only explains) the engine answer.\n\
-             # TYPE torc_autoscale_ready gauge\ntorc_autoscale_ready {ready}"
+            "# HELP torc_autoscale_ready 1 while Prometheus, a node and (except in a dry run) the \
+             Docker engine respond.\n\
+             # TYPE torc_autoscale_ready gauge\n\
+             torc_autoscale_ready {ready}"
         );
         text
     }

@@ -198,7 +198,7 @@ impl Autoscaler {
         self.scale_nodes(&mut trouble).await;
         self.scale_workers(&mut trouble).await;
         for reason in &trouble {
-            warn!(reason, "the autoscaler cannot do its work");
+            warn!(reason, "autoscaler not ready");
         }
         self.book.on_round(trouble);
     }
@@ -310,7 +310,7 @@ impl Autoscaler {
         let (step, done) = match begun {
             Begun::Join { node } => match sight.place(node) {
                 Place::Member => {
-                    info!(node, "the node has its share of the ring");
+                    info!(node, "node joined the ring");
                     (Step::Add, Ok(()))
                 }
                 // It asks to be taken in.
@@ -320,7 +320,7 @@ impl Autoscaler {
             Begun::Leave { ring_version, .. } if sight.ring_version < *ring_version => return,
             Begun::Leave { node, .. } => match sight.place(node) {
                 Place::Stranger => {
-                    info!(node, "the node has left the ring");
+                    info!(node, "node left the ring");
                     (Step::Remove, Ok(()))
                 }
                 Place::Member => {
@@ -349,22 +349,19 @@ impl Autoscaler {
             // An older one has left, and has still something to tell: nobody waits for it.
             Chore::Nothing => return place == Place::Stranger && node.age < STRANGER_MAX,
             Chore::Start => {
-                warn!(
-                    node = node.name,
-                    "a node that was added does not run, and is started"
-                );
+                warn!(node = node.name, "added node is not running; starting it");
                 engine.start_node(&node.name, None).await
             }
             Chore::Remove => {
                 info!(
                     node = node.name,
-                    "a node that was added is no member, and its container goes"
+                    "added node is not a member; removing its container"
                 );
                 engine.remove(&node.name).await
             }
         };
         if let Err(error) = outcome {
-            warn!(node = node.name, %error, "an added node could not be tended");
+            warn!(node = node.name, %error, "failed to reconcile an added node");
         }
         todo == Chore::Start
     }
@@ -372,10 +369,13 @@ impl Autoscaler {
     async fn remove_node(&self, name: &str) -> Result<Begun, Failed> {
         // Who sends it requests has to stop before it does: a write that meets a node that stops is answered
         // with an error.
-        info!(node = name, "no more requests for a node that is to leave");
+        info!(
+            node = name,
+            "draining requests from the node before it leaves"
+        );
         self.book.drain(vec![name.to_owned()]);
         tokio::time::sleep(DRAIN).await;
-        info!(node = name, "the node leaves the ring");
+        info!(node = name, "decommissioning node");
         Ok(Begun::Leave {
             ring_version: self.ring.leave(name).await?,
             node: name.to_owned(),
@@ -420,11 +420,11 @@ impl Autoscaler {
         let done = match (decision.step, added.last()) {
             (Step::Add, _) => {
                 let name = new_name("worker");
-                info!(worker = name, "a worker is added");
+                info!(worker = name, "adding worker");
                 engine.add_worker(&name).await
             }
             (Step::Remove, Some(name)) => {
-                info!(worker = name, "a worker is stopped");
+                info!(worker = name, "stopping worker");
                 engine.remove(name).await
             }
             _ => return,
@@ -447,7 +447,7 @@ impl Autoscaler {
     fn end(&self, kind: Kind, step: Step, done: Result<(), Failed>) {
         let ok = done.is_ok();
         if let Err(error) = done {
-            warn!(what = kind.name(), %step, %error, "a change failed");
+            warn!(what = kind.name(), %step, %error, "scaling change failed");
         }
         self.book.on_changed(kind, step == Step::Add, ok);
     }
@@ -467,7 +467,7 @@ enum Failed {
 /// It asks the members to take it in, and they do; that may take as long as its share takes to copy.
 async fn add_node(engine: &Engine, sight: &Sight) -> Result<Begun, Failed> {
     let node = new_name("node");
-    info!(node, "a node is added");
+    info!(node, "adding node");
     engine.add_node(&node, sight.emptiest_zone()).await?;
     Ok(Begun::Join { node })
 }

@@ -25,16 +25,14 @@ pub(crate) struct Prometheus {
 /// Why there is no number.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PrometheusError {
-    #[error("Prometheus at {address} does not answer within {PATIENCE:?}")]
+    #[error("Prometheus at {address} did not respond within {PATIENCE:?}")]
     Silent { address: String },
     #[error("Prometheus at {address}: {source}")]
     Away {
         address: String,
         source: hyper_util::client::legacy::Error,
     },
-    #[error(
-        "Prometheus at {address} answers what is no answer to a query, with status {status}: {body}"
-    )]
+    #[error("Prometheus at {address} sent an invalid query response with status {status}: {body}")]
     Strange {
         address: String,
         status: u16,
@@ -78,7 +76,7 @@ impl Prometheus {
         let query = utf8_percent_encode(query, NON_ALPHANUMERIC);
         let uri = format!("http://{}/api/v1/query?query={query}", self.address);
         let Ok(uri) = uri.parse() else {
-            return Err(strange(0, b"its address is none"));
+            return Err(strange(0, b"invalid address"));
         };
         let away = |source| PrometheusError::Away {
             address: self.address.clone(),
@@ -88,7 +86,7 @@ impl Prometheus {
         let status = response.status().as_u16();
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX);
         let Ok(body) = body.collect().await else {
-            return Err(strange(status, b"(broken off)"));
+            return Err(strange(status, b"(truncated)"));
         };
         let body = body.to_bytes();
         match parse(&body) {

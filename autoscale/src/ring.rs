@@ -37,7 +37,7 @@ pub enum RingError {
     #[error("admin address: {0}")]
     Address(Error),
     /// Too few answer to be sure that none knows of something newer.
-    #[error("{answered} of {asked} nodes say how the ring is, which is no majority")]
+    #[error("only {answered} of {asked} nodes reported the ring, which is not a majority")]
     Minority {
         /// Nodes that answered.
         answered: usize,
@@ -48,7 +48,7 @@ pub enum RingError {
     #[error("the ring was not changed: {0}")]
     Refused(Error),
     /// It was taken back.
-    #[error("the change of the ring was taken back ({end})")]
+    #[error("the ring change was aborted ({end})")]
     TakenBack {
         /// How it ended.
         end: String,

@@ -82,7 +82,7 @@ impl Identities {
                 age::IdentityFile::from_buffer(io::BufReader::new(std::fs::File::open(path)?))?;
             let keys = file.into_identities().map_err(io::Error::other)?;
             if keys.is_empty() {
-                return Err(io::Error::other("it holds no key"));
+                return Err(io::Error::other("it contains no key"));
             }
             Ok(Self(keys))
         };

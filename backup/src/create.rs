@@ -113,7 +113,7 @@ async fn select_buckets(cluster: &Cluster, names: &[String]) -> Result<Vec<Bucke
         .iter()
         .find(|name| !all.iter().any(|bucket| bucket.text("name") == *name))
     {
-        return Err(Error::Refused(format!("there is no bucket `{name}`")));
+        return Err(Error::Refused(format!("bucket `{name}` does not exist")));
     }
     let buckets = all.into_iter().map(|settings| Bucket {
         name: settings.text("name").to_owned(),
@@ -156,7 +156,7 @@ async fn inherit_segments(
         };
         if std::mem::take(&mut checks_encryption) && !earlier.recipients.is_empty() {
             return Err(Error::Usage(
-                "the previous backup is encrypted; give --recipient, or --full to stop encrypting"
+                "the previous backup is encrypted; pass --recipient, or --full to stop encrypting"
                     .to_owned(),
             ));
         }

@@ -261,7 +261,7 @@ impl Listing {
             .rfind(|id| *id == wanted || sequence(id) == wanted.parse().ok());
         found.ok_or_else(|| {
             Error::Refused(format!(
-                "there is no backup `{wanted}`; see `torc backup list`"
+                "backup `{wanted}` does not exist; see `torc backup list`"
             ))
         })
     }

@@ -9,6 +9,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use serde_json::json;
 use torc_client::bulk::{Entry, Expiry};
+use torc_client::plural;
 
 use crate::maintain::Verifier;
 use crate::manifest::{Bucket, Manifest, Segment, checksum};
@@ -94,7 +95,7 @@ impl<'a> Restore<'a> {
             .all(|segment| options.identities.can_open(segment))
         {
             return Err(Error::Usage(format!(
-                "backup {} is encrypted; give its key with --identity",
+                "backup {} is encrypted; pass its key with --identity",
                 manifest.id
             )));
         }
@@ -140,8 +141,8 @@ impl<'a> Restore<'a> {
         let problems = verifier.check(&self.manifest, progress).await?;
         if !problems.is_empty() {
             return Err(Error::Refused(format!(
-                "nothing was restored, because {} file(s) are unusable: {}",
-                problems.len(),
+                "nothing was restored: found {}: {}",
+                plural(problems.len(), "unusable file"),
                 problems[..problems.len().min(10)].join("; ")
             )));
         }

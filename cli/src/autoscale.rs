@@ -23,15 +23,17 @@ const QUEUE: &str =
 /// How to scale.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A load counts when it has lasted for --sustain; after a change nothing is changed for --cooldown.\n\
-    A node is taken into the ring before it counts, and leaves the ring before its container stops. Only what\n\
-    was added by an autoscaler is ever removed. docs/autoscaler.md says more."
+    after_help = "A threshold must be crossed for --sustain before it triggers a change; \
+        --cooldown separates two changes.\n\
+        A new node counts once it has joined the ring, and a node is decommissioned before its \
+        container stops.\nOnly containers that an autoscaler added are ever removed. See \
+        docs/autoscaler.md."
 )]
 pub(crate) struct AutoscaleArgs {
-    /// Prometheus that knows the load
+    /// Prometheus server to query for the load
     #[arg(long, value_name = "URL", default_value = "127.0.0.1:9090")]
     prometheus: String,
-    /// Admin addresses of the nodes that are always there; most of them must answer
+    /// Admin addresses of the permanent nodes; a majority must respond
     #[arg(
         long,
         value_name = "URL[,...]",
@@ -40,52 +42,52 @@ pub(crate) struct AutoscaleArgs {
         default_value = "127.0.0.1:9081"
     )]
     admin: Vec<String>,
-    /// Socket of the Docker engine
+    /// Docker engine socket
     #[arg(long, value_name = "PATH", default_value = "/var/run/docker.sock")]
     docker: String,
-    /// Compose project [default: that of the container this runs in]
+    /// Compose project [default: the project of this container]
     #[arg(long, value_name = "NAME")]
     project: Option<String>,
-    /// Service that new nodes are made like
+    /// Compose service to use as the template for new nodes
     #[arg(long, value_name = "SERVICE", default_value = "node-1")]
     node_template: String,
-    /// Service that new workers are made like
+    /// Compose service to use as the template for new workers
     #[arg(long, value_name = "SERVICE", default_value = "worker-1")]
     worker_template: String,
-    /// Fewest and most nodes
+    /// Minimum and maximum number of nodes
     #[arg(long, value_name = "MIN..MAX", value_parser = bounds, default_value = "3..6")]
     nodes: (u32, u32),
-    /// Fewest and most workers
+    /// Minimum and maximum number of workers
     #[arg(long, value_name = "MIN..MAX", value_parser = bounds, default_value = "2..6")]
     workers: (u32, u32),
-    /// Query of the load of each node
+    /// PromQL query for the load per node
     #[arg(long, value_name = "PROMQL", default_value = NODE_LOAD)]
     node_load: String,
-    /// Load of each node below which one less would do, and from which on one more is wanted
+    /// Load per node below which to scale in, and at which to scale out
     #[arg(long, value_name = "LOW..HIGH", value_parser = band, default_value = "0.4..1.2")]
     node_band: (f64, f64),
-    /// Query of the writes that wait in the queue
+    /// PromQL query for the queue depth
     #[arg(long, value_name = "PROMQL", default_value = QUEUE)]
     queue: String,
-    /// Waiting writes for each worker below which one less would do, and from which on one more is wanted
+    /// Queued writes per worker below which to scale in, and at which to scale out
     #[arg(long, value_name = "LOW..HIGH", value_parser = band, default_value = "10..1000")]
     queue_band: (f64, f64),
-    /// For how long a load has to last before it counts
+    /// How long a threshold must be crossed before scaling
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "1m")]
     sustain: Duration,
-    /// Least time between two changes
+    /// Minimum time between two changes
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "5m")]
     cooldown: Duration,
-    /// Time between two looks
+    /// Evaluation interval
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "10s")]
     interval: Duration,
     /// Listen address for health checks and metrics
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9182")]
     http: SocketAddr,
-    /// Only explain each decision
+    /// Print each decision without acting on it
     #[arg(long)]
     dry_run: bool,
-    /// Look, explain and end; with --dry-run
+    /// Evaluate once, print the decision and exit; requires --dry-run
     #[arg(long, requires = "dry_run")]
     once: bool,
 }
@@ -139,7 +141,7 @@ fn bounds(text: &str) -> Result<(u32, u32), &'static str> {
         let (min, max) = (min.parse().ok()?, max.parse().ok()?);
         (1..=max).contains(&min).then_some((min, max))
     });
-    both.ok_or("give the fewest and the most, such as 3..6")
+    both.ok_or("expected MIN..MAX, such as 3..6")
 }
 
 fn band(text: &str) -> Result<(f64, f64), &'static str> {
@@ -147,7 +149,7 @@ fn band(text: &str) -> Result<(f64, f64), &'static str> {
         let (low, high): (f64, f64) = (low.parse().ok()?, high.parse().ok()?);
         (low >= 0.0 && low < high && high.is_finite()).then_some((low, high))
     });
-    both.ok_or("give two loads, the lower one first, such as 0.4..1.2")
+    both.ok_or("expected LOW..HIGH, such as 0.4..1.2")
 }
 
 #[cfg(test)]

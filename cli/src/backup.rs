@@ -15,7 +15,7 @@ use torc_backup::{
     Cluster, CreateOptions, ExportOptions, Identities, Progress, Recipients, Report, Repository,
     Restore, RestoreOptions, Summary,
 };
-use torc_client::{Client, ClientConfig, Quorum, Routing};
+use torc_client::{Client, ClientConfig, Quorum, Routing, plural};
 
 use crate::args::{AdminArgs, DATA_DEFAULT, DataArgs, Output, time};
 use crate::change::{confirm, connect};
@@ -199,7 +199,7 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
                 } else {
                     ""
                 };
-                format!("{}: OK, {} keys{note}", backup.id, backup.keys)
+                format!("{}: OK, {}{note}", backup.id, plural(backup.keys, "key"))
             });
             let damaged = report
                 .damaged
@@ -217,8 +217,8 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
                 .await
                 .context("cannot prune")?;
             let text = format!(
-                "removed {} backup(s), kept {}, freed {}",
-                pruned.removed.len(),
+                "removed {}, kept {}, freed {}",
+                plural(pruned.removed.len(), "backup"),
                 pruned.kept.len(),
                 output::size(pruned.freed_bytes)
             );
@@ -243,12 +243,12 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         .context("the backup failed")?;
     output::warnings(&backup.warnings);
     let text = format!(
-        "created backup {} ({}): {} keys in {} bucket(s); wrote {} keys, {}",
+        "created backup {} ({}): {} in {}; wrote {}, {}",
         backup.id,
         kind(&backup),
-        backup.keys,
-        backup.buckets.len(),
-        backup.new_keys,
+        plural(backup.keys, "key"),
+        plural(backup.buckets.len(), "bucket"),
+        plural(backup.new_keys, "key"),
         output::size(backup.new_bytes)
     );
     print(transfer.admin.output, &backup, text)
@@ -273,8 +273,9 @@ pub(crate) async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
     let backup = restore.summary();
     output::warnings(&backup.warnings);
     let what = format!(
-        "backup {} into the bucket(s) {}",
+        "backup {} into {} ({})",
         backup.id,
+        plural(backup.buckets.len(), "bucket"),
         bucket_names(&backup)
     );
     confirm(
@@ -286,10 +287,12 @@ pub(crate) async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
         .run(&mut reporter())
         .await
         .context("the restore failed")?;
-    let mut parts = vec![format!("restored {what}: {} keys", restored.keys)];
+    let mut parts = vec![format!("restored {what}: {}", plural(restored.keys, "key"))];
     parts.extend((restored.expired > 0).then(|| format!("{} more had expired", restored.expired)));
-    parts
-        .extend((restored.resumed > 0).then(|| format!("resumed after {} keys", restored.resumed)));
+    parts.extend(
+        (restored.resumed > 0)
+            .then(|| format!("resumed after {}", plural(restored.resumed, "key"))),
+    );
     let printed = print(transfer.admin.output, &restored, parts.join("; "));
     anyhow::ensure!(
         restored.truncated.is_empty(),
@@ -332,7 +335,7 @@ pub(crate) async fn export(args: ExportArgs) -> anyhow::Result<()> {
             }
         }
     };
-    Ok(writeln!(io::stderr(), "exported {keys} keys")?)
+    Ok(writeln!(io::stderr(), "exported {}", plural(keys, "key"))?)
 }
 
 fn client(nodes: &[String], deadline: Option<Duration>) -> anyhow::Result<Client> {
@@ -396,7 +399,11 @@ fn reporter() -> impl FnMut(Progress<'_>) {
                 HumanDuration(left)
             ))
         });
-        let text = format!("{step}: {} keys{}", progress.keys, eta.unwrap_or_default());
+        let text = format!(
+            "{step}: {}{}",
+            plural(progress.keys, "key"),
+            eta.unwrap_or_default()
+        );
         display.get_or_insert_with(output::Progress::new).say(&text);
     }
 }
@@ -410,7 +417,10 @@ fn print(format: Output, json: &impl serde::Serialize, text: String) -> anyhow::
 
 fn fail_if_damaged(report: &Report) -> anyhow::Result<()> {
     match report.damaged.values().flatten().next() {
-        Some(first) => anyhow::bail!("{} backup(s) are damaged: {first}", report.damaged.len()),
+        Some(first) => anyhow::bail!(
+            "found {}: {first}",
+            plural(report.damaged.len(), "damaged backup")
+        ),
         None => Ok(()),
     }
 }

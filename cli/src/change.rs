@@ -34,8 +34,9 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
         RingCommand::Remove { node, force, how } => {
             if !force {
                 return Err(Usage(format!(
-                    "`remove` takes a dead node out without its help: what it alone holds is lost. If {node} is \
-                     alive, use `torc ring leave {node}`; if it is dead for good, add --force"
+                    "`remove` drops a dead node without transferring its data: whatever only it \
+                     holds is lost. If {node} is alive, use `torc ring leave {node}`; if it is \
+                     permanently down, add --force"
                 ))
                 .into());
             }
@@ -86,7 +87,7 @@ pub(crate) async fn agree(
     if output == Output::Text {
         output::line(show_plan(&plan))?;
     }
-    confirm(yes, CHANGES_RING, "Make this change?")?;
+    confirm(yes, CHANGES_RING, "Apply this change?")?;
     Ok(plan)
 }
 
@@ -96,12 +97,12 @@ async fn abort(how: &ChangeArgs) -> anyhow::Result<ExitCode> {
     if how.admin.output == Output::Text {
         output::line(show_change(&seen))?;
     }
-    confirm(how.yes, CHANGES_RING, "Take this change back?")?;
+    confirm(how.yes, CHANGES_RING, "Abort this change?")?;
     let decided = admin.abort().await?;
     match how.admin.output {
         Output::Json => output::json(&decided)?,
         Output::Text => output::line(format!(
-            "taken back by config version {}; what was copied is dropped",
+            "aborted by config version {}; transferred data is discarded",
             decided.config_version
         ))?,
     }
@@ -115,7 +116,7 @@ async fn finish(admin: &Admin, decided: Decided, how: &ChangeArgs) -> anyhow::Re
     match how.admin.output {
         Output::Json => output::json(&decided)?,
         Output::Text => output::line(format!(
-            "begun as ring version {}; `torc ring follow` shows how far it is, `torc ring abort` takes it back",
+            "started as ring version {}; `torc ring follow` shows its progress, `torc ring abort` aborts it",
             decided.ring_version
         ))?,
     }
@@ -128,7 +129,7 @@ pub(crate) fn confirm(yes: bool, what: &str, question: &str) -> anyhow::Result<(
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Usage(format!("{what}: confirm it with --yes")).into());
+        return Err(Usage(format!("{what}: confirm with --yes")).into());
     }
     write!(io::stderr(), "{question} [y/N] ")?;
     io::stderr().flush()?;
@@ -202,11 +203,11 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
                 if heard.elapsed() > SILENCE_MAX {
                     progress.finish();
                     let far = last_seen.map_or_else(String::new, |seen| {
-                        format!(" It was {} when it was last heard of.", seen.phase)
+                        format!(" The last known phase was {}.", seen.phase)
                     });
                     return Err(Unreachable(format!(
-                        "the node asked does not answer any more ({error}).{far} Ask another one: torc ring follow \
-                         --admin URL"
+                        "the node stopped responding ({error}).{far} Try another node: torc ring \
+                         follow --admin URL"
                     ))
                     .into());
                 }
@@ -232,11 +233,11 @@ pub(crate) fn end(seen: &ChangeView, joint: u64) -> Result<&'static str, &'stati
     let end = seen.last.as_ref().filter(|last| last.ring_version == joint);
     match end.map(|last| last.end.as_str()) {
         Some("switched") => Ok("done"),
-        Some("aborted") => Err("it was taken back"),
+        Some("aborted") => Err("aborted"),
         Some("no_target_quorum") => {
-            Err("it was taken back, because too few owners of the new ring could be reached")
+            Err("aborted because too few replicas of the new ring were reachable")
         }
-        _ => Ok("no change of the ring is running"),
+        _ => Ok("no ring change is running"),
     }
 }
 
@@ -245,10 +246,10 @@ pub(crate) fn describe(seen: &ChangeView) -> String {
     let progress = seen.progress();
     if progress.total == 0 {
         // No node has said yet what it has to copy.
-        return format!("{}: begins", seen.phase);
+        return format!("{}: starting", seen.phase);
     }
     let mut line = format!(
-        "{}: {} of {} partitions, {} received",
+        "{}: {} of {} bucket partitions, {} received",
         seen.phase,
         progress.done,
         progress.total,
@@ -260,7 +261,7 @@ pub(crate) fn describe(seen: &ChangeView) -> String {
     }
     let waiting: Vec<&str> = seen.incomplete().collect();
     if seen.phase == "moving" && !waiting.is_empty() && waiting.len() < seen.nodes.len() {
-        line.push_str("; waits for ");
+        line.push_str("; waiting for ");
         line.push_str(&waiting.join(", "));
     }
     line
@@ -281,7 +282,10 @@ fn show_change(seen: &ChangeView) -> String {
         "ring version {}: {}\n\n{}",
         seen.ring_version,
         seen.phase,
-        output::table(&["NODE", "ROLE", "PARTITIONS", "RECEIVED", "STATE"], rows)
+        output::table(
+            &["NODE", "ROLE", "BUCKET PARTITIONS", "RECEIVED", "STATE"],
+            rows
+        )
     )
 }
 
@@ -295,16 +299,18 @@ pub(crate) fn show_plan(plan: &PlanView) -> String {
             // Writing into a String cannot fail, here and below.
             let _ = writeln!(
                 text,
-                "WARNING: too few nodes would be left for n = {}: each key would have {have} replicas.\n",
-                layout.n_after
+                "WARNING: too few nodes would remain for n = {}: each key would have {}.\n",
+                layout.n_after,
+                plural(have, "replica")
             );
         }
         if layout.partitions_majority_abandoned > 0 {
             let _ = writeln!(
                 text,
-                "WARNING: of {} partitions most owners would be given up: writes that only these have acknowledged \
-                 would be lost. Start them again if they can be, and let them leave instead.\n",
-                layout.partitions_majority_abandoned
+                "WARNING: {} would lose a majority of replicas: writes that only the removed \
+                 nodes acknowledged would be lost. If possible, restart those nodes and use `torc \
+                 ring leave` instead.\n",
+                plural(layout.partitions_majority_abandoned, "partition")
             );
         }
     }
@@ -315,11 +321,13 @@ pub(crate) fn show_plan(plan: &PlanView) -> String {
     {
         text.push_str("No data would move.\n");
     } else if plan.layouts.iter().all(|layout| layout.replicas_moved == 0) {
-        text.push_str("Nothing would be copied: who is left has it all.\n");
+        text.push_str(
+            "No data would be transferred: the remaining nodes already have all of it.\n",
+        );
     } else if let Some(bytes) = plan.estimated_bytes {
-        let _ = writeln!(text, "About {} would be copied.", output::size(bytes));
+        let _ = writeln!(text, "About {} would be transferred.", output::size(bytes));
     }
-    let _ = write!(text, "Made for config version {}.", plan.config_version);
+    let _ = write!(text, "Planned for config version {}.", plan.config_version);
     text
 }
 
@@ -331,7 +339,7 @@ fn show_layout(layout: &LayoutView, partitions: u32) -> String {
     };
     let overhead = if layout.unavoidable >= 0.5 {
         format!(
-            ", {:.2} of what is unavoidable",
+            " ({:.2} times the minimum)",
             f64::from(layout.replicas_moved) / layout.unavoidable
         )
     } else {
@@ -347,15 +355,16 @@ fn show_layout(layout: &LayoutView, partitions: u32) -> String {
         ]
     });
     format!(
-        "buckets {} ({n}): {} of {partitions} partitions change hands, {} of {} replicas are copied{overhead}; \
-         the fullest node holds {:.2} of its fair share, then {:.2}\n\n{}\n",
+        "buckets {} ({n}): {} of {partitions} partitions move, {} of {} partition replicas are \
+         transferred{overhead}; the fullest node holds {:.2} times its fair share now, {:.2} \
+         afterwards\n\n{}\n",
         layout.buckets.join(", "),
         layout.partitions_moving,
         layout.replicas_moved,
         layout.replicas_after,
         layout.fullest_before,
         layout.fullest_after,
-        output::table(&["NODE", "NOW", "GAINS", "LOSES", "THEN"], rows)
+        output::table(&["NODE", "BEFORE", "GAINS", "LOSES", "AFTER"], rows)
     )
 }
 
@@ -368,8 +377,8 @@ fn parse(words: &[String]) -> Result<Vec<Change>, Usage> {
 fn parse_one(word: &str) -> Result<Change, Usage> {
     let refused = || {
         Usage(format!(
-            "`{word}` is no change: give leave:NODE, remove:NODE, replace:DEAD=NEW, reweigh:NODE=WEIGHT, \
-             rezone:NODE=ZONE, replicas:BUCKET=N or join:NODE"
+            "invalid change `{word}`: expected leave:NODE, remove:NODE, replace:DEAD=NEW, \
+             reweigh:NODE=WEIGHT, rezone:NODE=ZONE, replicas:BUCKET=N or join:NODE"
         ))
     };
     let (kind, rest) = word.split_once(':').ok_or_else(refused)?;
@@ -455,11 +464,11 @@ mod tests {
         let line = describe(&seen);
         assert_eq!(
             line,
-            "moving: 10 of 20 partitions, 2.00 KiB received, about 11 s to go; waits for node-4"
+            "moving: 10 of 20 bucket partitions, 2.00 KiB received, about 11 s left; waiting for node-4"
         );
         seen.running_seconds = Some(1.0);
         let early = describe(&seen);
-        assert!(!early.contains("to go"), "{early}");
+        assert!(!early.contains("left"), "{early}");
     }
 
     #[test]
@@ -473,7 +482,7 @@ mod tests {
         let warned = show_plan(&plan(16));
         assert!(
             warned.contains("each key would have 2 replicas")
-                && warned.contains("Nothing would be copied"),
+                && warned.contains("No data would be transferred"),
             "{warned}"
         );
         assert!(!show_plan(&plan(24)).contains("WARNING"));
@@ -489,7 +498,10 @@ mod tests {
             serde_json::from_value(text).expect("a plan")
         };
         let warned = show_plan(&plan(5));
-        assert!(warned.contains("WARNING: of 5 partitions"), "{warned}");
+        assert!(
+            warned.contains("WARNING: 5 partitions would lose a majority"),
+            "{warned}"
+        );
         assert!(!show_plan(&plan(0)).contains("WARNING"));
     }
 }

@@ -14,15 +14,15 @@ use crate::output;
 const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("admin", |arg| arg.help("Admin addresses of the nodes to compact, one after the other, separated by commas")))]
+#[command(mut_arg("admin", |arg| arg.help("Admin addresses of the nodes to compact, one at a time, separated by commas")))]
 pub(crate) struct CompactArgs {
     /// Compact only this bucket
     #[arg(long, value_name = "NAME")]
     bucket: Option<String>,
-    /// Start the compactions and return
+    /// Start the compactions without waiting
     #[arg(long)]
     no_wait: bool,
-    /// How long to wait for each node
+    /// Maximum time to wait for each node
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "1h")]
     timeout: Duration,
     #[command(flatten)]
@@ -50,7 +50,7 @@ async fn compact(args: &CompactArgs) -> anyhow::Result<Compaction> {
         if started.elapsed() >= args.timeout {
             let waited = format_duration(args.timeout);
             return Err(Unreachable(format!(
-                "{node} is still compacting after {waited}, and continues"
+                "timed out after {waited}; {node} continues compacting"
             ))
             .into());
         }

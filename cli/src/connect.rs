@@ -20,7 +20,7 @@ pub(crate) struct AccessArgs {
     /// File with the token to send to nodes [env: TORC_TOKEN_FILE, or the token itself in TORC_TOKEN]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Access")]
     token_file: Option<PathBuf>,
-    /// CA certificate that nodes are verified by; turns TLS on [env: TORC_CA]
+    /// CA certificate for verifying nodes; enables TLS [env: TORC_CA]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Access")]
     ca: Option<PathBuf>,
 }

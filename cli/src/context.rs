@@ -20,7 +20,7 @@ use crate::output;
 pub(crate) enum ContextCommand {
     /// Save addresses with --token-file and --ca under a name; the first context becomes the current one
     Add {
-        /// Its name; an existing context is replaced
+        /// Context name; an existing context is replaced
         name: String,
         /// Data addresses, separated by commas
         #[arg(
@@ -34,9 +34,9 @@ pub(crate) enum ContextCommand {
         #[arg(long, value_name = "URL", value_delimiter = ',')]
         admin: Vec<String>,
     },
-    /// Make a context the current one; TORC_CONTEXT overrides it
+    /// Switch to a context; TORC_CONTEXT overrides it
     Use {
-        /// Bucket name
+        /// Context name
         name: String,
     },
     /// List the contexts, without their tokens
@@ -47,7 +47,7 @@ pub(crate) enum ContextCommand {
     },
     /// Delete a context
     Remove {
-        /// Bucket name
+        /// Context name
         name: String,
     },
 }
@@ -85,7 +85,7 @@ fn file() -> Option<PathBuf> {
 }
 
 fn unknown(name: &str) -> anyhow::Error {
-    anyhow!("there is no context `{name}`; `torc context list` shows them")
+    anyhow!("context `{name}` does not exist; see `torc context list`")
 }
 
 impl Contexts {

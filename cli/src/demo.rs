@@ -86,7 +86,7 @@ impl Stops {
 async fn demo(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     if !["fsync", "interval", "os"].contains(&args.durability.as_str()) {
         return Err(Usage(format!(
-            "--durability is `{}`; give fsync, interval or os",
+            "invalid --durability `{}`; expected fsync, interval or os",
             args.durability
         ))
         .into());
@@ -98,7 +98,7 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let mut progress = Progress::new();
     let started = tokio::select! {
         started = start(&mut cluster, &mut progress) => started,
-        () = stops.wait() => Err(anyhow::anyhow!("stopped before the cluster was ready")),
+        () = stops.wait() => Err(anyhow::anyhow!("interrupted before the cluster was ready")),
     };
     progress.finish();
     if let Err(error) = started {

@@ -149,24 +149,27 @@ pub(crate) fn refusal_code(status: u16) -> u8 {
 fn hint(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Refused { problem, .. } if problem.status == 401 => {
-            Some("give a token with TORC_TOKEN, --token-file or `torc context`")
+            Some("pass a token with TORC_TOKEN, --token-file or `torc context`")
         }
         ClientError::Unreachable { cause, .. } if cause.to_string().contains("certificate") => {
-            Some("give the cluster's CA with --ca, and an address that the certificate names")
+            Some("pass the cluster's CA with --ca, and use an address that the certificate names")
         }
         ClientError::Unreachable { .. } => Some(
-            "is it running? `torc demo` starts a cluster, --node and --admin name other addresses",
+            "is the node running? Start a cluster with `torc demo`, or select another address \
+             with --node or --admin",
         ),
         ClientError::Unknown { .. } => {
-            Some("read the key to see, then decide whether to write again")
+            Some("read the key to check, then decide whether to write again")
         }
         ClientError::Refused { problem, .. } if problem.kind.ends_with(":change-running") => {
-            Some("`torc ring follow` shows how far it is, `torc ring abort` takes it back")
+            Some("`torc ring follow` shows its progress, `torc ring abort` aborts it")
         }
         ClientError::Refused { problem, .. }
             if problem.kind.ends_with(":quorum") || problem.kind.ends_with(":unavailable") =>
         {
-            Some("`torc status` says who is missing; -r and -w ask for fewer replicas")
+            Some(
+                "`torc status` shows which nodes are down; -r and -w can lower the number of replicas required",
+            )
         }
         _ => None,
     }

@@ -18,8 +18,8 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> anyhow::Result<ExitCod
 }
 
 pub(crate) fn man(out: &Path) -> anyhow::Result<ExitCode> {
-    fs::create_dir_all(out).with_context(|| format!("cannot make {}", out.display()))?;
+    fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     clap_mangen::generate_to(Cli::command(), out)
-        .with_context(|| format!("cannot write man pages into {}", out.display()))?;
+        .with_context(|| format!("cannot write man pages to {}", out.display()))?;
     Ok(ExitCode::SUCCESS)
 }

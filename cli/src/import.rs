@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use torc_client::{ClientConfig, Routing};
+use torc_client::{ClientConfig, Routing, plural};
 use torc_import::{Checked, ColumnType, Columns, Format, Import, Options, Progress, Summary};
 
 use crate::args::{DataArgs, Output};
@@ -20,23 +20,23 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A run that was interrupted goes on where it was: the same command again. Import before clients \
-    write to the same keys: a record replaces what its key held."
+    after_help = "To resume an interrupted import, run the same command again. Import before \
+        clients write to the same keys: each record overwrites its key."
 )]
 pub(crate) struct ImportArgs {
     /// The export: CSV, JSON or a SQL dump, optionally gzipped; - for standard input
     export: PathBuf,
-    /// Its format [default: detected from the content]
+    /// Format of the export [default: detected from the content]
     #[arg(long, value_enum)]
     format: Option<Form>,
     /// Table of a SQL dump, as NAME or SCHEMA.NAME; separate several with commas [default: the only table
     /// with the key and value columns, or else kv]
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
-    /// Column of the key
+    /// Name of the key column
     #[arg(long, value_name = "NAME", default_value = "key")]
     key_column: String,
-    /// Column of the value
+    /// Name of the value column
     #[arg(long, value_name = "NAME", default_value = "value")]
     value_column: String,
     /// Type of the key column in SQL or CSV [default: as the dump declares]
@@ -54,16 +54,16 @@ pub(crate) struct ImportArgs {
     /// Remove whitespace around CSV fields
     #[arg(long)]
     trim: bool,
-    /// Leave out records whose value is NULL
+    /// Skip records whose value is NULL
     #[arg(long)]
     skip_nulls: bool,
     /// Check the export and show what it holds; needs no cluster
     #[arg(long, conflicts_with = "verify_only")]
     dry_run: bool,
-    /// File that says how far it is [default: the export's name and .checkpoint]
+    /// Checkpoint file for resuming [default: the export's name plus .checkpoint]
     #[arg(long, value_name = "FILE")]
     checkpoint: Option<PathBuf>,
-    /// Store nothing, only compare
+    /// Only compare the cluster with the export; write nothing
     #[arg(long)]
     verify_only: bool,
     /// Output format
@@ -167,10 +167,13 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     let summary = torc_import::run_checked(&export, &client, &mut |step| {
         said.say(&match step {
             Progress::Resumed(records) => {
-                format!("{records} records were stored by an earlier run")
+                format!(
+                    "resuming: an earlier run stored {}",
+                    plural(records, "record")
+                )
             }
-            Progress::Stored(records) => format!("{records} records stored"),
-            Progress::Verified(done, keys) => format!("{done} of {keys} keys read back"),
+            Progress::Stored(records) => format!("{} stored", plural(records, "record")),
+            Progress::Verified(done, keys) => format!("{done} of {} verified", plural(keys, "key")),
         });
     })
     .await
@@ -229,7 +232,7 @@ fn by_name(export: &Path) -> anyhow::Result<Format> {
         _ => {
             let name = export.display();
             return Err(Usage(format!(
-                "the name {name} does not say its form; give --format csv, jsonl or sql"
+                "cannot tell the format from the file name {name}; pass --format csv, jsonl or sql"
             ))
             .into());
         }
@@ -249,7 +252,8 @@ fn text(summary: &Summary) -> String {
         "EQUAL: the cluster holds every key of the export with its value".to_owned()
     } else {
         format!(
-            "NOT EQUAL: {missing} keys are missing, {different} have another value; the first: {}",
+            "NOT EQUAL: {} missing, {different} with a different value; first examples: {}",
+            plural(missing, "key"),
             summary.examples.join(", ")
         )
     };

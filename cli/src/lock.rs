@@ -21,8 +21,10 @@ use crate::exit::Usage;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The command finds the fencing token in TORC_FENCING_TOKEN. If the lease is lost, the command's\n\
-process group gets SIGTERM, then SIGKILL, and the exit code is 1. Otherwise it is the command's."
+    after_help = "The command receives the fencing token in TORC_FENCING_TOKEN. If the lease is \
+        lost, the command's\n\
+        process group gets SIGTERM, then SIGKILL, and the exit code is 1. Otherwise it is the \
+        command's."
 )]
 pub(crate) struct LockArgs {
     /// The lock's key, in a linearizable bucket
@@ -33,7 +35,7 @@ pub(crate) struct LockArgs {
     /// Give up if the lock is still held after this time [default: keep waiting]
     #[arg(long, value_name = "TIME", value_parser = time)]
     timeout: Option<Duration>,
-    /// Give up at once if the lock is held
+    /// Fail immediately if the lock is held
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
     #[command(flatten)]
@@ -57,7 +59,8 @@ pub(crate) async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     let lease = client
         .lock(&args.data.bucket, args.key.as_bytes(), args.ttl, wait)
         .await?;
-    let mut lease = lease.with_context(|| format!("the lock `{name}` is held by somebody else"))?;
+    let mut lease =
+        lease.with_context(|| format!("the lock `{name}` is held by another client"))?;
 
     let status = supervise(&args, &mut lease).await;
     let released = lease.release().await;
@@ -125,7 +128,7 @@ fn start_watchdog() -> anyhow::Result<(Child, Pid)> {
         .stderr(Stdio::null())
         .process_group(0)
         .spawn()?;
-    let id = watchdog.id().context("it exited at once")?;
+    let id = watchdog.id().context("it exited immediately")?;
     Ok((watchdog, Pid::from_raw(id.try_into()?)))
 }
 

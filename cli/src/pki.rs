@@ -16,9 +16,9 @@ pub(crate) struct PkiArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PkiCommand {
-    /// Make a cluster's certificate authority
+    /// Create a cluster's certificate authority
     Init {
-        /// Folder for it; made if it is not there
+        /// Output directory; created if missing
         #[arg(long, value_name = "DIR", default_value = "pki")]
         out: PathBuf,
     },
@@ -26,7 +26,7 @@ pub(crate) enum PkiCommand {
     Issue {
         /// The node's name, as in --name
         name: String,
-        /// Folder of the certificate authority
+        /// Directory of the certificate authority
         #[arg(long, value_name = "DIR", default_value = "pki")]
         pki: PathBuf,
         /// DNS name that HTTPS clients use; repeatable. Without --dns and --ip a renewal keeps the old names
@@ -43,8 +43,8 @@ pub(crate) fn run(command: PkiCommand) -> anyhow::Result<ExitCode> {
         PkiCommand::Init { out } => {
             pki::init(&out)?;
             output::line(format!(
-                "made a certificate authority in {0}: {1} goes to every node, {2} stays where certificates are \
-                 issued (`torc pki issue NAME --pki {0}`)",
+                "created a certificate authority in {0}: copy {1} to every node, and keep {2} \
+                 only where you issue certificates (`torc pki issue NAME --pki {0}`)",
                 out.display(),
                 pki::CA_CERTIFICATE,
                 pki::CA_KEY
@@ -59,7 +59,7 @@ pub(crate) fn run(command: PkiCommand) -> anyhow::Result<ExitCode> {
             hosts.extend(ip.iter().map(ToString::to_string));
             let issued = pki::issue_for_hosts(&pki, &name, &hosts)?;
             output::line(format!(
-                "issued {} and {}: copy both and {} to the node's --pki folder",
+                "issued {} and {}: copy both and {} to the node's --pki directory",
                 issued.certificate.display(),
                 issued.key.display(),
                 pki::CA_CERTIFICATE

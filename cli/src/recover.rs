@@ -71,9 +71,11 @@ fn text(plan: &RecoveryPlan) -> String {
         ""
     };
     format!(
-        "Recovery from config version {} excludes {} for good.\n\n{table}\n\n\
-         Whatever only the excluded nodes stored is lost: writes, deletes, locks and token revocations may roll back.\n\
-         Keep the excluded nodes stopped: out of reach of the kept ones, they would serve as a second cluster.{upgrade}",
+        "Recovery from config version {} permanently excludes {}.\n\n\
+         {table}\n\nData stored only on the excluded nodes is lost: writes, deletes, locks and \
+         token revocations may roll back.\n\
+         Keep the excluded nodes stopped: if they cannot reach the kept nodes, they would run as \
+         a second cluster.{upgrade}",
         plan.config_version,
         plan.excluded.join(", ")
     )

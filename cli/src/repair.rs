@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use torc_client::{Admin, Agreement};
+use torc_client::{Admin, Agreement, plural};
 
 use crate::args::{Output, RepairArgs};
 use crate::exit::Unreachable;
@@ -38,13 +38,14 @@ async fn follow(
     let mut progress = output::Progress::new();
     while !args.no_wait && now.doubts > 0 {
         progress.say(&format!(
-            "comparing: {} of {} pairs of copies left",
-            now.doubts, now.pairs
+            "repairing: {} of {} left",
+            now.doubts,
+            plural(now.pairs, "replica pair")
         ));
         if Instant::now() >= end {
             let left = now.doubts;
             let waited = torc_node::config::format_duration(args.timeout);
-            return Err(Unreachable(format!("{left} pairs are not compared after {waited}; the node goes on. Is one of the other owners dead?")).into());
+            return Err(Unreachable(format!("timed out after {waited} with {} left; the repair continues on the node. Is another replica down?", plural(left, "replica pair"))).into());
         }
         tokio::time::sleep(PAUSE).await;
         now = admin.agreement().await?;
@@ -53,11 +54,14 @@ async fn follow(
     match args.admin.output {
         Output::Json => output::json(&now)?,
         Output::Text if args.no_wait => {
-            output::line(format!("{} pairs of copies will be compared", now.pairs))?;
+            output::line(format!(
+                "repair started for {}",
+                plural(now.pairs, "replica pair")
+            ))?;
         }
         Output::Text => output::line(format!(
-            "all {} pairs of copies at {address} agree, or have been made to",
-            now.pairs
+            "repair complete on {address}: {} in sync",
+            plural(now.pairs, "replica pair")
         ))?,
     }
     Ok(ExitCode::SUCCESS)

@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use torc_client::{Admin, OwnersView, RingView};
+use torc_client::{Admin, OwnersView, RingView, plural};
 
 use crate::args::{AdminArgs, Output, RingCommand};
 use crate::output;
@@ -76,11 +76,11 @@ fn show(ring: &RingView) -> String {
         "NODE", "STATE", "ZONE", "WEIGHT", "SHARE", "HTTP", "PEER", "ID",
     ];
     format!(
-        "config version {}, ring version {}, {} members, {} partitions; buckets: {}\n\n{}",
+        "config version {}, ring version {}, {}, {}; buckets: {}\n\n{}",
         ring.config_version,
         ring.ring_version,
-        ring.members.len(),
-        1_u64 << ring.partition_bits.min(63),
+        plural(ring.members.len(), "member"),
+        plural(1_u64 << ring.partition_bits.min(63), "partition"),
         buckets.join(", "),
         output::table(&head, rows)
     )
@@ -112,7 +112,7 @@ fn show_owners(owners: &OwnersView) -> String {
             ]
         });
     format!(
-        "key `{}` of bucket `{}` lies in partition {}\n\n{}",
+        "key `{}` of bucket `{}` is in partition {}\n\n{}",
         owners.key(),
         owners.bucket,
         owners.partition,

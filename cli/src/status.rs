@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use torc_client::api::Finding;
-use torc_client::{Admin, Status, Verdict};
+use torc_client::{Admin, Status, Verdict, plural};
 
 use crate::args::{AdminArgs, Output, time};
 use crate::exit::{REFUSED, UNREACHABLE, Unreachable};
@@ -22,7 +22,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
-    /// Print again every second until Ctrl-C
+    /// Refresh every second until Ctrl-C
     #[arg(long, conflicts_with = "until")]
     pub(crate) watch: bool,
     /// Wait until the cluster is in this state; for scripts
@@ -31,7 +31,7 @@ pub(crate) struct StatusArgs {
     /// Exit 0 only if every partition keeps its quorum without this node
     #[arg(long, value_name = "NODE", conflicts_with_all = ["watch", "until"])]
     pub(crate) safe_to_stop: Option<String>,
-    /// How long to wait with --until
+    /// Maximum time to wait with --until
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "60s", requires = "until")]
     pub(crate) timeout: Duration,
 }
@@ -39,7 +39,7 @@ pub(crate) struct StatusArgs {
 /// What `torc status --until` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Until {
-    /// Every member is alive, and nothing waits.
+    /// Every member is alive and nothing is pending
     Healthy,
 }
 
@@ -92,7 +92,7 @@ async fn until_healthy(admin: &Admin, args: &StatusArgs) -> anyhow::Result<ExitC
             }
             Ok(Ok(status)) => status.reasons.join(" "),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer".to_owned(),
+            Err(_) => "no response".to_owned(),
         };
         progress.say(&format!("waiting: {seen}"));
         if Instant::now() + PAUSE_UNTIL >= end {
@@ -155,14 +155,14 @@ fn text(status: &Status) -> String {
         Verdict::Unavailable => "unavailable",
     };
     let survives = match (status.verdict, status.failures_survived) {
-        (Verdict::Unavailable, _) => "some keys cannot be read or written now".to_owned(),
-        (_, 0) => "no further node may fail without some keys becoming unavailable".to_owned(),
-        (_, 1) => "any one node may fail now, and every key stays available".to_owned(),
-        (_, count) => format!("any {count} nodes may fail now, and every key stays available"),
+        (Verdict::Unavailable, _) => "some keys cannot be read or written".to_owned(),
+        (_, 0) => "another node failure would make some keys unavailable".to_owned(),
+        (_, 1) => "tolerates the failure of any 1 node".to_owned(),
+        (_, count) => format!("tolerates the failure of any {count} nodes"),
     };
     let mut text = format!(
-        "{verdict}: {alive} of {} nodes alive as seen from {}; {survives}\n",
-        status.nodes.len(),
+        "{verdict}: {alive} of {} alive as seen from {}; {survives}\n",
+        plural(status.nodes.len(), "node"),
         status.seen_from
     );
     for reason in &status.reasons {
@@ -171,10 +171,7 @@ fn text(status: &Status) -> String {
         text.push('\n');
     }
     if let Some(age) = status.agreement_age_seconds {
-        let _ = writeln!(
-            text,
-            "  Every copy is known to have agreed with its other owners' within the last {age:.0} s."
-        );
+        let _ = writeln!(text, "  All replicas verified within the last {age:.0} s.");
     }
     text.push('\n');
     let rows = status.nodes.iter().map(|node| {
@@ -241,8 +238,9 @@ mod tests {
         let text = text(&status);
         let lines: Vec<&str> = text.lines().collect();
         assert!(
-            lines[0]
-                .starts_with("degraded: 1 of 1 nodes alive as seen from node-1; no further node"),
+            lines[0].starts_with(
+                "degraded: 1 of 1 node alive as seen from node-1; another node failure"
+            ),
             "{text}"
         );
         assert_eq!(lines[1], "  node-2 is down.");

@@ -22,7 +22,7 @@ pub(crate) enum TokenCommand {
     List(AdminArgs),
     /// Revoke a token on all nodes
     Revoke {
-        /// Bucket name
+        /// Token name
         name: String,
         /// Do not ask for confirmation
         #[arg(long, short)]
@@ -34,18 +34,18 @@ pub(crate) enum TokenCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// Its name in listings and the audit log
+    /// Token name, shown in listings and the audit log
     name: String,
     /// read, write (includes read), admin or metrics
     #[arg(long)]
     role: Role,
-    /// Limit it to this bucket
+    /// Restrict the token to this bucket
     #[arg(long, short, value_name = "NAME")]
     bucket: Option<String>,
-    /// Limit it to keys that start with this
+    /// Restrict the token to keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
-    /// Its lifetime, such as 90d [default: unlimited]
+    /// Token lifetime, such as 90d [default: unlimited]
     #[arg(long, value_name = "TIME", value_parser = time)]
     expires: Option<Duration>,
     /// Register the secret in this file instead of generating and printing one; safe to repeat

@@ -64,7 +64,7 @@ fn text(status: &UpgradeStatus) -> String {
         format!("not finalized; `torc upgrade finalize --yes` raises it to {newest}")
     } else {
         format!(
-            "not finalized; version {newest} waits for {}",
+            "not finalized; version {newest} is waiting for {}",
             pending.join(", ")
         )
     };

@@ -40,16 +40,16 @@ fn show(seen: &VerifyView) -> String {
         ]
     });
     let verdict = if seen.agree {
-        "all owners hold the same"
+        "all replicas agree"
     } else {
-        "the owners do not agree, or not all of them have answered"
+        "the replicas differ, or some did not respond"
     };
     format!(
-        "key `{}` of bucket `{}` lies in partition {}: {verdict}\n\n{}",
+        "key `{}` of bucket `{}` is in partition {}: {verdict}\n\n{}",
         seen.key(),
         seen.bucket,
         seen.partition,
-        output::table(&["NODE", "ANSWER", "VERSION", "HASH", "FLOOR"], rows)
+        output::table(&["NODE", "RESPONSE", "VERSION", "HASH", "FLOOR"], rows)
     )
 }
 
@@ -67,7 +67,7 @@ mod tests {
         let seen: VerifyView = serde_json::from_str(text).expect("what is held");
         let shown = show(&seen);
         let lines: Vec<&str> = shown.lines().collect();
-        assert!(lines[0].contains("partition 7: the owners do not agree"));
+        assert!(lines[0].contains("partition 7: the replicas differ"));
         assert!(
             lines[3].starts_with("node-1") && lines[3].contains("00ff"),
             "{shown}"

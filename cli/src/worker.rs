@@ -13,8 +13,8 @@ pub(crate) fn run(args: WorkerArgs) -> anyhow::Result<ExitCode> {
     let mut layers = serve::layers(args.config.as_deref())?;
     layers.flags(serve::assignments(&args.set)?)?;
     let Some(queue) = layers.settings()?.queue else {
-        let text = "there is no queue to work on: give its brokers, for example with \
-                    --set queue.brokers=127.0.0.1:5672";
+        let text = "no queue is configured: set its brokers, for example with --set \
+            queue.brokers=127.0.0.1:5672";
         return Err(Usage(text.to_owned()).into());
     };
     let filter = std::env::var("TORC_LOG").ok();
@@ -26,7 +26,10 @@ pub(crate) fn run(args: WorkerArgs) -> anyhow::Result<ExitCode> {
     runtime.block_on(async {
         if args.redrive {
             let count = worker::redrive(queue).await?;
-            crate::output::line(format!("{count} writes put back into the queue"))?;
+            crate::output::line(format!(
+                "moved {} back to the queue",
+                torc_client::plural(count, "write")
+            ))?;
             return Ok(ExitCode::SUCCESS);
         }
         let settings = WorkerSettings {

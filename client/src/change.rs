@@ -162,7 +162,7 @@ pub struct ChangeNode {
     pub silent_ms: Option<u64>,
     /// The latest config version that it is known to have.
     pub config_version: u64,
-    /// The compaction's state.
+    /// Its progress.
     #[schema(required)]
     pub progress: Option<ProgressView>,
 }

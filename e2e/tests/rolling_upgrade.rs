@@ -66,7 +66,7 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
     cluster.nodes[0].assert_command("status --safe-to-stop node-3", 1, "no quorum");
     cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` is unreachable");
     start(&mut cluster, &load, 1, Some(&old));
-    cluster.nodes[0].assert_command("upgrade status", 0, "waits for node-2");
+    cluster.nodes[0].assert_command("upgrade status", 0, "is waiting for node-2");
     cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` supports cluster version 1");
     stop(&mut cluster, &load, 1);
     start(&mut cluster, &load, 1, None);

@@ -88,7 +88,7 @@ pub async fn serve(
                     .serve_connection(TokioIo::new(stream), service);
                 match tokio::time::timeout(CONNECTION_MAX, connection).await {
                     Ok(Ok(())) | Err(_) => {}
-                    Ok(Err(error)) => debug!(%error, "a connection ended"),
+                    Ok(Err(error)) => debug!(%error, "connection closed"),
                 }
                 drop(place);
             });
@@ -100,7 +100,7 @@ pub async fn serve(
 fn answer(method: &Method, path: &str, face: &impl Face) -> Response<Full<Bytes>> {
     let json = |status, document: &Value| of(status, JSON, document.to_string());
     if !matches!(*method, Method::GET | Method::HEAD) {
-        let detail = json!({"detail": "only GET and HEAD are served here"});
+        let detail = json!({"detail": "only GET and HEAD are supported"});
         let mut refused = json(StatusCode::METHOD_NOT_ALLOWED, &detail);
         let allowed = HeaderValue::from_static("GET, HEAD");
         refused.headers_mut().insert(header::ALLOW, allowed);
@@ -123,8 +123,9 @@ fn answer(method: &Method, path: &str, face: &impl Face) -> Response<Full<Bytes>
         (path, _, Some((known, text))) if path == known => of(StatusCode::OK, TEXT, text),
         (_, _, more) => {
             let more = more.map_or(String::new(), |(route, _)| format!(", {route}"));
-            let detail =
-                format!("there are /health, /health/live, /health/ready, /metrics{more} here");
+            let detail = format!(
+                "not found; available paths: /health, /health/live, /health/ready, /metrics{more}"
+            );
             json(StatusCode::NOT_FOUND, &json!({ "detail": detail }))
         }
     }

@@ -211,18 +211,17 @@ impl Checked {
         contents.checksum_export = text(checksums.fold(0, u64::wrapping_add));
         contents.warnings.append(&mut reader.warnings.0);
         for (count, what) in [
-            (reader.nulls, "have a NULL value and are skipped"),
-            (
-                expired,
-                "have already expired (`expires_ms` is in milliseconds)",
-            ),
+            (reader.nulls, "skipped because of a NULL value"),
+            (expired, "already expired (`expires_ms` is in milliseconds)"),
             (
                 number - contents.keys,
-                "are replaced by a later record of the same key",
+                "replaced by a later record with the same key",
             ),
         ] {
             if count > 0 {
-                contents.warnings.push(format!("{count} record(s) {what}"));
+                contents
+                    .warnings
+                    .push(format!("{} {what}", plural(count, "record")));
             }
         }
         if largest_value(&self.largest) == 0 {

@@ -39,7 +39,7 @@ impl Checkpoint {
         let found = serde_json::from_slice(&text);
         found.map(Some).map_err(|error| Error::OtherImport {
             path: path.to_owned(),
-            reason: format!("it cannot be understood: {error}"),
+            reason: format!("it cannot be parsed: {error}"),
         })
     }
 
@@ -63,9 +63,15 @@ impl Checkpoint {
     /// Says what differs.
     pub fn check(&self, other: &Self, path: &Path) -> Result<(), Error> {
         let differs = [
-            (self.bytes != other.bytes, "the export has another length"),
-            (self.bucket != other.bucket, "it goes into another bucket"),
-            (self.reading != other.reading, "it was read in another way"),
+            (
+                self.bytes != other.bytes,
+                "the export has a different length",
+            ),
+            (self.bucket != other.bucket, "it targets a different bucket"),
+            (
+                self.reading != other.reading,
+                "it was read with different options",
+            ),
         ];
         match differs.iter().find(|(differs, _)| *differs) {
             None => Ok(()),

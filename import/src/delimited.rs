@@ -4,6 +4,7 @@ use std::io::{self, Read};
 
 use csv::{ByteRecord, ReaderBuilder};
 use torc_client::bulk::Entry;
+use torc_client::plural;
 
 use crate::input::{Peeked, head, peek};
 use crate::read::{COLUMNS_MAX, ColumnType, Columns, Options, PIECE_BYTES_MAX, Warnings};
@@ -102,8 +103,8 @@ impl<R: Read> Rows<R> {
         let title_lines = title.split(|&byte| byte == b'\n').count() as u64 - 1;
         if lines(title).next().is_some() {
             warnings.add(format!(
-                "skipped {} line(s) above the header",
-                lines(title).count()
+                "skipped {} above the header",
+                plural(lines(title).count(), "line")
             ));
         }
         input.get_mut().0.set_position(offset as u64);
@@ -159,9 +160,10 @@ impl<R: Read> Rows<R> {
             }
             if !fits {
                 return Err(format!(
-                    "line {} has {} field(s), but the header has {}: a quote is missing, the line is not data, or the file is truncated",
+                    "line {} has {}, but the header has {}: a quote is missing, the line is not \
+                     data, or the file is truncated",
                     self.title_lines + row.position().map_or(0, csv::Position::line),
-                    row.len(),
+                    plural(row.len(), "field"),
                     self.header.len()
                 ));
             }

@@ -150,7 +150,9 @@ impl Fields {
             }
             (None, Some(at)) => Expiry::At(at),
             (Some(ttl), None) => Expiry::After(parse_ttl(ttl.get())?),
-            (Some(_), Some(_)) => return Err("give `ttl` or `expires_ms`, not both".to_owned()),
+            (Some(_), Some(_)) => {
+                return Err("`ttl` and `expires_ms` are mutually exclusive".to_owned());
+            }
         };
         Ok(EntryValue {
             bytes,
@@ -214,6 +216,6 @@ fn parse_ttl(json: &str) -> Result<Duration, String> {
         Err(_) => humantime::parse_duration(text).ok(),
     };
     ttl.filter(|ttl| (Duration::from_millis(1)..=TTL_MAX).contains(ttl)).ok_or_else(|| {
-        format!("`ttl` is {json:.60}; expected seconds or a time such as \"30m\", above zero and at most 100 years")
+        format!("`ttl` is {json:.60}; expected seconds or a duration such as \"30m\", positive and at most 100 years")
     })
 }

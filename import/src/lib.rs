@@ -72,7 +72,8 @@ pub enum Error {
     },
     /// The cluster could not be asked, after several tries.
     #[error(
-        "the cluster does not take the records from {record} on; {stored} are stored, and the same command goes on from there"
+        "the cluster is unavailable for record {record} and later (stored so far: {stored}); run \
+         the same command again to resume"
     )]
     Unavailable {
         /// The first record that is not stored.

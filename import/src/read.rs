@@ -209,7 +209,7 @@ impl<R: BufRead> Reader<R> {
             if !self.options.skip_nulls {
                 return Err(malformed(
                     number,
-                    &"the value is NULL; --skip-nulls leaves such records out",
+                    &"the value is NULL; --skip-nulls skips such records",
                 ));
             }
             self.nulls += 1;

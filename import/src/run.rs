@@ -173,7 +173,7 @@ async fn copy(
     if checkpoint.checksum != text(checksum) {
         return Err(Error::OtherImport {
             path: path.clone(),
-            reason: "the export's records that are stored have changed".to_owned(),
+            reason: "the records that were already stored have changed in the export".to_owned(),
         });
     }
     if stored_earlier > 0 {

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::io::BufRead;
 
 use torc_client::bulk::Entry;
+use torc_client::plural;
 
 pub(crate) use self::catalog::TableName;
 use self::catalog::{Catalog, Column, consume, list, position};
@@ -313,7 +314,7 @@ impl<R: BufRead> Statements<R> {
         }
         if columns.is_empty() {
             return Err(format!(
-                "`{name}` is dumped without the names of its columns; dump it with its schema or with --column-inserts"
+                "`{name}` is dumped without column names; dump it with its schema or with --column-inserts"
             ));
         }
         let find = |column: &str| {
@@ -396,8 +397,8 @@ impl Layout {
     fn entry(&self, cells: &[Cell], warnings: &mut Warnings) -> Result<Entry, String> {
         if cells.len() < self.columns {
             return Err(format!(
-                "a row has {} values, fewer than its columns",
-                cells.len()
+                "a row has {}, fewer than its columns",
+                plural(cells.len(), "value")
             ));
         }
         if cells.len() > self.columns {
@@ -433,7 +434,7 @@ fn decode(
         (Cell::Null, _) => return Ok(None),
         (Cell::Expression, _) => {
             return Err(format!(
-                "the {what} is no plain value, and import cannot evaluate more than plain values"
+                "the {what} is not a literal, and import cannot evaluate expressions"
             ));
         }
         (Cell::Text(text) | Cell::Escaped(text), Some(ColumnType::Bytea)) => bytea(text)?,
@@ -441,7 +442,8 @@ fn decode(
             let decoded = bytea(text).ok();
             if decoded.is_some() {
                 warnings.add(format!(
-                    "the dump does not settle the type of the {what}: \\x and hex digits are read as bytea, all else as text; see --{what}-type"
+                    "the dump does not declare the type of the {what}: \\x followed by hex digits \
+                     is read as bytea, everything else as text; see --{what}-type"
                 ));
             }
             decoded

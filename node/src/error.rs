@@ -40,14 +40,15 @@ pub enum NodeError {
     #[error(transparent)]
     Http(#[from] HttpError),
     /// No identity could be drawn or stored.
-    #[error("no identity could be stored in the data directory: {0}")]
+    #[error("cannot store the node identity in the data directory: {0}")]
     Identity(StoreError),
     /// The operating system gives no random numbers.
-    #[error("the operating system gives no random numbers")]
+    #[error("cannot get random numbers from the operating system")]
     Random,
     /// The data directory is another node's.
     #[error(
-        "this data directory belongs to the node `{found}`, not to `{given}`: give it its own --data, or start it under its old --name"
+        "this data directory belongs to node `{found}`, not `{given}`: use a separate --data \
+         directory, or start it with its original --name"
     )]
     OtherName {
         /// Name in the directory.
@@ -57,17 +58,19 @@ pub enum NodeError {
     },
     /// The stored identity cannot be read.
     #[error(
-        "the identity in the data directory cannot be read: the directory is damaged or of a newer version"
+        "cannot read the node identity: the data directory is corrupt or was written by a newer version"
     )]
     DamagedIdentity,
     /// The node has no cluster and was not told of one.
     #[error(
-        "this data directory knows no cluster: start it with --bootstrap to make one, or with --join ADDRESS to join one"
+        "this data directory belongs to no cluster: start with --bootstrap to create one, or with \
+         --join ADDRESS to join one"
     )]
     NoCluster,
     /// No longer returned: a node may change its addresses.
     #[error(
-        "the cluster knows this node at {known}, but it was started at {given}: give it its old address (a change of addresses needs a ring change)"
+        "the cluster lists this node at {known}, but it was started at {given}: restore its old \
+         address (changing addresses needs a ring change)"
     )]
     OtherAddress {
         /// In the config.
@@ -100,14 +103,16 @@ pub enum NodeError {
         by: String,
     },
     /// No cluster takes it in.
-    #[error("the cluster does not take this node in: {0}")]
+    #[error("the cluster refused to let this node join: {0}")]
     JoinRefused(JoinRefusal),
     /// There is no new cluster here.
     #[error(transparent)]
     BootstrapRefused(BootstrapRefusal),
     /// It has forgotten what it once had on disk.
     #[error(
-        "this node's disk is older than what peer {peer} remembers of it (clock bound {own} on disk, {remembered} remembered): it is an old copy or has lost writes. Empty the data directory and let it join as a new node"
+        "this node's data is older than peer {peer} has seen (clock bound {own} on disk, \
+         {remembered} at the peer): it is a stale copy or has lost writes. Empty the data \
+         directory and join as a new node"
     )]
     Amnesia {
         /// Who remembers more.
@@ -127,7 +132,8 @@ pub enum NodeError {
     },
     /// It has left the ring, and changes that only it would have told of were not told.
     #[error(
-        "this node has left the ring, but {count} changes were not published, because the queue does not take them: whoever follows the changes has to read what was written lately again"
+        "this node has left the ring, but the queue did not accept its remaining change events \
+         ({count} unpublished): change feed consumers must re-read recently written keys"
     )]
     Untold {
         /// How many.
@@ -135,7 +141,7 @@ pub enum NodeError {
     },
     /// It may open too few files.
     #[error(
-        "this process may open {limit} files, and a node needs {least}: raise the limit (ulimit -n, LimitNOFILE=)"
+        "the open file limit is {limit}, but a node needs {least}: raise it (ulimit -n, LimitNOFILE=)"
     )]
     Files {
         /// How many it may open.
@@ -147,7 +153,7 @@ pub enum NodeError {
     #[error(transparent)]
     Side(#[from] SideError),
     /// A part of it has ended unexpectedly.
-    #[error("a part of the node has ended unexpectedly; the log says why")]
+    #[error("an internal task exited unexpectedly; see the log")]
     Stopped,
 }
 
@@ -180,7 +186,7 @@ pub enum SideError {
     #[error(transparent)]
     Ca(#[from] torc_client::CredentialsError),
     /// Its password cannot be read.
-    #[error("the password in {path} cannot be read: {source}")]
+    #[error("cannot read the password file {path}: {source}")]
     Password {
         /// The file.
         path: PathBuf,
@@ -188,7 +194,7 @@ pub enum SideError {
         source: io::Error,
     },
     /// The client library refuses the settings.
-    #[error("the cache's settings are refused: {0}")]
+    #[error("invalid cache settings: {0}")]
     Cache(#[from] redis::RedisError),
     /// Waiting notes of changes cannot be counted.
     #[error(transparent)]

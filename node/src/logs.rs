@@ -13,7 +13,7 @@ pub const FILTER_DEFAULT: &str = "info";
 pub enum LogError {
     /// The filter is malformed.
     #[error(
-        "log filter `{filter}` is malformed: {source}; it looks like `info` or `torc_node=debug,warn`"
+        "invalid log filter `{filter}`: {source}; examples are `info` and `torc_node=debug,warn`"
     )]
     Filter {
         /// What was given.
@@ -22,7 +22,7 @@ pub enum LogError {
         source: tracing_subscriber::filter::ParseError,
     },
     /// Logs are set up already in this process.
-    #[error("logs are set up already: {source}")]
+    #[error("logging is already initialized: {source}")]
     Twice {
         /// What the library says.
         source: TryInitError,
@@ -73,7 +73,7 @@ pub fn start(filter: Option<&str>) -> Result<(), LogError> {
 /// Says which settings of earlier versions were passed by.
 pub fn settings_passed_by(warnings: &[String]) {
     for warning in warnings {
-        tracing::warn!("setting passed by: {warning}");
+        tracing::warn!("setting ignored: {warning}");
     }
 }
 

@@ -109,7 +109,7 @@ pub async fn run(
             info!(
                 from = old.peer,
                 to = settings.advertise_peer,
-                "this node's peer address has changed"
+                "peer address changed"
             );
             crate::runtime::identity::check_vacated(&transport, &old.peer).await?;
         }
@@ -160,7 +160,8 @@ pub async fn run(
     };
     if opened.dirty_boot {
         warn!(
-            "the machine was switched off while acknowledged writes were not synced: some may be gone, and come back from the other owners before this node counts again"
+            "power failure detected with unsynced acknowledged writes; recovering them from other \
+             replicas before this node counts for reads again"
         );
     }
     let cluster = Cluster::new(persisted, of_cluster, now);
@@ -307,7 +308,7 @@ fn gossip_address(node: NodeId) -> std::net::SocketAddr {
 /// Says so when others will not find this node. The name server may be away for a while.
 async fn look_up(address: String) {
     if let Err(error) = tokio::net::lookup_host(&address).await {
-        tracing::warn!(%address, %error, "the address at which other nodes are to reach this one cannot be resolved here: check --advertise-peer");
+        tracing::warn!(%address, %error, "cannot resolve this node's advertised peer address; check --advertise-peer");
     }
 }
 
@@ -412,14 +413,16 @@ fn warn_of_differences(known: &Member, given: &Member) {
         tracing::warn!(
             ring = known.zone,
             given = given.zone,
-            "the ring has another zone for this node, which holds: `torc ring rezone` changes it"
+            "zone setting ignored: the ring has a different zone for this node; change it with \
+             `torc ring rezone`"
         );
     }
     if known.weight != given.weight {
         tracing::warn!(
             ring = known.weight,
             given = given.weight,
-            "the ring has another weight for this node, which holds: `torc ring reweigh` changes it"
+            "weight setting ignored: the ring has a different weight for this node; change it \
+             with `torc ring reweigh`"
         );
     }
 }
@@ -540,7 +543,7 @@ fn follow_cuts(transport: &Transport, cuts: Option<Cuts>) {
     tokio::spawn(async move {
         while cuts.changed().await.is_ok() {
             let names = cuts.borrow_and_update().clone();
-            warn!(nodes = ?names, "links are cut or mended: a fault that is played");
+            warn!(nodes = ?names, "fault injection: links cut or restored");
             transport.set_cut(names);
         }
     });
@@ -561,9 +564,9 @@ async fn watch_disk(handle: Handle, store: Store) {
         if full != before.disk_full {
             handle.update_state(|state| state.disk_full = full);
             if full {
-                warn!("the disk is full: writes are refused, reads are served; make room");
+                warn!("disk is full: refusing writes, still serving reads; free or add disk space");
             } else {
-                info!("there is room on the disk again: writes are taken");
+                info!("disk space available again; accepting writes");
             }
         }
     }

@@ -60,11 +60,11 @@ pub enum PkiError {
         path: PathBuf,
         source: io::Error,
     },
-    #[error("{} exists already: a new CA would lock out every node of the old one; use another folder", path.display())]
+    #[error("{} already exists: a new CA would lock out every node of the old one; use another directory", path.display())]
     Exists { path: PathBuf },
-    #[error("no CA in {}: {CA_CERTIFICATE} is missing; make one with `torc pki init --out {}`", dir.display(), dir.display())]
+    #[error("no CA in {}: {CA_CERTIFICATE} is missing; create one with `torc pki init --out {}`", dir.display(), dir.display())]
     NoCa { dir: PathBuf },
-    #[error("cannot issue certificates in {}: {CA_KEY} is missing; issue where the CA was made", dir.display())]
+    #[error("cannot issue certificates in {}: {CA_KEY} is missing; issue them where the CA was created", dir.display())]
     NoCaKey { dir: PathBuf },
     #[error(
         "no certificate for `{name}` in {}: run `torc pki issue {name} --pki DIR` where {CA_KEY} is, and copy {name}.pem and {name}.key here",
@@ -73,27 +73,27 @@ pub enum PkiError {
     NoCertificate { dir: PathBuf, name: String },
     #[error("node name `{name}` is not 1-64 bytes of a-z A-Z 0-9 _ - .")]
     BadName { name: String },
-    #[error("`ca` is the name of the CA's own files; give the node another name")]
+    #[error("the name `ca` is reserved for the CA's files; choose another node name")]
     ReservedName,
     #[error("`{host}` is not a DNS name or IP address")]
     BadHost { host: String },
-    #[error("{} holds no usable {what} in PEM form", path.display())]
+    #[error("{} contains no usable {what} in PEM format", path.display())]
     Malformed { what: &'static str, path: PathBuf },
-    #[error("{} has expired; issue a new one with `torc pki issue`, or a new CA with `torc pki init` when it is ca.pem", path.display())]
+    #[error("{} has expired; issue a new one with `torc pki issue`, or create a new CA with `torc pki init` if it is ca.pem", path.display())]
     Expired { path: PathBuf },
-    #[error("{} is not valid yet; is this machine's clock right?", path.display())]
+    #[error("{} is not valid yet; check this machine's clock", path.display())]
     NotYetValid { path: PathBuf },
-    #[error("{} was not issued by the CA in {}; issue it again with that CA", path.display(), ca.display())]
+    #[error("{} was not issued by the CA in {}; reissue it with that CA", path.display(), ca.display())]
     OtherCa { path: PathBuf, ca: PathBuf },
-    #[error("{} belongs to the node `{found}`, not to `{name}`", path.display())]
+    #[error("{} belongs to node `{found}`, not `{name}`", path.display())]
     OtherName {
         path: PathBuf,
         name: String,
         found: String,
     },
-    #[error("{} and {} do not belong together", certificate.display(), key.display())]
+    #[error("certificate {} does not match key {}", certificate.display(), key.display())]
     KeyMismatch { certificate: PathBuf, key: PathBuf },
-    #[error("{} may be changed or read by others (mode {mode:o}, owner {uid}); remove it or make it your own with mode {wanted:o}", path.display())]
+    #[error("{} is accessible to other users (mode {mode:o}, owner {uid}); remove it, or take ownership and set mode {wanted:o}", path.display())]
     Unsafe {
         path: PathBuf,
         mode: u32,
@@ -101,12 +101,13 @@ pub enum PkiError {
         wanted: u32,
     },
     #[error(
-        "no place for the development CA: neither XDG_DATA_HOME nor HOME is set; name a folder with --pki"
+        "cannot choose a directory for the development CA: neither XDG_DATA_HOME nor HOME is set; \
+         pass --pki DIR"
     )]
     NoHome,
-    #[error("certificate cannot be made: {0}")]
+    #[error("cannot create the certificate: {0}")]
     Make(#[from] rcgen::Error),
-    #[error("certificate is refused by TLS: {0}")]
+    #[error("TLS refused the certificate: {0}")]
     Tls(#[from] rustls::Error),
 }
 
@@ -198,7 +199,7 @@ pub(crate) fn warn_before(name: &str, end: SystemTime) {
     if left < RENEW_BEFORE {
         warn!(
             days = left.as_secs() / DAY.as_secs(),
-            "the certificate of `{name}` expires soon, and no peer takes it after that; issue a new one with `torc pki issue {name}`"
+            "certificate of `{name}` expires soon, after which peers refuse it; renew it with `torc pki issue {name}`"
         );
     }
 }

@@ -156,10 +156,10 @@ pub enum NotReady {
     #[error("this node has not joined a cluster yet")]
     NoConfig,
     /// It checks with its peers whether its disk is the newest one.
-    #[error("this node is checking with its peers that its disk is not an old copy")]
+    #[error("this node is checking with its peers that its data directory is up to date")]
     StartCheck,
     /// It sees too few members.
-    #[error("this node sees {alive} of {members} members alive, which is no majority")]
+    #[error("this node sees {alive} of {members} members alive, which is not a majority")]
     NoMajority {
         /// Members that are believed to be alive, this node included.
         alive: usize,
@@ -167,16 +167,16 @@ pub enum NotReady {
         members: usize,
     },
     /// One of its shards does nothing.
-    #[error("a part of this node has done nothing for {seconds} s: does its disk answer?")]
+    #[error("an internal task has been stalled for {seconds} s: check this node's disk")]
     Stalled {
         /// For so long.
         seconds: u64,
     },
     /// It is stopping.
-    #[error("this node is stopping")]
+    #[error("this node is shutting down")]
     Stopping,
     /// It was removed from the ring.
-    #[error("this node is not a member of the ring any more")]
+    #[error("this node is no longer a member of the ring")]
     Removed,
 }
 

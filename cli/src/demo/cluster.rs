@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use torc_client::{Admin, Client, ClientConfig, Routing, WriteOptions};
+use torc_client::{Admin, Client, ClientConfig, Routing, WriteOptions, plural};
 
 use super::Stops;
 use super::control::{Action, NodeView, Reply, Request};
@@ -142,10 +142,10 @@ impl Cluster {
         }
         wait(&mut self.nodes, self.is_new, end, progress).await?;
         if self.is_new {
-            progress.say("writing some keys");
+            progress.say("writing sample keys");
             self.write_samples()
                 .await
-                .context("the cluster is ready, but does not take writes")?;
+                .context("the cluster is ready but refuses writes")?;
         }
         Ok(())
     }
@@ -191,10 +191,10 @@ impl Cluster {
             let Some(how) = node.look() else { continue };
             let (name, log) = (node.name(), node.log.display());
             lines.push(if node.ended_in_order() {
-                format!("{name} has stopped in order, as a node does that has left the ring; its log: {log}")
+                format!("{name} exited cleanly, as a node does after leaving the ring; log: {log}")
             } else {
                 format!(
-                    "{name} has ended ({how}); its log: {log}; `torc demo restart {}` starts it again",
+                    "{name} exited ({how}); log: {log}; restart it with `torc demo restart {}`",
                     node.number
                 )
             });
@@ -231,7 +231,9 @@ impl Cluster {
         usize::from(number)
             .checked_sub(1)
             .filter(|&at| at < count)
-            .with_context(|| format!("there is no node {number}; this demo has 1 to {count}"))
+            .with_context(|| {
+                format!("node {number} does not exist; this demo has nodes 1 to {count}")
+            })
     }
 
     async fn act(&mut self, action: Action, number: u16) -> anyhow::Result<(String, usize)> {
@@ -241,7 +243,7 @@ impl Cluster {
         let message = match action {
             Action::Kill => node.kill().await.map(|()| format!("killed {name}")),
             Action::Pause => node.pause().map(|()| format!("paused {name}")),
-            Action::Resume => node.resume().map(|()| format!("{name} goes on")),
+            Action::Resume => node.resume().map(|()| format!("resumed {name}")),
             Action::Restart => {
                 node.begin_stop();
                 node.finish_stop(STOP_MAX).await;
@@ -257,20 +259,20 @@ impl Cluster {
         let count = self.nodes.len();
         anyhow::ensure!(
             count < NODES_MAX,
-            "a demo has at most {NODES_MAX} nodes, and this one has as many"
+            "the demo already has the maximum of {NODES_MAX} nodes"
         );
         let runs = self.nodes.iter().find(|node| node.pid().is_some());
-        let contact = runs.context("no node runs that another could join by")?;
+        let contact = runs.context("no running node to join through")?;
         let peer = address(contact.ports.peer).to_string();
         // One that does not run wants its ports back when it is started again.
         let base = self.nodes.iter().map(|node| node.ports.end()).max();
         let (ports, held) = ports::choose(base.unwrap_or_default(), 1)?
             .pop()
-            .context("no port is free")?;
+            .context("no free port")?;
         let mut node =
             Node::new(count + 1, ports, &self.home, &self.durability, count + 1).holding(held);
         node.start(&Formation::Join(peer))?;
-        let message = format!("started {}, which joins", node.name());
+        let message = format!("started {} as a joining node", node.name());
         self.nodes.push(node);
         Ok((message, count))
     }
@@ -285,8 +287,8 @@ impl Cluster {
             node.tell_cut().await?;
         }
         let message = match groups.len() {
-            0 => "all links are mended".to_owned(),
-            count => format!("the links between {count} groups of nodes are cut"),
+            0 => "healed all network partitions".to_owned(),
+            count => format!("partitioned the network into {count} groups"),
         };
         Ok((message, 0))
     }
@@ -309,8 +311,8 @@ fn check_free(nodes: &[Node]) -> anyhow::Result<()> {
     for node in nodes.iter().filter(|node| !node.has_left()) {
         if let Some((what, port)) = node.ports.in_use() {
             anyhow::bail!(
-                "the {what} port {port} of {} is in use, and a kept cluster keeps its addresses: stop what listens \
-                 there",
+                "the {what} port {port} of {} is in use, and a cluster started with --keep reuses \
+                 its addresses: stop the process that listens there",
                 node.name()
             );
         }
@@ -345,7 +347,7 @@ async fn wait(
         .iter()
         .map(|node| Admin::new(vec![address(node.ports.admin).to_string()], ASK_MAX))
         .collect::<Result<_, _>>()?;
-    let mut missing = vec![String::from("not asked yet"); nodes.len()];
+    let mut missing = vec![String::from("not checked yet"); nodes.len()];
     loop {
         let count = nodes.iter().filter(|node| !node.has_left()).count();
         for (at, admin) in admins.iter().enumerate() {
@@ -354,7 +356,7 @@ async fn wait(
                 continue;
             }
             if let Some(how) = nodes[at].look() {
-                missing[at] = format!("has ended ({how})");
+                missing[at] = format!("exited ({how})");
             }
             if nodes[at].pid().is_some() {
                 missing[at] = lacks(admin, count).await.unwrap_or_default();
@@ -370,14 +372,18 @@ async fn wait(
                 Some(true) => {
                     progress.finish();
                     show_log(&nodes[at]);
-                    anyhow::bail!("{name} {} while the cluster started", missing[at]);
+                    anyhow::bail!("{name} {} while the cluster was starting", missing[at]);
                 }
                 Some(false) => nodes[at].set_left(),
                 None => {}
             }
         }
         let waits = missing.iter().filter(|lack| !lack.is_empty()).count();
-        progress.say(&format!("{} of {count} nodes are ready", count - waits));
+        progress.say(&format!(
+            "{} of {} ready",
+            count - waits,
+            plural(count, "node")
+        ));
         if waits == 0 {
             return Ok(());
         }
@@ -414,8 +420,12 @@ async fn lacks(admin: &Admin, count: usize) -> Option<String> {
         Ok(ring) if ring.changing => Some("the ring is still changing".to_owned()),
         Ok(ring) => {
             let alive = ring.members.iter().filter(|member| member.alive).count();
-            (ring.members.len() != count || alive != count)
-                .then(|| format!("sees {} members, {alive} of them alive", ring.members.len()))
+            (ring.members.len() != count || alive != count).then(|| {
+                format!(
+                    "sees {}, {alive} alive",
+                    plural(ring.members.len(), "member")
+                )
+            })
         }
         Err(error) => Some(error.to_string()),
     }

@@ -112,7 +112,7 @@ impl Control {
             _ => {}
         }
         let listener = UnixListener::bind(&path)
-            .with_context(|| format!("cannot listen at {}", path.display()))?;
+            .with_context(|| format!("cannot listen on {}", path.display()))?;
         let (sender, orders) = mpsc::channel(WAITING_MAX);
         tokio::spawn(accept(listener, sender.clone()));
         Ok(Self {
@@ -161,7 +161,7 @@ async fn serve(mut stream: UnixStream, orders: mpsc::Sender<Order>) {
     let answer = match orders.try_send(Order { request, reply }) {
         Ok(()) => replied.await.ok(),
         Err(_) => Some(Reply::Refused {
-            reason: "too many commands wait already".to_owned(),
+            reason: "too many pending commands".to_owned(),
         }),
     };
     if let Some(answer) = answer {
@@ -188,7 +188,9 @@ async fn write_line(stream: &mut UnixStream, value: &impl Serialize) -> io::Resu
 /// `torc demo ls`.
 pub(crate) async fn list(target: &DemoTarget) -> anyhow::Result<ExitCode> {
     let Reply::Nodes { nodes } = ask(target, &Request::List).await? else {
-        anyhow::bail!("the demo answered something else than its nodes; is it of this version?");
+        anyhow::bail!(
+            "unexpected response from the demo: expected its node list; is it the same torc version?"
+        );
     };
     if target.output == Output::Json {
         output::json(&serde_json::json!({ "nodes": nodes }))?;
@@ -229,20 +231,27 @@ pub(crate) async fn add(target: &DemoTarget) -> anyhow::Result<ExitCode> {
     let (message, admin) = done(ask(target, &Request::Add).await?)?;
     wait_ready(target, &message, &admin).await?;
     wait_joined(&message, admin).await?;
-    say(target, &format!("{message}; it has its share"))
+    say(
+        target,
+        &format!("{message}; it has received its share of the ring"),
+    )
 }
 
 /// `torc demo leave`. Waits until the node has left.
 pub(crate) async fn leave(args: &DemoNode) -> anyhow::Result<ExitCode> {
     let Reply::Nodes { nodes } = ask(&args.target, &Request::List).await? else {
-        anyhow::bail!("the demo answered something else than its nodes; is it of this version?");
+        anyhow::bail!(
+            "unexpected response from the demo: expected its node list; is it the same torc version?"
+        );
     };
     let count = nodes.len();
     let is_meant = |node: &&NodeView| node.node == usize::from(args.node);
-    let leaver = nodes
-        .iter()
-        .find(is_meant)
-        .with_context(|| format!("there is no node {}; this demo has 1 to {count}", args.node))?;
+    let leaver = nodes.iter().find(is_meant).with_context(|| {
+        format!(
+            "node {} does not exist; this demo has nodes 1 to {count}",
+            args.node
+        )
+    })?;
     // Not the leaver: it stops when it has left, and could not say so any more.
     let others = nodes
         .iter()
@@ -250,7 +259,7 @@ pub(crate) async fn leave(args: &DemoNode) -> anyhow::Result<ExitCode> {
         .map(|node| node.admin.clone())
         .collect();
     let admin = Admin::new(others, LEAVE_ASK_MAX)
-        .context("no other node runs that could take over the data")?;
+        .context("no other node is running to take over the data")?;
     let change = Change::Leave {
         node: leaver.name.clone(),
     };
@@ -282,7 +291,7 @@ fn done(reply: Reply) -> anyhow::Result<(String, String)> {
         Reply::Done { message, admin } => Ok((message, admin)),
         Reply::Refused { reason } => anyhow::bail!(reason),
         Reply::Nodes { .. } => {
-            anyhow::bail!("the demo answered something else; is it of this version?")
+            anyhow::bail!("unexpected response from the demo; is it the same torc version?")
         }
     }
 }
@@ -309,7 +318,8 @@ async fn wait_joined(message: &str, admin: String) -> anyhow::Result<()> {
         }
         if began.elapsed() >= JOIN_MAX {
             return Err(Unreachable(format!(
-                "{message}, but its share still moves after {} s; `torc ring follow` shows how far it is",
+                "{message}, but its data is still being transferred after {} s; `torc ring \
+                 follow` shows the progress",
                 JOIN_MAX.as_secs()
             ))
             .into());
@@ -338,8 +348,8 @@ async fn wait_ready(target: &DemoTarget, message: &str, address: &str) -> anyhow
             Err(error) => {
                 if let Some(log) = ended(target, address).await {
                     anyhow::bail!(
-                        "{message}, but it has ended again; its log, {log}, says why. One that has left the ring \
-                         does not come back: `torc demo add` starts a new one"
+                        "{message}, but it exited again; see its log, {log}. A node that has left \
+                         the ring cannot be restarted: start a new one with `torc demo add`"
                     );
                 }
                 error.to_string()
@@ -368,7 +378,7 @@ pub(crate) async fn ask(target: &DemoTarget, request: &Request) -> anyhow::Resul
         .await
         .ok()
         .flatten()
-        .with_context(|| format!("the demo did not answer within {} s", REPLY_MAX.as_secs()))
+        .with_context(|| format!("the demo did not respond within {} s", REPLY_MAX.as_secs()))
 }
 
 /// The one demo that runs, or that of this process id. Sockets that nobody listens at are removed.
@@ -400,11 +410,11 @@ async fn find(pid: Option<u32>) -> anyhow::Result<UnixStream> {
     }
     match found.len() {
         0 if !running.is_empty() => {
-            anyhow::bail!("no demo has this process id; there are: {running}")
+            anyhow::bail!("no demo has this process id; running demos: {running}")
         }
-        0 => Err(Unreachable("no demo runs; start one with `torc demo`".to_owned()).into()),
+        0 => Err(Unreachable("no demo is running; start one with `torc demo`".to_owned()).into()),
         1 => Ok(found.remove(0).1),
-        _ => anyhow::bail!("several demos run; name one with --demo: {running}"),
+        _ => anyhow::bail!("several demos are running; select one with --demo: {running}"),
     }
 }
 
@@ -423,18 +433,18 @@ fn folder() -> PathBuf {
 fn make_private(folder: &Path) -> anyhow::Result<()> {
     match DirBuilder::new().mode(0o700).create(folder) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            return Err(error).with_context(|| format!("cannot make {}", folder.display()));
+            return Err(error).with_context(|| format!("cannot create {}", folder.display()));
         }
         _ => {}
     }
     let found = fs::symlink_metadata(folder)
-        .with_context(|| format!("cannot look at {}", folder.display()))?;
+        .with_context(|| format!("cannot stat {}", folder.display()))?;
     let is_own = found.is_dir()
         && found.uid() == nix::unistd::geteuid().as_raw()
         && found.mode() & 0o022 == 0;
     if !is_own {
         anyhow::bail!(
-            "{} belongs to somebody else, or others may write there; remove it",
+            "{} is owned or writable by another user; remove it",
             folder.display()
         );
     }

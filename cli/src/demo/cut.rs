@@ -7,7 +7,7 @@ use crate::exit::Usage;
 pub(crate) fn parse(text: &str) -> Result<Vec<Vec<u16>>, Usage> {
     let refused = |why: &str| {
         Usage(format!(
-            "`{text}` {why}: give groups of node numbers, such as '1,2|3' (quoted, because of the bar)"
+            "`{text}` {why}: expected groups of node numbers, such as '1,2|3' (quote the `|`)"
         ))
     };
     let mut seen = Vec::new();
@@ -18,7 +18,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Vec<u16>>, Usage> {
             let number: u16 = word
                 .trim()
                 .parse()
-                .map_err(|_| refused("is no list of groups"))?;
+                .map_err(|_| refused("is not a list of groups"))?;
             if seen.contains(&number) {
                 return Err(refused("names a node twice"));
             }
@@ -28,7 +28,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Vec<u16>>, Usage> {
         groups.push(group);
     }
     if groups.len() < 2 {
-        return Err(refused("is one group only"));
+        return Err(refused("has only one group"));
     }
     Ok(groups)
 }

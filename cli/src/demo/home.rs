@@ -54,9 +54,10 @@ impl Home {
     pub(crate) fn open(keep: Option<&str>) -> anyhow::Result<Self> {
         let Some(name) = keep else {
             remove_leftovers();
-            let folder = TempDir::with_prefix(PREFIX).context("cannot make a temporary folder")?;
+            let folder =
+                TempDir::with_prefix(PREFIX).context("cannot create a temporary directory")?;
             let path = folder.path().to_owned();
-            let lock = lock(&path)?.context("a new folder is in use already")?;
+            let lock = lock(&path)?.context("the new temporary directory is already in use")?;
             return Ok(Self::Temporary {
                 folder: RefCell::new(Some(folder)),
                 path,
@@ -75,9 +76,11 @@ impl Home {
             .into());
         }
         let path = data_home()?.join("torc/demo").join(name);
-        fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let Some(lock) = lock(&path)? else {
-            anyhow::bail!("another demo runs with --keep {name}; stop it, or use another name");
+            anyhow::bail!(
+                "another demo is running with --keep {name}; stop it, or use another name"
+            );
         };
         Ok(Self::Kept {
             name: name.to_owned(),
@@ -112,7 +115,7 @@ impl Home {
         };
         let plan = serde_json::from_slice(&text).with_context(|| {
             format!(
-                "{} is damaged; remove {} to begin anew",
+                "{} is corrupt; remove {} to start over",
                 path.display(),
                 self.path().display()
             )
@@ -148,7 +151,7 @@ impl Home {
 /// Takes a folder's lock; `None` when another process has it. It ends with the process.
 fn lock(folder: &Path) -> anyhow::Result<Option<File>> {
     let path = folder.join(LOCK_FILE);
-    let file = File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
+    let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
@@ -185,5 +188,5 @@ fn data_home() -> anyhow::Result<PathBuf> {
     };
     absolute("XDG_DATA_HOME")
         .or_else(|| absolute("HOME").map(|home| home.join(".local/share")))
-        .context("neither XDG_DATA_HOME nor HOME is set: there is no place to keep data")
+        .context("cannot choose a data directory: neither XDG_DATA_HOME nor HOME is set")
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
-use torc_client::{Client, ClientConfig, ReadOptions, WriteOptions};
+use torc_client::{Client, ClientConfig, ReadOptions, WriteOptions, plural};
 
 use crate::output;
 
@@ -56,7 +56,7 @@ async fn run(client: Client, counts: Arc<Counts>) {
             _ = report.tick() => {
                 let (done, failed) = (counts.done.load(Ordering::Relaxed), counts.failed.load(Ordering::Relaxed));
                 // A closed standard output ends the demo elsewhere.
-                let _ = output::line(format!("load: {done} requests, {failed} failed"));
+                let _ = output::line(format!("load: {}, {failed} failed", plural(done, "request")));
             }
         }
     }

@@ -123,7 +123,7 @@ impl Node {
         };
         timeout(TELL_MAX, pipe.write_all(line.as_bytes()))
             .await
-            .with_context(|| format!("node-{} does not read its pipe", self.number))?
+            .with_context(|| format!("node-{} is not reading its control pipe", self.number))?
             .with_context(|| format!("cannot reach node-{}", self.number))
     }
 
@@ -192,7 +192,10 @@ impl Node {
         }
         command
             .stdin(Stdio::piped())
-            .stdout(log.try_clone().context("cannot share the log")?)
+            .stdout(
+                log.try_clone()
+                    .context("cannot duplicate the log file handle")?,
+            )
             .stderr(log);
         // After the settings are cleared, because this is none: the runtime of the node reads it by itself.
         command.env("TOKIO_WORKER_THREADS", threads().to_string());
@@ -214,7 +217,7 @@ impl Node {
         let child = match &mut self.state {
             State::Running(child) | State::Paused(child) => child,
             State::Stopped | State::Killed | State::Ended { .. } | State::Left => {
-                anyhow::bail!("{} does not run", self.name());
+                anyhow::bail!("{} is not running", self.name());
             }
         };
         child
@@ -320,7 +323,7 @@ fn send(child: &Child, signal: Signal) -> anyhow::Result<()> {
     let pid = child
         .id()
         .and_then(|pid| i32::try_from(pid).ok())
-        .context("the process has ended")?;
+        .context("the process has exited")?;
     kill(Pid::from_raw(pid), signal)
         .with_context(|| format!("cannot send {signal} to process {pid}"))
 }

@@ -85,7 +85,9 @@ pub(crate) fn choose(base: u16, count: u16) -> anyhow::Result<Vec<(Ports, Held)>
 fn next<T>(from: u16, bind: fn(SocketAddr) -> io::Result<T>) -> anyhow::Result<(u16, T)> {
     (from..from.saturating_add(APART))
         .find_map(|port| Some((port, bind(address(port)).ok()?)))
-        .with_context(|| format!("no port is free from {from} on; name others with --base-port"))
+        .with_context(|| {
+            format!("no free port at or above {from}; choose another range with --base-port")
+        })
 }
 
 #[cfg(test)]

@@ -79,13 +79,13 @@ pub(crate) async fn run(args: &ShowArgs) -> anyhow::Result<ExitCode> {
     let mut progress = Progress::new();
     let started = tokio::select! {
         started = cluster.start(&mut progress) => started,
-        () = stops.wait() => Err(anyhow::anyhow!("stopped before the cluster was ready")),
+        () = stops.wait() => Err(anyhow::anyhow!("interrupted before the cluster was ready")),
     };
     progress.finish();
     let result = match started {
         Ok(()) => tokio::select! {
             result = play(&mut cluster, args) => result,
-            () = stops.wait() => Err(anyhow::anyhow!("stopped before the show was over")),
+            () = stops.wait() => Err(anyhow::anyhow!("interrupted before the scenario finished")),
         },
         Err(error) => Err(error),
     };
@@ -112,7 +112,7 @@ async fn play(cluster: &mut Cluster, args: &ShowArgs) -> anyhow::Result<Verdict>
         steps: Vec::new(),
     };
     let pause = Duration::from_secs(args.pause);
-    show.step("all nodes serve", cluster, Until::Time(pause))
+    show.step("all nodes running", cluster, Until::Time(pause))
         .await?;
 
     order(cluster, &Request::Add).await?;
@@ -139,7 +139,7 @@ async fn play(cluster: &mut Cluster, args: &ShowArgs) -> anyhow::Result<Verdict>
     .await?;
     order(cluster, &act(Action::Restart, victim)).await?;
     show.step(
-        &format!("node-{victim} comes back"),
+        &format!("node-{victim} restarts"),
         cluster,
         Until::Ready(usize::from(victim)),
     )
@@ -154,7 +154,7 @@ async fn play(cluster: &mut Cluster, args: &ShowArgs) -> anyhow::Result<Verdict>
         .await?;
     show.step(&format!("{name} leaves"), cluster, Until::Gone(leaver))
         .await?;
-    show.step("all that are left serve", cluster, Until::Time(pause))
+    show.step("remaining nodes running", cluster, Until::Time(pause))
         .await?;
     show.picture.finish();
     let steps = show.steps;
@@ -240,10 +240,10 @@ impl Show {
             }
             anyhow::ensure!(
                 began.elapsed() < STEP_MAX,
-                "{what}: not over after {} s; {}",
+                "{what}: timed out after {} s; {}",
                 STEP_MAX.as_secs(),
                 change.map_or_else(
-                    || "node-1 does not answer".to_owned(),
+                    || "node-1 is not responding".to_owned(),
                     |seen| describe(&seen)
                 )
             );
@@ -333,7 +333,8 @@ impl Picture {
             };
             let step = all.add(ProgressBar::new_spinner().with_style(style("{spinner} {msg}")));
             let moving = all.add(
-                ProgressBar::new(0).with_style(style("  {bar:40} {pos} of {len} partitions {msg}")),
+                ProgressBar::new(0)
+                    .with_style(style("  {bar:40} {pos} of {len} bucket partitions {msg}")),
             );
             let load = all.add(ProgressBar::new_spinner().with_style(style("  {msg}")));
             step.enable_steady_tick(Duration::from_millis(100));
@@ -363,12 +364,15 @@ impl Picture {
 
     fn draw(&mut self, view: &View<'_>) {
         let load = format!(
-            "{:.0} requests/s, p50 {:.1} ms, p99 {:.1} ms; {} failed, {} acknowledged writes lost",
+            "{:.0} requests/s, p50 {:.1} ms, p99 {:.1} ms; {} failed, {} lost",
             view.rate,
             f64::from(quantile(view.latencies, 0.5)) / 1_000.0,
             f64::from(quantile(view.latencies, 0.99)) / 1_000.0,
             view.counts.failed.load(Ordering::Relaxed),
-            view.counts.lost.load(Ordering::Relaxed),
+            torc_client::plural(
+                view.counts.lost.load(Ordering::Relaxed),
+                "acknowledged write"
+            ),
         );
         let moving = view.change.filter(|seen| !seen.is_idle());
         let Some(bars) = &self.bars else {
@@ -386,7 +390,7 @@ impl Picture {
         bars.moving.set_length(progress.total);
         bars.moving.set_position(progress.done);
         bars.moving.set_message(moving.map_or_else(
-            || "(none moves)".to_owned(),
+            || "(none moving)".to_owned(),
             |seen| format!("({}, {})", seen.phase, output::size(progress.bytes)),
         ));
         bars.load.set_message(load);
@@ -438,12 +442,12 @@ fn text(verdict: &Verdict) -> String {
     // Writing into a String cannot fail.
     let _ = write!(
         text,
-        "\n\n{}: {} requests, {} failed ({} more in the hands of the node that was killed); {} acknowledged writes, \
-         {} compared with what is there, {} lost",
+        "\n\n{}: {} requests, {} failed ({} more in flight on the killed node); {} acknowledged writes, \
+         {} verified, {} lost",
         if verdict.kept {
-            "every promise was kept"
+            "all guarantees held"
         } else {
-            "A PROMISE WAS BROKEN"
+            "GUARANTEE VIOLATED"
         },
         verdict.requests,
         verdict.failed,
@@ -477,10 +481,10 @@ mod tests {
         counts.killed.store(2, Ordering::Relaxed);
         let verdict = judge(&counts, Vec::new(), Duration::from_secs(1));
         assert!(verdict.kept);
-        assert!(text(&verdict).contains("every promise was kept: 10 requests, 0 failed (2 more"));
+        assert!(text(&verdict).contains("all guarantees held: 10 requests, 0 failed (2 more"));
         counts.lost.store(1, Ordering::Relaxed);
         let verdict = judge(&counts, Vec::new(), Duration::from_secs(1));
         assert!(!verdict.kept);
-        assert!(text(&verdict).contains("A PROMISE WAS BROKEN"));
+        assert!(text(&verdict).contains("GUARANTEE VIOLATED"));
     }
 }

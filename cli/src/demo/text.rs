@@ -63,35 +63,35 @@ pub(crate) fn welcome(cluster: &Cluster, args: &DemoArgs, home: &Home) -> String
     let _ = write!(
         text,
         "
-In a browser: {one}/ is the console, {one}/docs the HTTP interface to try.
+In a browser: {one}/ is the console, {one}/docs the interactive API reference.
 
-Try, from a second terminal:
+Try these in a second terminal:
 
-  # Read a sample key, write one, read it on another node; look at what goes with it.
+  # Read a sample key, write a key, read it from another node, and show its headers.
   curl -i {one}/kv/default/hello
   curl -i -X PUT -H 'Content-Type: text/plain' --data-binary 'what a day' {one}/kv/default/today
   curl -i {two}/kv/default/today
   curl -I {three}/kv/default/today
 
-  # Gone after thirty seconds; only acknowledged by all replicas; the nearest replica's answer.
+  # Write with a 30 s TTL; wait for all replicas; read from the nearest replica only.
   curl -i -X PUT --data-binary 'for a while' '{one}/kv/default/session?ttl=30s'
   curl -i -X PUT --data-binary 'very safe' '{two}/kv/default/safe?w=all'
   curl -i '{three}/kv/default/safe?r=one'
 
-  # List, and delete.
+  # List and delete keys.
   curl -i '{one}/kv/default?prefix=fruit/'
   curl -i -X DELETE {two}/kv/default/today
 
-  # The bucket `atomic` is linearizable: a counter that loses no update, and a lock.
+  # The bucket `atomic` is linearizable: an atomic counter and a lock.
   curl -i -X POST '{one}/kv/atomic/visits?incr=1'
   {torc} lock -b atomic report{node_flag} -- printenv TORC_FENCING_TOKEN
 
-  # The bucket `carts` keeps siblings: a write replaces only the values that its author has read.
+  # The bucket `carts` keeps siblings: a write replaces only the values that its client has read.
   curl -i -X PUT {one}/kv/carts/42 -d milk
   curl -i -X PUT {two}/kv/carts/42 -d bread
   {torc} get -b carts 42 --output json{node_flag}
 
-  # The same with torc itself, and the cluster from above.
+  # Use the torc CLI to read, write and inspect the cluster.
   {torc} get hello{node_flag}
   echo 'good evening' | {torc} put hello{node_flag}
   {torc} status{admin_flag}
@@ -103,7 +103,7 @@ Try, from a second terminal:
         let _ = write!(
             text,
             "
-  # Kill a node (kill -9) and go on reading and writing; then bring it back, and see it catch up.
+  # Kill a node (kill -9) and keep reading and writing; then restart it and watch it catch up.
   {torc} demo kill {last}
   {torc} status --watch{admin_flag}
   {torc} demo restart {last}
@@ -114,7 +114,7 @@ Try, from a second terminal:
     let _ = write!(
         text,
         "
-  # What Prometheus scrapes; and how fast it is, with a report to look at.
+  # Show the Prometheus metrics, and run a benchmark with an HTML report.
   curl -s http://{}/metrics
   {torc} bench run --demo --html report.html
 ",
@@ -122,10 +122,10 @@ Try, from a second terminal:
     );
     let _ = writeln!(
         text,
-        "\nCtrl-C stops all of it{}",
+        "\nCtrl-C stops the demo{}",
         match home.name() {
-            None => " and leaves nothing behind.".to_owned(),
-            Some(name) => format!("; the data stays for the next `torc demo --keep {name}`."),
+            None => " and deletes its data.".to_owned(),
+            Some(name) => format!("; the data is kept for the next `torc demo --keep {name}`."),
         }
     );
     text
@@ -134,7 +134,7 @@ Try, from a second terminal:
 /// Printed at the end.
 pub(crate) fn farewell(home: &Home) -> String {
     match home.name() {
-        None => "stopped; nothing is left".to_owned(),
+        None => "stopped; all data deleted".to_owned(),
         Some(_) => format!("stopped; the data is in {}", home.path().display()),
     }
 }

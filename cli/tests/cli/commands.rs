@@ -453,7 +453,7 @@ fn a_load_takes_nodes_of_its_own_also_where_the_environment_names_others() {
     let folder = TempDir::new().expect("a folder");
     for (nodes, code, said_of_it) in [
         (&["--start", "2", "--durability", "never"][..], 2, "`never`"),
-        (&["--demo"], 3, "no demo runs"),
+        (&["--demo"], 3, "no demo is running"),
     ] {
         let output = torc(&["bench", "run"])
             .args(nodes)

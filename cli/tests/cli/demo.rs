@@ -212,13 +212,16 @@ fn a_node_that_joined_can_leave_at_once_and_is_not_waited_for_afterwards() {
         assert!(Instant::now() < end, "it has left and does not stop");
     }
     assert!(
-        demo.output().contains("node-2 has stopped in order"),
+        demo.output().contains("node-2 exited cleanly"),
         "{}",
         demo.output()
     );
     let (code, text) = demo.ask(&["demo", "restart", "2"]);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("`torc demo add` starts a new one"), "{text}");
+    assert!(
+        text.contains("start a new one with `torc demo add`"),
+        "{text}"
+    );
     let (code, text) = demo.ask(&["demo", "ls", "--demo", "1"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("no demo has this process id"), "{text}");
@@ -260,7 +263,7 @@ fn kept_data_is_there_the_next_time() {
     );
     let (code, text) = demo.ask(&["demo", "--keep", "mine"]);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("another demo runs"), "{text}");
+    assert!(text.contains("another demo is running"), "{text}");
     demo.signal(Signal::SIGINT);
     assert_eq!(demo.child.wait().expect("end").code(), Some(0));
 

@@ -222,8 +222,8 @@ class TestSingleNode:
             ("--admin-token-file empty", 1, "is empty"),
             ("--admin-token-file short", 1, "16 to 1024"),
             ("--admin-token-file absent", 1, "cannot read absent"),
-            ("--tls-cert short --tls-key pki/node-1.key", 1, "short holds no usable certificate"),
-            ("--tls-cert pki/node-1.pem --tls-key pki/ca.key", 1, "do not belong together"),
+            ("--tls-cert short --tls-key pki/node-1.key", 1, "short contains no usable certificate"),
+            ("--tls-cert pki/node-1.pem --tls-key pki/ca.key", 1, "does not match key"),
             ("--tls-cert pki/node-1.pem", 2, "--tls-key"),
         ]:
             assert message in site.run(f"{SERVE} --bootstrap {flags}", code)

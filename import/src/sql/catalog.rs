@@ -266,7 +266,8 @@ impl Catalog {
                 Ok(default)
             }
             ([], _) => Err(format!(
-                "no table declares the columns `{key}` and `{value}` (tables: {}); give --key-column and --value-column, or dump with the schema or --column-inserts",
+                "no table declares the columns `{key}` and `{value}` (tables: {}); pass \
+                 --key-column and --value-column, or dump with the schema or --column-inserts",
                 join(self.tables.keys())
             )),
             _ => Err(format!(

@@ -96,9 +96,9 @@ impl<R: BufRead> Scanner<R> {
                 match prefix {
                     b'e' => Token::Escaped(charset.decode(text)?),
                     b'b' => Token::Bytes(text),
-                    _ => {
-                        Token::Bytes(hex(&text).ok_or("X'...' holds more than hexadecimal digits")?)
-                    }
+                    _ => Token::Bytes(
+                        hex(&text).ok_or("X'...' contains non-hexadecimal characters")?,
+                    ),
                 }
             }
             (b'"', _) => {
@@ -173,7 +173,8 @@ impl<R: BufRead> Scanner<R> {
             }
             b'0'..=b'7' => {
                 let code = self.digits(Some(byte), 8, 3)?.unwrap_or_default();
-                let byte = u8::try_from(code).map_err(|_| format!("`\\{code:o}` is no byte"))?;
+                let byte =
+                    u8::try_from(code).map_err(|_| format!("`\\{code:o}` is not a valid byte"))?;
                 vec![byte]
             }
             b'u' => self.unicode(4)?,
@@ -187,15 +188,18 @@ impl<R: BufRead> Scanner<R> {
         let mut code = self.code_point(len)?;
         if (0xD800..0xDC00).contains(&code) {
             if self.take()? != Some(b'\\') || self.take()? != Some(b'u') {
-                return Err(format!("`\\u{code:04x}` is half a character"));
+                return Err(format!("`\\u{code:04x}` is an unpaired surrogate"));
             }
             let low = self.code_point(4)?;
             if !(0xDC00..0xE000).contains(&low) {
-                return Err(format!("`\\u{code:04x}\\u{low:04x}` is no character"));
+                return Err(format!(
+                    "`\\u{code:04x}\\u{low:04x}` is not a valid surrogate pair"
+                ));
             }
             code = 0x1_0000 + ((code - 0xD800) << 10) + (low - 0xDC00);
         }
-        let character = char::from_u32(code).ok_or(format!("U+{code:04X} is no character"))?;
+        let character =
+            char::from_u32(code).ok_or(format!("U+{code:04X} is not a valid character"))?;
         Ok(character.to_string().into_bytes())
     }
 

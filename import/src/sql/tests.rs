@@ -105,11 +105,11 @@ fn rows_of_copy_are_found_too() {
 #[test]
 fn what_is_not_understood_is_refused() {
     for (dump, reason) in [
-        ("INSERT INTO kv VALUES ('a','b');", "without the names"),
+        ("INSERT INTO kv VALUES ('a','b');", "without column names"),
         ("INSERT INTO kv (key) VALUES ('a');", "no column `value`"),
         (
             "INSERT INTO kv (key, value) VALUES ('a', now());",
-            "more than plain values",
+            "cannot evaluate expressions",
         ),
         (
             "INSERT INTO kv (key, value) VALUES ('a', NULL);",
@@ -117,15 +117,15 @@ fn what_is_not_understood_is_refused() {
         ),
         (
             "INSERT INTO kv (key, value) VALUES ('a', ARRAY['b']);",
-            "the value is no plain value",
+            "the value is not a literal",
         ),
         (
             "INSERT INTO kv (key, value) VALUES ('a', e'\\ud800x');",
-            "half a character",
+            "unpaired surrogate",
         ),
         (
             "INSERT INTO kv (key, value) VALUES ('a', e'\\777');",
-            "is no byte",
+            "is not a valid byte",
         ),
         (
             "INSERT INTO kv (key, value) VALUES ('a', 'b",

@@ -167,11 +167,11 @@ fn refusals_name_their_cause() {
         ("INSERT INTO `kv` VALUES ('x','1');", "MySQL"),
         (
             "INSERT INTO kv (key, value) VALUES ('x', DEFAULT);",
-            "no plain value",
+            "not a literal",
         ),
         (
             "INSERT INTO kv (key, value) VALUES ('x', 'a'::text || 'b');",
-            "no plain value",
+            "not a literal",
         ),
         (
             "INSERT INTO kv (key, value) VALUES ('x', '1') ('y', '2');",

@@ -137,7 +137,10 @@ fn unknown_keys_are_refused_with_the_nearest_name_wherever_they_stand() {
             "line 4: unknown key `limits.value_byte`; did you mean `limits.value_bytes`?",
         ),
         ("[limit]\nvalue_bytes = 1", "line 1: unknown key `limit`"),
-        ("[hints.age]\nx = 1", "hints.age = a section is not a time"),
+        (
+            "[hints.age]\nx = 1",
+            "hints.age = a section is not a duration",
+        ),
         (
             "zebra_crossing = 1",
             "`torc config default` prints all keys",
@@ -200,8 +203,8 @@ fn bad_values_name_key_place_and_what_is_right() {
             "deadline = 2",
             "deadline = 2 is not a duration from 1ms to 10m",
         ),
-        ("deadline = \"2\"", "deadline = \"2\" is not a time"),
-        ("deadline = \"11m\"", "deadline = \"11m\" is not a time"),
+        ("deadline = \"2\"", "deadline = \"2\" is not a duration"),
+        ("deadline = \"11m\"", "deadline = \"11m\" is not a duration"),
         (
             "deadline = \"90s\"",
             "deadline = 90s must not exceed deadline_max = 1m",

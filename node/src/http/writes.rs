@@ -125,7 +125,7 @@ fn queue<'a>(call: &'a Call<'_>) -> Result<&'a Queue, Refused> {
 /// Show the state of an asynchronous write
 #[utoipa::path(get, path = "/writes/{id}", tag = "keys",
     responses(
-        (status = 200, description = "The compaction's state", body = QueuedWrite),
+        (status = 200, description = "The write's state", body = QueuedWrite),
         (status = 404, description = "Unknown, too old, or the node has no queue"),
     ),
 )]

@@ -10,7 +10,7 @@ impl Scrape {
     pub(super) fn backups(&self, out: &mut Out<'_>) -> fmt::Result {
         let mut family = out.family(
             "torc_backup_last_success_timestamp_seconds",
-            "When the last backup that was reported to this node finished; 0 for never",
+            "Completion time of the last backup reported to this node; 0 if none",
             MetricType::Gauge,
         )?;
         for bucket in self.view.iter().flat_map(|view| &view.config.buckets) {

@@ -64,7 +64,7 @@ impl Scrape {
         let m = &self.metrics;
         let mut http = out.family(
             "torc_http_requests",
-            "HTTP requests answered, on the data and the admin listener",
+            "HTTP requests served on the data and admin listeners",
             MetricType::Counter,
         )?;
         for (method, route, status, count) in m.http.snapshot() {
@@ -75,11 +75,11 @@ impl Scrape {
             ];
             counter(&mut http.encode_family(&labels)?, count)?;
         }
-        let help = "Time from a request's head to its answer's head; watches are left out";
+        let help = "Time from request headers to response headers, excluding watches";
         out.histogram("torc_http_request_seconds", help, &m.http_seconds, MICROS)?;
         let mut open = out.family(
             "torc_http_connections",
-            "HTTP connections that are open",
+            "Open HTTP connections",
             MetricType::Gauge,
         )?;
         for (listener, count) in ["data", "admin"].iter().zip(&m.connections) {
@@ -88,14 +88,14 @@ impl Scrape {
         }
         out.words(
             "torc_shed",
-            "Requests and connections refused at once because a limit of this node was reached",
+            "Requests and connections refused immediately because this node reached a limit",
             "reason",
             &m.shed.snapshot(),
         )?;
         self.coordinated(out)?;
         let mut replica = out.family(
             "torc_replica_ops",
-            "Reads and writes that coordinators, this node included, asked of this node's own copies",
+            "Replica reads and writes requested of this node by coordinators, including itself",
             MetricType::Counter,
         )?;
         for (op, _, outcome, count) in m.replica.snapshot() {
@@ -104,14 +104,14 @@ impl Scrape {
                 count,
             )?;
         }
-        let help = "Time to make one group of writes durable, fsync included";
+        let help = "Duration of one group commit, including fsync";
         out.histogram(
             "torc_replica_commit_seconds",
             help,
             &m.commit_seconds,
             MICROS,
         )?;
-        let help = "Batches of writes that were made durable together";
+        let help = "Write batches per group commit";
         out.histogram("torc_commit_batch_size", help, &m.commit_batch, 1.0)
     }
 
@@ -119,7 +119,7 @@ impl Scrape {
         let m = &self.metrics;
         let mut ops = out.family(
             "torc_coordinator_ops",
-            "Operations that clients asked of this node; consistency is the number of replicas waited for",
+            "Client operations coordinated by this node; consistency is the number of replicas awaited",
             MetricType::Counter,
         )?;
         for (op, required, outcome, count) in m.coordinated.snapshot() {
@@ -131,7 +131,7 @@ impl Scrape {
             ];
             counter(&mut ops.encode_family(&labels)?, count)?;
         }
-        let help = "Time that this node took for an operation, replicas included";
+        let help = "Duration of client operations coordinated by this node, including waiting for replicas";
         let mut seconds = out.family("torc_coordinator_seconds", help, MetricType::Histogram)?;
         for (op, times) in TIMED.iter().zip(&m.coordinator_seconds) {
             histogram(&mut seconds.encode_family(&[("op", *op)])?, times, MICROS)?;
@@ -152,12 +152,12 @@ impl Scrape {
         )?;
         out.counter(
             "torc_hedged_reads",
-            "Reads that asked one replica more because another was slow",
+            "Reads sent to an additional replica because another was slow",
             &m.hedged,
         )?;
         let mut repairs = out.family(
             "torc_read_repairs",
-            "Reads that found replicas to differ, by when they are made equal",
+            "Reads that found differing replicas, by read repair mode",
             MetricType::Counter,
         )?;
         for (mode, count) in MODES.iter().zip(&m.read_repairs) {
@@ -166,19 +166,19 @@ impl Scrape {
                 count.value(),
             )?;
         }
-        let help = "Two values were found under one version: anything but 0 is a fault";
+        let help = "Different values found with the same version; anything but 0 is a bug";
         out.counter("torc_version_collisions", help, &m.collisions)
     }
 
     fn peers(&self, out: &mut Out<'_>) -> fmt::Result {
         let m = &self.metrics;
-        let help = "Round trip of the network to that node, smoothed";
+        let help = "Smoothed network round-trip time to the peer";
         let mut rtt = out.family("torc_peer_rtt_seconds", help, MetricType::Gauge)?;
         for &(peer, time) in &self.rtt {
             rtt.encode_family(&[("peer", self.name(peer))])?
                 .encode_gauge(&time.as_secs_f64())?;
         }
-        let help = "Time from this node's request to that node's reply, its disk included";
+        let help = "Time from a request to the peer until its response, including its disk time";
         let mut replies = out.family("torc_peer_reply_seconds", help, MetricType::Histogram)?;
         for (peer, times) in m.peer_reply.snapshot() {
             histogram(
@@ -189,7 +189,7 @@ impl Scrape {
         }
         let mut bytes = out.family(
             "torc_peer_bytes",
-            "Bytes exchanged with that node, before encryption",
+            "Bytes exchanged with the peer, before encryption",
             MetricType::Counter,
         )?;
         let mut both = |peer: &str, counts: &[Counter; 2]| -> fmt::Result {
@@ -203,7 +203,7 @@ impl Scrape {
             both(&self.name(peer), &counts)?;
         }
         both("guests", &m.guest_bytes)?;
-        let help = "Connections and messages of other nodes that were not accepted";
+        let help = "Peer connections and messages refused";
         out.words(
             "torc_peer_refused",
             help,
@@ -212,7 +212,7 @@ impl Scrape {
         )?;
         let mut drift = out.family(
             "torc_clock_drift_seconds",
-            "How far that node's clock is ahead of this one's",
+            "How far the peer's clock is ahead of this node's",
             MetricType::Gauge,
         )?;
         for &(peer, micros) in &self.state.drift {
@@ -227,7 +227,7 @@ impl Scrape {
         let m = &self.metrics;
         let mut waiting = out.family(
             "torc_hints_waiting",
-            "Writes kept here for a node that missed them (hints), which wait until it is back",
+            "Hints pending for the peer: writes that it missed, stored here until it is back",
             MetricType::Gauge,
         )?;
         for &(target, count, _) in &self.state.hints {
@@ -237,7 +237,7 @@ impl Scrape {
         }
         let mut bytes = out.family(
             "torc_hint_bytes",
-            "Bytes of the hints that wait for that node",
+            "Bytes of hints pending for the peer",
             MetricType::Gauge,
         )?;
         for &(target, _, size) in &self.state.hints {
@@ -247,17 +247,17 @@ impl Scrape {
         }
         out.counter(
             "torc_hints_stored",
-            "Hints written: writes kept for a node that missed them",
+            "Hints stored for nodes that missed a write",
             &m.hints_stored,
         )?;
         out.counter(
             "torc_hints_delivered",
-            "Hints that their node has got",
+            "Hints delivered to their target node",
             &m.hints_delivered,
         )?;
         out.words(
             "torc_hints_dropped",
-            "Hints given up; anti-entropy brings that node what they held",
+            "Hints dropped; anti-entropy repairs the missed writes",
             "reason",
             &m.hints_dropped.snapshot(),
         )
@@ -266,17 +266,17 @@ impl Scrape {
     fn membership(&self, out: &mut Out<'_>) -> fmt::Result {
         out.gauge(
             "torc_ready",
-            "1 when this node serves requests, as /health/ready says",
+            "1 if this node is ready, as reported by /health/ready",
             f64::from(u8::from(self.ready)),
         )?;
         out.gauge(
             "torc_disk_full",
-            "1 when the disk is full and writes are refused",
+            "1 if the disk is full and writes are refused",
             f64::from(u8::from(self.state.disk_full)),
         )?;
         out.gauge(
             "torc_clock_trusted",
-            "1 when this node's clock is within the allowed drift",
+            "1 if this node's clock is within the allowed drift",
             f64::from(u8::from(self.state.clock_trusted)),
         )?;
         let help = "1 while this node reports a finding of this kind; GET /health has the remedy";
@@ -295,7 +295,7 @@ impl Scrape {
             let left = end.duration_since(SystemTime::now()).unwrap_or_default();
             out.gauge(
                 "torc_certificate_seconds_left",
-                "Time until this node's certificate expires, and peers refuse it",
+                "Time until this node's certificate expires, after which peers refuse it",
                 left.as_secs_f64(),
             )?;
         }
@@ -305,7 +305,7 @@ impl Scrape {
         let (config, ring) = (&view.config, &view.ring);
         out.gauge(
             "torc_config_version",
-            "Version of the cluster's configuration that this node has applied: equal on all nodes",
+            "Cluster config version applied by this node; should be equal on all nodes",
             config.version.0 as f64,
         )?;
         out.gauge(
@@ -315,17 +315,17 @@ impl Scrape {
         )?;
         out.gauge(
             "torc_nodes_live",
-            "Members that this node believes to be alive, itself included",
+            "Members that this node considers alive, including itself",
             self.state.alive(&config.current) as f64,
         )?;
         let Some(bucket) = config.bucket(DEFAULT_BUCKET) else {
             return Ok(());
         };
-        let help = "Share of all replicas of the bucket default that this node holds, 0 to 1";
+        let help = "This node's share of all replicas of the bucket default, 0 to 1";
         out.gauge("torc_ring_share", help, ring.share(bucket.n, self.node))?;
         let mut partitions = out.family(
             "torc_partitions",
-            "Partitions of the bucket default by what this node has to do with them",
+            "Partitions of the bucket default, by this node's role for them",
             MetricType::Gauge,
         )?;
         // Owned now and later, coming, going, none of this node's.
@@ -359,8 +359,9 @@ impl Scrape {
 
     fn floors(&self, out: &mut Out<'_>) -> fmt::Result {
         let floors = &self.floors;
-        let help = "Tombstones and values with an expiry in this node's partitions, as far as they were counted: too \
-                    `young` to be collected, `due`, and below their floor but still on disk (`collecting`)";
+        let help = "Counted tombstones and expiring values in this node's partitions: too `young` \
+            to collect, `due` for collection, or below their floor but still on disk \
+            (`collecting`)";
         let mut tombstones = out.family("torc_tombstones", help, MetricType::Gauge)?;
         for (state, count) in [
             ("young", floors.young),
@@ -373,15 +374,16 @@ impl Scrape {
         }
         out.gauge(
             "torc_floor_age_seconds",
-            "Time for which the oldest tombstone or expired value here could have been collected, and was not",
+            "How long the oldest tombstone or expired value on this node has been due for collection",
             floors.lag_us as f64 / MICROS,
         )?;
         out.gauge(
             "torc_floor_partitions_uncounted",
-            "Partitions of buckets whose tombstones were not counted since the start",
+            "Bucket partitions whose tombstones have not been counted since startup",
             floors.uncounted as f64,
         )?;
-        let help = "Partitions of buckets whose floor this node would raise, and does not because of that node";
+        let help =
+            "Bucket partitions whose floor this node cannot raise, by blocking node and reason";
         let mut held = out.family("torc_floor_held", help, MetricType::Gauge)?;
         let mut causes: BTreeMap<(&str, NodeId), u64> = BTreeMap::new();
         for cause in &floors.held {
@@ -394,11 +396,11 @@ impl Scrape {
         let m = &self.metrics;
         let help = "Tombstones and expired values dropped from this node's disk";
         out.counter("torc_tombstones_collected", help, &m.collected)?;
-        let help = "Times that a partition's floor, below which deleted keys are forgotten, was raised here";
+        let help = "Times that this node raised a partition's floor, the timestamp below which tombstones are collected";
         out.counter("torc_floor_raises", help, &m.raises)?;
         out.words(
             "torc_floor_raises_failed",
-            "Raises of a floor that were given up and are tried again",
+            "Attempts to raise a floor that were aborted and will be retried",
             "reason",
             &m.raises_failed.snapshot(),
         )
@@ -409,46 +411,46 @@ impl Scrape {
         let counters = [
             (
                 "torc_rocksdb_block_cache_hits",
-                "Blocks of tables found in RocksDB's cache",
+                "RocksDB block cache hits",
                 p.block_cache_hits,
             ),
             (
                 "torc_rocksdb_block_cache_misses",
-                "Blocks of tables that had to be read from disk",
+                "RocksDB block cache misses, read from disk",
                 p.block_cache_misses,
             ),
             (
                 "torc_record_cache_hits",
-                "Reads that found their record in memory, without asking RocksDB",
+                "Record cache hits, served without RocksDB",
                 p.record_cache_hits,
             ),
             (
                 "torc_record_cache_misses",
-                "Reads that had to ask RocksDB",
+                "Record cache misses, read from RocksDB",
                 p.record_cache_misses,
             ),
         ];
         for (name, help, count) in counters {
             counter(&mut out.family(name, help, MetricType::Counter)?, count)?;
         }
-        let help = "Time that writes were held up by flushes and compactions";
+        let help = "Time that writes were stalled by flushes and compactions";
         let stalled = p.stall_us as f64 / MICROS;
         out.family("torc_rocksdb_stall_seconds", help, MetricType::Counter)?
             .encode_counter::<NoLabelSet, f64, f64>(&stalled, None)?;
         let gauges = [
             (
                 "torc_rocksdb_memtable_bytes",
-                "Bytes of write buffers in memory",
+                "Bytes in memtables",
                 p.memtable_bytes,
             ),
             (
                 "torc_rocksdb_compaction_debt_bytes",
-                "Bytes that compaction has yet to rewrite, estimated",
+                "Estimated bytes pending compaction",
                 p.compaction_debt_bytes,
             ),
             (
                 "torc_rocksdb_stalled",
-                "1 while writes are slowed down or stopped",
+                "1 while RocksDB throttles or stops writes",
                 u64::from(p.stalled),
             ),
             (
@@ -458,27 +460,27 @@ impl Scrape {
             ),
             (
                 "torc_record_cache_bytes",
-                "Bytes of records that are kept in memory ready to be answered",
+                "Bytes in the record cache",
                 p.record_cache_bytes,
             ),
             (
                 "torc_rocksdb_disk_bytes",
-                "Bytes of tables on disk, without the log",
+                "Bytes of SST files on disk, excluding the WAL",
                 p.disk_bytes,
             ),
             (
                 "torc_rocksdb_records",
-                "Keys on this node, deleted ones included, estimated",
+                "Estimated keys on this node, including tombstones",
                 p.records,
             ),
             (
                 "torc_rocksdb_corrupt",
-                "1 when RocksDB refuses writes because it met corrupt data",
+                "1 if RocksDB refuses writes because it found corrupt data",
                 u64::from(p.corrupt),
             ),
             (
                 "torc_disk_free_bytes",
-                "Free bytes of the data directory's file system",
+                "Free bytes on the data directory's file system",
                 p.free_bytes,
             ),
         ];
@@ -492,27 +494,28 @@ impl Scrape {
         let m = &self.metrics;
         out.gauge(
             "torc_antientropy_age_seconds",
-            "Time since all copies on this node were last known to agree with their other owners'",
+            "Time since anti-entropy last verified all replicas on this node",
             self.agreement.age.as_secs_f64(),
         )?;
         out.gauge(
             "torc_antientropy_pairs",
-            "Copies to compare: one for each partition here and each other owner of it",
+            "Replica pairs to compare: one for each bucket partition on this node and each of its \
+             other replicas",
             self.agreement.pairs as f64,
         )?;
         out.gauge(
             "torc_antientropy_doubts",
-            "Those of torc_antientropy_pairs that may differ and are compared first",
+            "Replica pairs that may differ and are compared first",
             self.agreement.doubts as f64,
         )?;
         out.counter(
             "torc_antientropy_keys_repaired",
-            "Keys that this node lacked and got from another owner; ring changes are left out",
+            "Missing keys that anti-entropy fetched from other replicas, excluding ring changes",
             &m.keys_repaired,
         )?;
         out.words(
             "torc_antientropy_sessions_failed",
-            "Comparisons with another owner that ended early and are tried again",
+            "Anti-entropy exchanges that were aborted and will be retried",
             "reason",
             &m.sessions_failed.snapshot(),
         )?;
@@ -551,13 +554,13 @@ impl Scrape {
             ),
             (
                 "process_max_fds",
-                "Limit of open file descriptors",
+                "Maximum open file descriptors",
                 p.max_fds.map(|v| v as f64),
             ),
             ("process_threads", "Threads", p.threads.map(|v| v as f64)),
             (
                 "process_start_time_seconds",
-                "When the process started, in seconds since 1970",
+                "Process start time, in seconds since 1970",
                 p.start_seconds,
             ),
         ];

@@ -49,37 +49,36 @@ impl Scrape {
     pub(super) fn side(&self, out: &mut Out<'_>) -> fmt::Result {
         let flag = |is: bool| f64::from(u8::from(is));
         if let Some(state) = &self.side.cache {
-            let help = "Reads that may use the cache, by how they fared there";
+            let help = "Cacheable reads, by result";
             let mut requests = out.family("torc_cache_requests", help, MetricType::Counter)?;
             for (result, count) in RESULTS.iter().zip(&self.metrics.cache) {
                 let labels = [("result", *result)];
                 counter(&mut requests.encode_family(&labels)?, count.value())?;
             }
-            let help = "1 while a server of the cache is connected";
+            let help = "1 while connected to a cache server";
             out.gauge("torc_cache_connected", help, flag(state.server.is_some()))?;
             out.gauge("torc_cache_keys", "Keys in the cache", state.keys as f64)?;
-            let help = "Memory that the cache uses";
+            let help = "Memory used by the cache";
             out.gauge("torc_cache_bytes", help, state.bytes as f64)?;
         }
         if let Some(state) = &self.side.queue {
-            let help = "1 while a broker of the queue is connected";
+            let help = "1 while connected to a queue broker";
             out.gauge("torc_queue_connected", help, flag(state.connected))?;
-            let help = "Queued writes that wait, as last seen";
+            let help = "Writes in the queue, as last observed";
             out.gauge("torc_queue_depth", help, state.depth as f64)?;
-            let help = "Queued writes that were given up, as last seen";
+            let help = "Writes in the dead-letter queue, as last observed";
             out.gauge("torc_queue_dead", help, state.dead as f64)?;
         }
         let Some((first, later)) = self.side.outbox else {
             return Ok(());
         };
-        let help = "Changes told to the feed, and those left out by a bound";
+        let help = "Changes published to the feed, or dropped at a limit";
         let mut changes = out.family("torc_changes", help, MetricType::Counter)?;
         for (result, count) in CHANGES.iter().zip(&self.metrics.changes) {
             let labels = [("result", *result)];
             counter(&mut changes.encode_family(&labels)?, count.value())?;
         }
-        let help =
-            "Notes of changes that wait to be told by this node, or in case another one dies";
+        let help = "Change feed entries that this node has yet to publish, or keeps in case another node fails";
         let mut waiting = out.family("torc_changes_waiting", help, MetricType::Gauge)?;
         for (lane, count) in [("first", first), ("later", later)] {
             let labels = [("lane", lane)];

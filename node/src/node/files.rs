@@ -50,7 +50,8 @@ pub(super) fn claim(connections: usize) -> Result<Files, NodeError> {
             limit,
             connections = files.connections,
             wanted = connections,
-            "this process may open too few files for `limits.connections`: each listener takes fewer; raise the limit (ulimit -n, LimitNOFILE=)"
+            "open file limit too low for `limits.connections`; each listener accepts fewer \
+             connections. Raise the limit (ulimit -n, LimitNOFILE=)"
         );
     }
     Ok(files)

@@ -24,7 +24,7 @@ pub(super) fn next(data: &Path, bound: Hlc) -> u64 {
     });
     // A node must start on a full disk too.
     if let Err(error) = stored {
-        warn!(%error, path = %path.display(), "cannot record the gossip generation");
+        warn!(%error, path = %path.display(), "failed to persist the gossip generation");
     }
     generation
 }

@@ -23,7 +23,7 @@ pub(super) async fn take_trees(
 ) -> Result<Vec<(BucketId, PartitionId, Bytes)>, NodeError> {
     // A tree that cannot be read is built anew like one that is not there.
     let Ok(found) = store.states(States::Tree) else {
-        warn!("the stored hash trees cannot be read; they are built anew");
+        warn!("cannot read the stored Merkle trees; rebuilding them");
         return Ok(Vec::new());
     };
     if found.is_empty() {

@@ -68,7 +68,7 @@ impl Stopping {
             .await
             .is_err()
         {
-            warn!("the HTTP listeners did not end in time");
+            warn!("timed out stopping the HTTP listeners");
         }
         // Connections are cut when the time is over: what is left of it is not enough for the rest.
         drain(&self.inlets, until.max(soon(DRAIN_LEAST))).await;
@@ -82,7 +82,7 @@ impl Stopping {
         let store = self.store;
         let closed = tokio::task::spawn_blocking(move || store.close()).await;
         if let Ok(Err(error)) = closed {
-            warn!(%error, "the store could not be closed in order; it will recover at the next start");
+            warn!(%error, "failed to close the store cleanly; it will recover at the next start");
         }
         info!("stopped");
     }
@@ -98,7 +98,7 @@ async fn drain(inlets: &[Inlets], until: tokio::time::Instant) {
         .collect();
     let all = futures_util::future::join_all(waits);
     if tokio::time::timeout_at(until, all).await.is_err() {
-        warn!("some requests were still open when the time to stop was over");
+        warn!("shutdown timed out with requests still in flight");
     }
 }
 

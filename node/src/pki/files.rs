@@ -51,7 +51,7 @@ pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, PkiError> {
     };
     if fs::metadata(path).map_err(failed)?.len() > FILE_LEN_MAX {
         return Err(failed(io::Error::other(
-            "the file is far too long for a certificate or key",
+            "the file is too large for a certificate or key",
         )));
     }
     fs::read(path).map_err(failed)
@@ -86,7 +86,7 @@ pub(super) fn make_dir(dir: &Path) -> Result<(), PkiError> {
         .mode(0o700)
         .create(dir)
         .map_err(|source| PkiError::Io {
-            action: "make",
+            action: "create",
             path: dir.to_owned(),
             source,
         })
@@ -114,7 +114,7 @@ pub(super) fn lock(dir: &Path) -> Result<File, PkiError> {
 
 pub(super) fn check_own(path: &Path, forbidden: u32, wanted: u32) -> Result<(), PkiError> {
     let failed = |source| PkiError::Io {
-        action: "look at",
+        action: "stat",
         path: path.to_owned(),
         source,
     };
@@ -136,6 +136,6 @@ pub(super) fn warn_if_readable(path: &Path) {
     if let Ok(meta) = fs::metadata(path)
         && meta.mode() & 0o007 != 0
     {
-        warn!(path = %path.display(), "this private key can be read by everybody on this machine; chmod 600 it");
+        warn!(path = %path.display(), "private key is world-readable; run chmod 600 on it");
     }
 }

@@ -58,7 +58,7 @@ pub(super) enum BrokerError {
         broker: String,
         source: lapin::Error,
     },
-    #[error("{broker} does not answer within {PATIENCE:?}")]
+    #[error("{broker} did not respond within {PATIENCE:?}")]
     Silent { broker: String },
 }
 
@@ -259,8 +259,9 @@ impl Brokers {
             Err(error) if is_precondition_failure(&error) => {
                 warn!(
                     broker, %error,
-                    "the queue {WRITES} was made with another queue.length, which still holds. To change it: stop \
-                     asynchronous writes, wait until the queue is empty, then `rabbitmqctl delete_queue {WRITES}`"
+                    "queue.length ignored: queue {WRITES} was created with a different value. To \
+                     change it, stop asynchronous writes, wait until the queue is empty, then run \
+                     `rabbitmqctl delete_queue {WRITES}`"
                 );
                 // The refusal has closed the first one.
                 let channel = line.create_channel().await?;

@@ -205,7 +205,7 @@ impl Cache {
         if self.connection.read().is_some() {
             return Condition::Ok;
         }
-        let reason = "no Redis can be reached: reads go on without it".to_owned();
+        let reason = "Redis is unreachable: reads bypass the cache".to_owned();
         Condition::Down { reason }
     }
 
@@ -466,7 +466,7 @@ impl Cache {
         {
             warn!(
                 server = connected.address,
-                reason, "the cache is lost; reads go on without it"
+                reason, "cache connection lost; reads bypass the cache"
             );
             self.lost.notify_one();
         }
@@ -497,16 +497,13 @@ impl Cache {
                     outcome => {
                         let reason = match outcome {
                             Ok(Err(error)) => error.to_string(),
-                            _ => "it does not answer".to_owned(),
+                            _ => "no response".to_owned(),
                         };
                         let present = self.connection.read().as_ref().map(|c| c.generation);
                         if let Some(present) = present {
                             self.give_up(present, &reason);
                         } else if !std::mem::replace(&mut told, true) {
-                            warn!(
-                                reason,
-                                "the cache cannot be reached; reads go on without it"
-                            );
+                            warn!(reason, "cache unreachable; reads bypass the cache");
                         }
                     }
                 }
@@ -541,7 +538,7 @@ impl Cache {
             let connection = client
                 .get_multiplexed_async_connection_with_config(&config)
                 .await?;
-            info!(server = address, "the cache is connected");
+            info!(server = address, "cache connected");
             *self.connection.write() = Some(Connected {
                 connection,
                 address,

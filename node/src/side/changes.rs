@@ -68,7 +68,7 @@ pub async fn tell(
                     let _ = tokio::time::timeout(SWEEP_EVERY, teller.outbox.noted.notified()).await;
                 }
                 Err(TellError::Publish(error)) => {
-                    debug!(%error, "changes are told later");
+                    debug!(%error, "failed to publish changes; retrying later");
                     tokio::time::sleep(PAUSE).await;
                 }
                 Err(TellError::Consensus(error)) => {
@@ -118,7 +118,7 @@ impl Teller {
         let notes = match found {
             Ok(Ok(notes)) => notes,
             Ok(Err(error)) => {
-                error!(%error, "notes of changes cannot be read; the feed stands still");
+                error!(%error, "failed to read change feed entries; the feed is stalled");
                 return Err(TellError::Storage);
             }
             Err(_) => return Err(TellError::Storage),
@@ -135,10 +135,7 @@ impl Teller {
         let (mut done, mut tell) = (Vec::new(), Vec::new());
         for (number, note) in notes {
             let Some(change) = Change::parse(&note) else {
-                error!(
-                    number,
-                    "a note of a change cannot be understood and is left out"
-                );
+                error!(number, "skipping a malformed change feed entry");
                 done.push(number);
                 continue;
             };

@@ -79,13 +79,13 @@ impl Link {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// No broker is connected; nothing was sent.
-    #[error("no broker of the queue can be reached")]
+    #[error("no queue broker is reachable")]
     Away,
     /// The broker refuses: the queue is full, or it has no memory or disk left for now.
     #[error("the queue is full")]
     Full,
     /// It was sent and not confirmed: the broker may have it.
-    #[error("the broker has not confirmed the message in time")]
+    #[error("the broker did not confirm the message in time")]
     Unconfirmed,
     /// The broker rejected the message for its size.
     #[error("the write exceeds the broker's max_message_size")]
@@ -133,7 +133,7 @@ impl Queue {
         if self.link.read().is_some() {
             return Condition::Ok;
         }
-        let reason = "no broker can be reached: asynchronous writes are refused".to_owned();
+        let reason = "no broker is reachable: asynchronous writes are refused".to_owned();
         Condition::Down { reason }
     }
 
@@ -205,12 +205,15 @@ impl Queue {
             }
             Ok(Confirmation::Ack(Some(_))) => {
                 // The queue is gone: it is declared again with the next connection.
-                self.give_up(&link, "the queue is not there");
+                self.give_up(&link, "the queue does not exist");
                 Err(PublishError::Away)
             }
             Ok(Confirmation::Nack(_) | Confirmation::NotRequested) => {
                 if is_to_queue && !self.is_full(&link, until).await {
-                    self.give_up(&link, "it refuses a message though the queue is not full");
+                    self.give_up(
+                        &link,
+                        "the broker refused a message although the queue is not full",
+                    );
                     return Err(PublishError::Away);
                 }
                 Err(PublishError::Full)
@@ -266,7 +269,7 @@ impl Queue {
             *present = None;
             warn!(
                 broker = link.broker,
-                reason, "the queue is lost; asynchronous writes are refused until it is back"
+                reason, "queue connection lost; refusing asynchronous writes until it is restored"
             );
             self.lost.notify_one();
         }
@@ -289,7 +292,7 @@ impl Queue {
                             room: Room::new(UNCONFIRMED_MAX),
                             accepted_size: Arc::new(AtomicUsize::new(ALWAYS_ACCEPTED)),
                         };
-                        info!(broker = link.broker, "the queue is connected");
+                        info!(broker = link.broker, "queue connected");
                         *self.link.write() = Some(link.clone());
                         self.connected.notify_waiters();
                         told = false;
@@ -301,7 +304,7 @@ impl Queue {
                         brokers.skip();
                     }
                     Err(error) if !std::mem::replace(&mut told, true) => {
-                        warn!(%error, "the queue cannot be reached; asynchronous writes are refused until it is back");
+                        warn!(%error, "queue unreachable; refusing asynchronous writes until it is reachable");
                     }
                     Err(_) => {}
                 }
@@ -332,7 +335,7 @@ impl Queue {
                 Ok(Err(error)) => self.give_up(link, &error.to_string()),
                 // One that is short of memory or disk reads nothing more from who has published.
                 Err(_) if link.connection.status().blocked() => {}
-                Err(_) => self.give_up(link, "the broker does not answer"),
+                Err(_) => self.give_up(link, "the broker is not responding"),
             }
             if self.link.read().is_none() {
                 return;

@@ -60,7 +60,7 @@ pub enum WorkerError {
     #[error(transparent)]
     Side(#[from] SideError),
     /// No broker does what is asked of it.
-    #[error("no broker can be used: {0}")]
+    #[error("no usable broker: {0}")]
     Broker(String),
     /// It cannot listen.
     #[error("cannot listen on {address} for health and metrics: {source}")]
@@ -106,7 +106,7 @@ pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
         let confirmed = answered(async { sent.await?.await }).await?;
         if confirmed != Confirmation::Ack(None) {
             return Err(WorkerError::Broker(format!(
-                "the queue takes no more writes; {moved} were put back"
+                "the queue refuses further writes; moved back so far: {moved}"
             )));
         }
         // Not before: a write that stands in both queues is no harm, one in neither is lost.
@@ -124,7 +124,7 @@ async fn answered<T>(
     match timeout(PATIENCE, answer).await {
         Ok(answer) => answer.map_err(|error| WorkerError::Broker(error.to_string())),
         Err(_) => Err(WorkerError::Broker(format!(
-            "it does not answer within {PATIENCE:?}"
+            "no response within {PATIENCE:?}"
         ))),
     }
 }
@@ -213,7 +213,7 @@ pub async fn run_with_credentials(
             let _ = stop_all.send(true);
             // It ends by itself; the margin is for a broker that does not answer.
             if timeout(STOP_MAX + PATIENCE, working).await.is_err() {
-                warn!("the broker does not answer; what was in work is delivered again");
+                warn!("broker not responding; messages in flight will be redelivered");
             }
         }
     }
@@ -239,7 +239,7 @@ impl Worker {
                     let broker = brokers.last().to_owned();
                     match self.consume(&connection, &channel, prefetch).await {
                         Ok(()) => return,
-                        Err(error) => warn!(broker, %error, "the broker is lost"),
+                        Err(error) => warn!(broker, %error, "broker connection lost"),
                     }
                     self.book.connected.store(false, Ordering::Relaxed);
                     // What was in work is delivered again.
@@ -247,7 +247,7 @@ impl Worker {
                     brokers.skip();
                 }
                 Err(error) if !std::mem::replace(&mut told, true) => {
-                    warn!(%error, "no broker can be reached yet");
+                    warn!(%error, "no broker reachable yet");
                 }
                 Err(_) => {}
             }
@@ -280,7 +280,7 @@ impl Worker {
         let (figures, mut deliveries) = timeout(PATIENCE, begin)
             .await
             .unwrap_or(Err(silent.into()))?;
-        info!("taking queued writes");
+        info!("consuming queued writes");
         self.book.connected.store(true, Ordering::Relaxed);
         let mut stopping = self.stopping.clone();
         let mut work = JoinSet::new();
@@ -309,7 +309,11 @@ impl Worker {
         let until = Instant::now() + STOP_MAX;
         while let Ok(Some(_)) = timeout_at(until, work.join_next()).await {}
         // What is still in work goes back to the queue with the connection.
-        let _ = timeout(PATIENCE, connection.close(200, "the worker stops".into())).await;
+        let _ = timeout(
+            PATIENCE,
+            connection.close(200, "worker shutting down".into()),
+        )
+        .await;
         Ok(())
     }
 
@@ -345,7 +349,7 @@ impl Worker {
         };
         if let Err(error) = outcome {
             // It is delivered again, and changes nothing then.
-            warn!(%error, "a message could not be acknowledged");
+            warn!(%error, "failed to acknowledge a message");
         }
     }
 
@@ -375,7 +379,7 @@ impl Worker {
                     self.book.poison.add(1);
                     warn!(
                         reason,
-                        "a message is no queued write of this cluster, and goes to the dead letters"
+                        "message is not a queued write of this cluster; moving it to the dead-letter queue"
                     );
                     return End::Bury;
                 }
@@ -410,7 +414,7 @@ impl Worker {
                 self.book.failed.add(1);
                 warn!(
                     reason,
-                    "a queued write is given up, and goes to the dead letters"
+                    "queued write failed permanently; moving it to the dead-letter queue"
                 );
                 return End::Bury;
             }

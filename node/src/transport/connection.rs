@@ -125,7 +125,7 @@ async fn dial_one(
             return Err(refuse(
                 &connection,
                 addr,
-                (reason, "its greeting cannot be read".to_owned()),
+                (reason, "cannot decode its handshake".to_owned()),
             ));
         }
         None => return Err(lost(connection.closed().await)),
@@ -178,7 +178,7 @@ async fn receive_one(inner: &Arc<Inner>, incoming: quinn::Incoming) -> Result<()
             return Err(refuse(
                 &connection,
                 addr,
-                (reason, "its greeting cannot be read".to_owned()),
+                (reason, "cannot decode its handshake".to_owned()),
             ));
         }
         None => return Err(lost(connection.closed().await)),
@@ -203,21 +203,21 @@ fn refuse(connection: &Connection, addr: SocketAddr, (reason, what): Refused) ->
 /// What can be said of a greeting without knowing the members.
 fn judge(inner: &Inner, hello: &Hello, connection: &Connection) -> Result<(), Refused> {
     if hello.wire != WIRE_VERSION {
-        let what = format!("wire version {} meets {WIRE_VERSION}", hello.wire);
+        let what = format!("wire version {}, expected {WIRE_VERSION}", hello.wire);
         return Err((Reason::WireVersion, what));
     }
     let Some(certified) = tls::certified_name(connection) else {
         return Err((
             Reason::Certificate,
-            "the certificate names no node".to_owned(),
+            "the certificate has no node name".to_owned(),
         ));
     };
     if hello.process == inner.process {
-        return Err((Reason::SelfDial, "it is this very process".to_owned()));
+        return Err((Reason::SelfDial, "it is this process".to_owned()));
     }
     if certified != hello.name {
         let what = format!(
-            "certificate of `{certified}`, node calls itself `{}`",
+            "certificate of `{certified}`, but the node's name is `{}`",
             hello.name
         );
         return Err((Reason::CertificateName, what));
@@ -239,7 +239,7 @@ fn judge(inner: &Inner, hello: &Hello, connection: &Connection) -> Result<(), Re
         }
         return Err((
             Reason::OtherCluster,
-            format!("cluster {theirs} meets cluster {ours}"),
+            format!("cluster {theirs}, expected {ours}"),
         ));
     }
     state.check(hello.node, &Build::of_peer(hello.tail.build.as_ref()))
@@ -293,13 +293,13 @@ async fn receive_all(inner: Arc<Inner>, peer: Arc<Peer>, link: Arc<Link>, from: 
             Some(reason) if !reason.is_ordinary() => {
                 inner.log_failure(&link.name, &TransportError::of(addr, error));
             }
-            _ => tracing::debug!(peer = %link.name, %addr, %error, "peer connection ended"),
+            _ => tracing::debug!(peer = %link.name, %addr, %error, "peer connection closed"),
         },
         End::Finished => {
             // Nothing is sent on it any more, but what has been sent is still read.
             peer.remove(inner.settings.node, link.id);
             let _ = timeout(STALL_TIME, receive_rest(&inner, &peer, &link, &mut streams)).await;
-            link.close(Reason::Stopping, "the other side will send no more");
+            link.close(Reason::Stopping, "the peer closed its stream");
         }
         End::Refused(reason, what) => inner.refuse_link(&link, reason, what),
     }
@@ -438,7 +438,7 @@ async fn receive_stream(
                 whole.await?
             } else {
                 timeout(GUEST_TIME, whole).await.map_err(|_| {
-                    let what = format!("{len} bytes of a node that is not a member");
+                    let what = format!("{len} bytes from a node that is not a member");
                     End::Refused(Reason::Stalled, what)
                 })??
             };
@@ -562,7 +562,7 @@ fn deliver(
     });
     if let Some(joiner) = joiner.filter(|joiner| joiner.name != link.name) {
         let what = format!(
-            "certificate of `{}`, node asks to join as `{}`",
+            "certificate of `{}`, but the node is joining as `{}`",
             link.name,
             printable(&joiner.name)
         );

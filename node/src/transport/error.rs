@@ -16,11 +16,11 @@ const SAID_LEN_MAX: usize = 200;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum Reason {
     /// Another version of the wire format or of the handshake.
-    #[error("the two nodes speak different wire versions; run the same release on both")]
+    #[error("the two nodes use different wire versions; run the same release on both")]
     WireVersion,
     /// The certificate is of another CA, expired, or no node's certificate.
     #[error(
-        "the certificate is not accepted; both nodes need one that the same CA issued and that is valid now"
+        "the certificate is not accepted; both nodes need a currently valid certificate from the same CA"
     )]
     Certificate,
     /// Another cluster's id.
@@ -30,16 +30,18 @@ pub enum Reason {
     OtherCluster,
     /// The certificate's name is not the one that the node id is bound to.
     #[error(
-        "the certificate's name is not the name of the member with this node id; start the node under its own --name and certificate"
+        "the certificate's name does not match the member with this node id; start the node with \
+         its own --name and certificate"
     )]
     CertificateName,
     /// The other node has this node's id.
     #[error(
-        "both nodes have the same node id; one data directory is a copy of the other: remove the copy and let that node join anew"
+        "both nodes have the same node id; one data directory is a copy of the other: delete the \
+         copy and join that node again"
     )]
     OwnId,
     /// The address is this node's own.
-    #[error("the address is the node's own; give --join the address of another node")]
+    #[error("the address is the node's own; pass the address of another node to --join")]
     SelfDial,
     /// Another process with this node id is connected.
     #[error(
@@ -47,38 +49,38 @@ pub enum Reason {
     )]
     DuplicateId,
     /// Another node answered than was meant.
-    #[error("another node answers at this address than the member that is expected there")]
+    #[error("the node at this address is not the expected member")]
     OtherNode,
     /// The first frame is no greeting.
-    #[error("the first frame is no greeting of a torc node")]
+    #[error("the first frame is not a torc handshake")]
     MalformedHello,
     /// A frame that is longer than its kind may be.
-    #[error("a frame is over the length limit")]
+    #[error("a frame exceeds the length limit")]
     FrameTooLong,
     /// A frame that cannot be decoded.
     #[error("a frame cannot be decoded")]
     MalformedFrame,
     /// A bulk stream stood still for too long.
-    #[error("a stream did not move for too long")]
+    #[error("a stream stalled and timed out")]
     Stalled,
     /// Too many connections or handshakes.
     #[error("the node has too many peer connections")]
     TooMany,
     /// Something about keys from a node that is not a member; the connection stays open.
-    #[error("a node that is not a member may only talk about membership")]
+    #[error("a node that is not a member may only send membership messages")]
     Guest,
     /// A newer connection took this one's place.
-    #[error("a newer connection took this one's place")]
+    #[error("a newer connection replaced this one")]
     Replaced,
     /// Not needed any more.
     #[error("the connection was idle")]
     Idle,
     /// The node stops.
-    #[error("the node is stopping")]
+    #[error("the node is shutting down")]
     Stopping,
     /// A forced recovery has excluded the node.
     #[error(
-        "a forced recovery has excluded the node; keep it stopped, or let it join with an empty data directory"
+        "a forced recovery has excluded the node; keep it stopped, or join it again with an empty data directory"
     )]
     Excluded,
 }
@@ -174,13 +176,13 @@ pub enum TransportError {
     Listen { addr: SocketAddr, source: io::Error },
     #[error("certificates: {0}")]
     Pki(#[from] PkiError),
-    #[error("TLS between nodes cannot be set up: {0}")]
+    #[error("cannot set up TLS between nodes: {0}")]
     Tls(#[from] rustls::Error),
-    #[error("the cipher suite that QUIC begins with is missing")]
+    #[error("QUIC's initial cipher suite is missing")]
     NoInitialCipher,
     #[error("cannot resolve the peer address `{addr}`: {source}; it must be host:port")]
     Resolve { addr: String, source: io::Error },
-    #[error("the peer address `{addr}` resolves to nothing")]
+    #[error("the peer address `{addr}` resolves to no IP address")]
     NoAddress { addr: String },
     #[error("cannot connect to {addr}: {source}")]
     Connect {
@@ -188,7 +190,8 @@ pub enum TransportError {
         source: quinn::ConnectError,
     },
     #[error(
-        "no answer from {addr} (QUIC, UDP) within {seconds} s; is a node listening there, and does a firewall pass UDP?"
+        "no response from {addr} (QUIC, UDP) within {seconds} s; check that a node listens there \
+         and that the firewall allows UDP"
     )]
     Timeout { addr: SocketAddr, seconds: u64 },
     #[error("connection with {addr} failed: {source}")]
@@ -196,19 +199,19 @@ pub enum TransportError {
         addr: SocketAddr,
         source: ConnectionError,
     },
-    #[error("{addr} is refused by this node: {reason} ({what})")]
+    #[error("this node refused {addr}: {reason} ({what})")]
     Refused {
         addr: SocketAddr,
         reason: Reason,
         what: String,
     },
-    #[error("{addr} refuses this node: {reason} ({said})")]
+    #[error("{addr} refused this node: {reason} ({said})")]
     RefusedByPeer {
         addr: SocketAddr,
         reason: Reason,
         said: String,
     },
-    #[error("another node answers at `{addr}`: {found} instead of {expected}")]
+    #[error("unexpected node at `{addr}`: {found} instead of {expected}")]
     OtherNode {
         addr: String,
         expected: NodeId,

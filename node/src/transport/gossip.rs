@@ -97,7 +97,7 @@ pub enum GossipError {
         "gossip generation {generation} is not below 2^48; it must be a counter or seconds since 1970"
     )]
     Generation { generation: u64 },
-    #[error("gossip interval is zero; set it to some 200 ms")]
+    #[error("gossip interval is zero; set it to about 200 ms")]
     NoInterval,
 }
 
@@ -274,10 +274,10 @@ impl Runner {
                     handle.abort();
                     match outcome {
                         Ok(()) => return,
-                        Err(error) => warn!(%error, restarts, "gossip ended; it is started again"),
+                        Err(error) => warn!(%error, restarts, "gossip stopped; restarting it"),
                     }
                 }
-                Err(error) => warn!(%error, "gossip cannot be started; trying again"),
+                Err(error) => warn!(%error, "failed to start gossip; retrying"),
             }
             restarts = (restarts + 1).min((1 << RESTART_BITS) - 1);
             sleep(RESTART_WAIT).await;
@@ -486,7 +486,7 @@ impl Socket for Carrier {
             };
             match ChitchatMessage::deserialize(&mut &bytes[..]) {
                 Ok(message) => return Ok((from, message)),
-                Err(error) => tracing::debug!(%from, %error, "gossip cannot be read"),
+                Err(error) => tracing::debug!(%from, %error, "failed to decode a gossip message"),
             }
         }
     }

@@ -333,7 +333,7 @@ impl Transport {
             Ok(()) => {}
             Err(Rejected::Full) => inner.shed(1),
             Err(Rejected::Encode(error)) => {
-                tracing::error!(%to, %error, "a message for a peer is dropped");
+                tracing::error!(%to, %error, "dropped a message to a peer");
                 inner.shed(1);
             }
         }
@@ -530,9 +530,9 @@ impl Inner {
             logged.insert(key, now);
         }
         if error.reason().is_some() {
-            tracing::warn!(peer, %error, "no peer connection");
+            tracing::warn!(peer, %error, "cannot connect to peer");
         } else {
-            tracing::info!(peer, %error, "no peer connection; trying again");
+            tracing::info!(peer, %error, "cannot connect to peer; retrying");
         }
     }
 }

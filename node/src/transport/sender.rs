@@ -71,7 +71,7 @@ async fn write_small(inner: Arc<Inner>, peer: Arc<Peer>) {
         drop(out);
         if broken {
             // Mostly it is closed already; a stream alone does not come back either.
-            link.close(Reason::Idle, "the stream of small messages is closed");
+            link.close(Reason::Idle, "the stream for small messages is closed");
             wait_for_other(&mut chosen, &link).await;
         }
     }
@@ -172,7 +172,7 @@ async fn send_large(link: &Link, message: Large, payload: usize) -> Option<u64> 
             match encoded {
                 Ok(bytes) => bytes,
                 Err(error) => {
-                    tracing::error!(%error, "a message for a peer is dropped");
+                    tracing::error!(%error, "dropped a message to a peer");
                     return None;
                 }
             }

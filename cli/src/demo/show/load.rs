@@ -224,7 +224,7 @@ fn check(counts: &Counts, key: &str, expected: u64, found: Option<u64>) {
     counts.checked.fetch_add(1, Ordering::Relaxed);
     if found.is_none_or(|found| found < expected) {
         counts.lost.fetch_add(1, Ordering::Relaxed);
-        counts.say(|| format!("lost: {key} must hold {expected} and holds {found:?}"));
+        counts.say(|| format!("lost: {key} should be {expected} but is {found:?}"));
     }
 }
 

@@ -143,7 +143,7 @@ async fn health_says_what_is_wrong() {
     });
     let checking = facade.get("/health/ready").await;
     assert!(
-        checking.status == 503 && checking.text().contains("old copy"),
+        checking.status == 503 && checking.text().contains("up to date"),
         "{}",
         checking.text()
     );

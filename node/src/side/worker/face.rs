@@ -12,7 +12,7 @@ use crate::metrics::process_text;
 impl Face for Book {
     fn ready(&self) -> Result<(), String> {
         if self.stopping.load(Ordering::Relaxed) {
-            Err("the worker is stopping".to_owned())
+            Err("the worker is shutting down".to_owned())
         } else if self.connected.load(Ordering::Relaxed) {
             Ok(())
         } else {
@@ -43,7 +43,8 @@ fn metrics(book: &Book, connected: bool) -> String {
         ("poison", &book.poison),
     ];
     let mut text = String::from(
-        "# HELP torc_worker_messages_total Queued writes that this worker is done with.\n# TYPE torc_worker_messages_total counter\n",
+        "# HELP torc_worker_messages_total Queued writes processed by this worker.\n\
+         # TYPE torc_worker_messages_total counter\n",
     );
     for (result, count) in results {
         let count = count.value();
@@ -53,7 +54,7 @@ fn metrics(book: &Book, connected: bool) -> String {
         );
     }
     let attempts = [("refused", &book.retried), ("unavailable", &book.waited)];
-    text += "# HELP torc_worker_retries_total Attempts that were made again, by why.\n# TYPE torc_worker_retries_total counter\n";
+    text += "# HELP torc_worker_retries_total Retries, by reason.\n# TYPE torc_worker_retries_total counter\n";
     for (reason, count) in attempts {
         let count = count.value();
         let _ = writeln!(
@@ -64,27 +65,29 @@ fn metrics(book: &Book, connected: bool) -> String {
     let redelivered = book.redelivered.value();
     let _ = write!(
         text,
-        "# HELP torc_worker_redelivered_total Messages that had been delivered before.\n# TYPE torc_worker_redelivered_total counter\ntorc_worker_redelivered_total {redelivered}\n"
+        "# HELP torc_worker_redelivered_total Messages redelivered by the broker.\n\
+         # TYPE torc_worker_redelivered_total counter\n\
+         torc_worker_redelivered_total {redelivered}\n"
     );
     let gauges = [
         (
             "torc_worker_connected",
-            "1 while a broker is connected",
+            "1 while connected to a broker",
             u64::from(connected),
         ),
         (
             "torc_worker_in_work",
-            "Messages in work",
+            "Messages in flight",
             book.in_work.load(Ordering::Relaxed) as u64,
         ),
         (
             "torc_queue_depth",
-            "Queued writes that wait",
+            "Writes in the queue",
             book.depth.load(Ordering::Relaxed),
         ),
         (
             "torc_queue_dead",
-            "Queued writes that were given up",
+            "Writes in the dead-letter queue",
             book.dead.load(Ordering::Relaxed),
         ),
     ];

@@ -146,7 +146,7 @@ impl Nodes {
             self.warn(address, detail.as_deref().unwrap_or("access denied"));
         }
         Some(judge(status, superseded, || {
-            detail.unwrap_or_else(|| format!("a node answered {status}"))
+            detail.unwrap_or_else(|| format!("a node responded with {status}"))
         }))
     }
 }

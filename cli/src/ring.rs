@@ -101,9 +101,9 @@ fn show_owners(owners: &OwnersView) -> String {
                 },
                 shown(member.name.as_ref()),
                 if at < owners.owners.len() {
-                    "owner"
+                    "replica"
                 } else {
-                    "stand-in"
+                    "fallback"
                 }
                 .to_owned(),
                 state(member.alive),

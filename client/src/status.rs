@@ -144,8 +144,7 @@ impl Status {
             ));
         }
         if ring.buckets.is_empty() {
-            reasons
-                .push("No buckets exist: create one with `torc bucket create default`.".to_owned());
+            reasons.push("No buckets exist: run `torc bucket create default`.".to_owned());
         } else if spare.is_none_or(|spare| spare < 0) {
             reasons.push("Some keys have too few live replicas for a quorum.".to_owned());
         }
@@ -163,10 +162,8 @@ impl Status {
         }
         let waiting: u64 = nodes.iter().map(|node| node.hints_waiting).sum();
         if waiting > 0 {
-            reasons.push(format!(
-                "{} pending for nodes that missed writes.",
-                plural(waiting, "hint")
-            ));
+            let hints = plural(waiting, "hint");
+            reasons.push(format!("{hints} pending for nodes that missed writes."));
         }
         let here = &cluster.seen_from.name;
         if let Some(reason) = &cluster.not_ready {

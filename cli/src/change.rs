@@ -6,7 +6,9 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use torc_client::{Admin, Change, ChangeView, Decided, LastView, LayoutView, PlanView, RingView};
+use torc_client::{
+    Admin, Change, ChangeView, Decided, LastView, LayoutView, PlanView, RingView, plural,
+};
 
 use crate::args::{AdminArgs, ChangeArgs, Output, PlanArgs, RingCommand};
 use crate::exit::{REFUSED, Unreachable, Usage};

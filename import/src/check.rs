@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use encoding_rs::Encoding;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
+use torc_client::plural;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::checkpoint::file;

@@ -268,7 +268,10 @@ mod tests {
             ("dedline=1s", "did you mean `deadline`"),
             ("W=1", "did you mean `w`"),
             ("durabilty=fsync", "did you mean `durability`"),
-            ("quux=1", "known are w, ttl, sloppy, deadline, durability"),
+            (
+                "quux=1",
+                "accepted parameters: w, ttl, sloppy, deadline, durability",
+            ),
         ];
         for (query, expected) in cases {
             let refused = KeyQuery::parse(Some(query), PUT).expect_err(query);

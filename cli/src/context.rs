@@ -20,7 +20,7 @@ use crate::output;
 pub(crate) enum ContextCommand {
     /// Save addresses with --token-file and --ca under a name; the first context becomes the current one
     Add {
-        /// Its name; an existing context is replaced
+        /// Context name; an existing context is replaced
         name: String,
         /// Data addresses, separated by commas
         #[arg(
@@ -34,20 +34,20 @@ pub(crate) enum ContextCommand {
         #[arg(long, value_name = "URL", value_delimiter = ',')]
         admin: Vec<String>,
     },
-    /// Make a context the current one; TORC_CONTEXT overrides it
+    /// Switch to a context; TORC_CONTEXT overrides it
     Use {
-        /// Its name
+        /// Context name
         name: String,
     },
     /// List the contexts, without their tokens
     List {
-        /// Form of the output
+        /// Output format
         #[arg(long, value_enum, default_value_t)]
         output: Output,
     },
     /// Delete a context
     Remove {
-        /// Its name
+        /// Context name
         name: String,
     },
 }
@@ -85,7 +85,7 @@ fn file() -> Option<PathBuf> {
 }
 
 fn unknown(name: &str) -> anyhow::Error {
-    anyhow!("there is no context `{name}`; `torc context list` shows them")
+    anyhow!("context `{name}` does not exist; see `torc context list`")
 }
 
 impl Contexts {

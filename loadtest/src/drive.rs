@@ -101,7 +101,7 @@ impl Plan {
             && self.duration <= DURATION_MAX
             && self.warm_up <= DURATION_MAX;
         range(
-            "the time",
+            "the duration",
             format!("{:?}", self.duration),
             time,
             "1ms",

@@ -8,7 +8,7 @@ use std::io;
 pub enum Error {
     /// A size that is none.
     #[error(
-        "`{given}` is no value size; give one such as 1KiB, 100B-10KiB, zipf:100B-10KiB or 1KiB*9,64KiB*1, up to 64MiB"
+        "invalid value size `{given}`; expected a form such as 1KiB, 100B-10KiB, zipf:100B-10KiB or 1KiB*9,64KiB*1, at most 64MiB"
     )]
     BadValueSize {
         /// What was given.
@@ -16,14 +16,14 @@ pub enum Error {
     },
     /// A mix that is none.
     #[error(
-        "`{given}` is no mix of operations; give weights such as get=95,put=5 (of get, put, insert, scan, rmw, delete, cas, incr)"
+        "invalid operation mix `{given}`; expected weights such as get=95,put=5 (operations: get, put, insert, scan, rmw, delete, cas, incr)"
     )]
     BadMix {
         /// What was given.
         given: String,
     },
     /// A name that stands for nothing here.
-    #[error("there is no {what} `{given}`; give one of {known}")]
+    #[error("unknown {what} `{given}`; expected one of {known}")]
     UnknownName {
         /// What kind of thing.
         what: &'static str,
@@ -33,7 +33,7 @@ pub enum Error {
         known: &'static str,
     },
     /// A number out of its range.
-    #[error("{what} is {given}; give {least} to {most}")]
+    #[error("{what} is out of range: {given} (minimum: {least}, maximum: {most})")]
     OutOfRange {
         /// Which setting.
         what: &'static str,
@@ -45,13 +45,13 @@ pub enum Error {
         most: String,
     },
     /// An address that cannot be understood.
-    #[error("`{given}` is no address; give host:port or http://host:port")]
+    #[error("invalid address `{given}`; expected host:port or http://host:port")]
     BadAddress {
         /// What was given.
         given: String,
     },
     /// An address that no name server knows.
-    #[error("cannot look up `{address}`")]
+    #[error("cannot resolve `{address}`")]
     LookUp {
         /// The address.
         address: String,
@@ -61,7 +61,7 @@ pub enum Error {
     },
     /// A load against somebody else's machine, which nobody has allowed.
     #[error(
-        "{address} is not this machine ({ip}); a load may harm what runs there: allow it with --allow-remote"
+        "{address} is not this machine ({ip}); pass --allow-remote to send benchmark load to a remote host"
     )]
     Remote {
         /// The address.
@@ -70,7 +70,7 @@ pub enum Error {
         ip: std::net::IpAddr,
     },
     /// Nobody answers there.
-    #[error("{target} cannot be reached at {address}: {reason}")]
+    #[error("cannot reach {target} at {address}: {reason}")]
     Unreachable {
         /// Which target.
         target: &'static str,
@@ -80,9 +80,7 @@ pub enum Error {
         reason: String,
     },
     /// The load phase left records unwritten.
-    #[error(
-        "{failed} of {records} records could not be written, the last for this reason: {reason}"
-    )]
+    #[error("failed to load {failed} of {records} records: {reason}")]
     LoadFailed {
         /// Records that are missing.
         failed: u64,
@@ -92,10 +90,10 @@ pub enum Error {
         reason: String,
     },
     /// A thread of the load could not be started.
-    #[error("cannot start a worker")]
+    #[error("cannot start a worker thread")]
     Worker(#[source] io::Error),
     /// A worker ended by a fault of its own.
-    #[error("a worker ended by a fault of its own; its message stands above")]
+    #[error("a worker thread panicked; see the message above")]
     Fault,
     /// The settings do not fit together.
     #[error("{0}")]

@@ -206,7 +206,7 @@ pub fn measure(
         || plan.value_len < STAMP_LEN
     {
         return Err(Error::Unfit(
-            "staleness needs 1 to 2048 keys, a worker, and values of 16 bytes at least",
+            "measuring staleness requires 1 to 2048 keys, at least one worker, and values of at least 16 bytes",
         ));
     }
     let end = Instant::now() + plan.duration;

@@ -12,8 +12,8 @@ use crate::args::{DATA_DEFAULT, Output, time};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A load is bounded in time and in operations, and goes to this machine only unless --allow-remote \
-    says otherwise.\n\nTry: torc bench run --start 3 --workload b --html report.html"
+    after_help = "Every run is limited in duration and operation count. Targets must be on this machine unless \
+    you pass --allow-remote.\n\nTry: torc bench run --start 3 --workload b --html report.html"
 )]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
@@ -25,7 +25,7 @@ pub(crate) enum BenchCommand {
     /// Run one workload against one target
     Run(Box<RunArgs>),
     /// Measure every combination of n, r and w: throughput, latency, staleness, and availability while a node
-    /// is killed and returns
+    /// is killed and restarted
     Sweep(Box<SweepArgs>),
     /// Run one workload against several targets, side by side
     Compare(Box<CompareArgs>),
@@ -34,8 +34,8 @@ pub(crate) enum BenchCommand {
 /// Which operations, on which records.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct WorkloadArgs {
-    /// One of YCSB's core workloads: a (half reads, half updates), b (95 % reads), c (reads), d (reads of the
-    /// latest), e (scans), f (read-modify-write). Or, on etcd or a linearizable bucket: cas (read, then
+    /// One of YCSB's core workloads: a (half reads, half updates), b (95 % reads), c (reads), d (reads of
+    /// recent inserts), e (scans), f (read-modify-write). Or, on etcd or a linearizable bucket: cas (read, then
     /// compare-and-set), incr (counters)
     #[arg(
         long,
@@ -44,19 +44,19 @@ pub(crate) struct WorkloadArgs {
         conflicts_with = "mix"
     )]
     pub(crate) workload: String,
-    /// Another mix, as weights: get=90,put=9,delete=1 (of get, put, insert, scan, rmw, delete, cas, incr)
+    /// Custom operation mix, as weights: get=90,put=9,delete=1 (operations: get, put, insert, scan, rmw, delete, cas, incr)
     #[arg(long, value_name = "WEIGHTS")]
     pub(crate) mix: Option<Mix>,
-    /// Which records are asked for: zipfian, latest or uniform [default: the workload's; uniform with --mix]
+    /// Key distribution: zipfian, latest or uniform [default: the workload's; uniform with --mix]
     #[arg(long, value_name = "NAME")]
     pub(crate) distribution: Option<Choice>,
-    /// Records that the load phase writes
+    /// Number of records that the load phase writes
     #[arg(long, value_name = "COUNT", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(crate) records: u64,
-    /// Size of values: 1KiB, 100B-10KiB, zipf:100B-10KiB, or weighted 1KiB*9,64KiB*1
+    /// Value size: 1KiB, 100B-10KiB, zipf:100B-10KiB, or weighted 1KiB*9,64KiB*1
     #[arg(long, value_name = "SIZE", default_value = "1KiB")]
     pub(crate) value_size: ValueSize,
-    /// Take the records for written: no load phase
+    /// Skip the load phase and assume that the records exist
     #[arg(long)]
     pub(crate) no_load: bool,
 }
@@ -64,35 +64,35 @@ pub(crate) struct WorkloadArgs {
 /// How the load is driven.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DriveArgs {
-    /// Connections, each with one request at a time
+    /// Number of connections, each with one request in flight
     #[arg(long, short, value_name = "COUNT", default_value_t = 64)]
     pub(crate) connections: usize,
-    /// Open loop: so many operations a second, whatever the target does; latency counts from the time at which
-    /// each was due [default: closed loop]
+    /// Run an open loop at this many operations per second; latency is measured from each operation's
+    /// scheduled start [default: closed loop]
     #[arg(long, value_name = "PER SECOND")]
     pub(crate) rate: Option<f64>,
-    /// How operations of an open loop follow each other
+    /// Arrival process of the open loop
     #[arg(long, value_enum, default_value_t, requires = "rate")]
     pub(crate) arrivals: ArrivalsArg,
-    /// Time of the measurement
+    /// Duration of the measurement
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "10s")]
     pub(crate) duration: Duration,
-    /// Time before it, under the same load, that does not count
+    /// Warm-up time under the same load, excluded from the results
     #[arg(long, value_name = "TIME", value_parser = time_or_zero, default_value = "2s")]
     pub(crate) warm_up: Duration,
-    /// End the measurement after so many operations, if that is sooner
+    /// Stop after this many operations, even if --duration has not elapsed
     #[arg(long, value_name = "COUNT", default_value_t = 100_000_000)]
     pub(crate) operations: u64,
-    /// Threads of the load [default: one for each core, at most 8]
+    /// Load generator threads [default: one per core, at most 8]
     #[arg(long, value_name = "COUNT")]
     pub(crate) workers: Option<usize>,
-    /// Decides all random choices
+    /// Random seed
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Time for one operation
+    /// Timeout for each operation
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "5s")]
     pub(crate) deadline: Duration,
-    /// Allow targets on other machines: only where you may
+    /// Allow targets on other machines; use only on systems that you may load-test
     #[arg(long)]
     pub(crate) allow_remote: bool,
 }
@@ -100,10 +100,10 @@ pub(crate) struct DriveArgs {
 /// See [`torc_loadtest::pace::Arrivals`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ArrivalsArg {
-    /// At equal distances
+    /// Evenly spaced
     #[default]
     Constant,
-    /// Independently of each other
+    /// Random and independent (a Poisson process)
     Poisson,
 }
 
@@ -111,17 +111,17 @@ pub(crate) enum ArrivalsArg {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct NodesArgs {
     // No conflicts with `node`: clap counts what the environment says as given.
-    /// Start a cluster of so many nodes for this run, and remove it afterwards
+    /// Start a temporary cluster with this many nodes, and remove it afterwards
     #[arg(long, value_name = "NODES", conflicts_with = "demo", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub(crate) start: Option<u16>,
     /// Durability of the nodes of --start: fsync, interval or os
     #[arg(long, value_name = "WHEN", default_value = "os")]
     pub(crate) durability: String,
-    /// Use the nodes of the running `torc demo`; with several, name its process id
+    /// Use the nodes of the running `torc demo`; if several demos are running, give its process ID
     #[arg(long, value_name = "PID", num_args = 0..=1, default_missing_value = "0")]
     pub(crate) demo: Option<u32>,
-    /// Data address of a node; connections are spread over several, separated by commas. Not used with --start and
-    /// --demo
+    /// Data addresses of nodes, separated by commas; connections are spread across them. Ignored with --start
+    /// and --demo
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "TORC_NODE_URL", default_value = DATA_DEFAULT)]
     pub(crate) node: Vec<String>,
 }
@@ -143,21 +143,21 @@ pub(crate) struct AskArgs {
 /// Where results go besides the terminal.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ReportArgs {
-    /// Form of the output
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub(crate) output: Output,
-    /// Write the result into a file, as JSON
+    /// Write the results to a JSON file
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
-    /// Write a report with plots into a file: one page of HTML that stands alone
+    /// Write a self-contained HTML report with plots
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
-    /// What to drive: torc (over HTTP), torc-client (routes by the ring), redis, redis-cluster or etcd, with
-    /// addresses if they are not those of torc's nodes: redis=127.0.0.1:6379
+    /// System to benchmark: torc (over HTTP), torc-client (sends each request to a replica), redis,
+    /// redis-cluster or etcd. Systems other than torc need addresses: redis=127.0.0.1:6379
     #[arg(long, value_name = "NAME[=ADDRESS,...]", default_value = "torc")]
     pub(crate) target: TargetSpec,
     #[command(flatten)]
@@ -172,10 +172,10 @@ pub(crate) struct RunArgs {
     /// cas and incr]
     #[arg(long, value_name = "MODE", value_parser = super::buckets::CONFLICT_MODES, conflicts_with = "bucket")]
     pub(crate) conflict: Option<String>,
-    /// Kill a node this long after the measurement began, and before its end; the last node of --start or --demo
+    /// Kill the last node this long into the measurement; needs --start or --demo
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) kill_after: Option<Duration>,
-    /// Start it again this long after it was killed
+    /// Restart the node this long after it was killed
     #[arg(long, value_name = "TIME", value_parser = time, requires = "kill_after")]
     pub(crate) return_after: Option<Duration>,
     #[command(flatten)]
@@ -184,17 +184,17 @@ pub(crate) struct RunArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct SweepArgs {
-    /// Replicas of each key: a bucket each, --bucket or bench-nN; the latter is made for the sweep on nodes of --start
-    /// and --demo
+    /// Replication factors. Each uses --bucket if its n matches, otherwise the bucket bench-nN, which is created
+    /// temporarily with --start and --demo
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "3", value_parser = clap::value_parser!(u16).range(1..=255))]
     pub(crate) n: Vec<u16>,
-    /// Replicas that reads wait for; those above n are left out
+    /// Read quorums; values above n are skipped
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,2,3", value_parser = clap::value_parser!(u16).range(1..=255))]
     pub(crate) r: Vec<u16>,
-    /// Replicas that writes wait for; those above n are left out
+    /// Write quorums; values above n are skipped
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,2,3", value_parser = clap::value_parser!(u16).range(1..=255))]
     pub(crate) w: Vec<u16>,
-    /// Bucket, for the n that it has
+    /// Bucket to use for its own replication factor
     #[arg(long, short, value_name = "NAME", default_value = "default")]
     pub(crate) bucket: String,
     #[command(flatten)]
@@ -203,10 +203,10 @@ pub(crate) struct SweepArgs {
     pub(crate) drive: DriveArgs,
     #[command(flatten)]
     pub(crate) nodes: NodesArgs,
-    /// Writes that are read once each, through another node, to measure staleness; 0: leave it out
+    /// Number of staleness probes, each a write that is read once through another node; 0 skips them
     #[arg(long, value_name = "COUNT", default_value_t = 20_000)]
     pub(crate) probes: u64,
-    /// Keys that are probed at a time
+    /// Number of keys probed concurrently
     #[arg(long, value_name = "COUNT", default_value_t = 32)]
     pub(crate) probed_keys: usize,
     /// Do not compare the conflict modes
@@ -215,14 +215,14 @@ pub(crate) struct SweepArgs {
     /// Do not kill a node
     #[arg(long)]
     pub(crate) no_outage: bool,
-    /// When a node is killed, from the beginning of that measurement, which asks at half the rate that was reached
-    /// before, or at --rate
+    /// Kill a node this long into the outage measurement, which runs at --rate or at half the measured
+    /// throughput
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "4s")]
     pub(crate) kill_after: Duration,
-    /// How long it stays dead
+    /// How long the node stays down
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "4s")]
     pub(crate) return_after: Duration,
-    /// How long the measurement goes on then
+    /// How long to keep measuring after the restart
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "6s")]
     pub(crate) after_return: Duration,
     #[command(flatten)]
@@ -231,7 +231,7 @@ pub(crate) struct SweepArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct CompareArgs {
-    /// What to drive, once for each target: torc, torc-client, redis, redis-cluster, etcd, with its addresses:
+    /// System to benchmark, with its addresses (torc, torc-client, redis, redis-cluster or etcd); repeat for each:
     /// --target torc=127.0.0.1:8081 --target redis=127.0.0.1:6379 --target etcd=127.0.0.1:2379
     #[arg(long, value_name = "NAME[=ADDRESS,...]", required = true)]
     pub(crate) target: Vec<TargetSpec>,

@@ -30,8 +30,8 @@ impl Buckets {
         let members = ring.members.len();
         if let Some(n) = wanted.iter().find(|n| usize::from(**n) > members) {
             let reason = format!(
-                "n = {n} needs {n} nodes, and there are {members}: with fewer, keys have fewer replicas. Add nodes \
-                 (`--start {n}` starts a cluster of its own), or leave {n} out of --n"
+                "n = {n} needs {n} nodes, but the cluster has {members}. Add nodes, use `--start {n}` for a \
+                 temporary cluster, or remove {n} from --n"
             );
             return Err(Usage(reason).into());
         }
@@ -64,14 +64,14 @@ impl Buckets {
         let name = own_name(n);
         if let Some(other) = ring.buckets.iter().find(|bucket| bucket.name == name) {
             let reason = format!(
-                "the bucket `{name}` has n = {}; `torc bucket update {name} -n {n}` mends it",
+                "bucket `{name}` has n = {}; change it with `torc bucket update {name} -n {n}`",
                 other.n
             );
             return Err(Usage(reason).into());
         }
         let Some(admins) = nodes.admins() else {
             let reason = format!(
-                "no bucket of n = {n}: neither `{given}` nor `{name}` is one. Make it with \
+                "neither `{given}` nor `{name}` is a bucket with n = {n}; create one with \
                  `torc bucket create {name} -n {n}`"
             );
             return Err(Usage(reason).into());
@@ -89,7 +89,7 @@ impl Buckets {
     pub(crate) async fn of_mode(nodes: &Nodes, mode: &str) -> anyhow::Result<Self> {
         let admins = nodes.admins().ok_or_else(|| {
             Usage(
-                "--conflict needs --start or --demo; elsewhere name a bucket with --bucket"
+                "--conflict needs --start or --demo; for other clusters, select a bucket with --bucket"
                     .to_owned(),
             )
         })?;
@@ -117,7 +117,7 @@ impl Buckets {
         let admin = crate::connect::admin(admins, DECIDE_MAX)?;
         for name in self.made {
             admin.delete_bucket(&name).await.with_context(|| {
-                format!("the bucket `{name}` is left; `torc bucket delete {name} --yes` removes it")
+                format!("cannot delete the temporary bucket `{name}`; run `torc bucket delete {name} --yes`")
             })?;
         }
         Ok(())
@@ -151,7 +151,7 @@ pub(crate) async fn create(
     let created = crate::connect::admin(admins, DECIDE_MAX)?
         .put_bucket(name, wish)
         .await
-        .with_context(|| format!("cannot make the bucket `{name}`"))?;
+        .with_context(|| format!("cannot create bucket `{name}`"))?;
     let everywhere = async {
         let mut found = None;
         for address in addresses {
@@ -173,7 +173,7 @@ pub(crate) async fn create(
         .flatten()
         .with_context(|| {
             format!(
-                "not every node knows the bucket `{name}` after {} s",
+                "bucket `{name}` did not reach all nodes within {} s",
                 APPLY_MAX.as_secs()
             )
         })

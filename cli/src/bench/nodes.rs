@@ -56,7 +56,7 @@ impl Nodes {
     async fn start(nodes: u16, durability: &str, stops: &mut Stops) -> anyhow::Result<Self> {
         if !["fsync", "interval", "os"].contains(&durability) {
             return Err(Usage(format!(
-                "--durability is `{durability}`; give fsync, interval or os"
+                "invalid --durability `{durability}`; expected fsync, interval or os"
             ))
             .into());
         }
@@ -73,7 +73,7 @@ impl Nodes {
         let mut progress = Progress::new();
         let started = tokio::select! {
             started = cluster.start(&mut progress) => started,
-            () = stops.wait() => Err(anyhow::anyhow!("stopped before the cluster was ready")),
+            () = stops.wait() => Err(anyhow::anyhow!("interrupted before the cluster was ready")),
         };
         progress.finish();
         if let Err(error) = started {
@@ -117,13 +117,15 @@ impl Nodes {
         let reply = match self {
             Self::Own(cluster, _) => cluster.carry_out(&request).await,
             Self::Demo(target, _) => control::ask(target, &request).await?,
-            Self::Given(_) => anyhow::bail!("these nodes cannot be killed from here"),
+            Self::Given(_) => anyhow::bail!("killing a node needs --start or --demo"),
         };
         match reply {
             Reply::Done { admin, .. } => Ok(admin),
             Reply::Refused { reason } => anyhow::bail!(reason),
             Reply::Nodes { .. } => {
-                anyhow::bail!("the demo answered something else; is it of this version?")
+                anyhow::bail!(
+                    "unexpected response from the demo; check that it runs this version of torc"
+                )
             }
         }
     }
@@ -146,7 +148,9 @@ async fn views(target: &DemoTarget) -> anyhow::Result<Vec<NodeView>> {
             Ok(nodes)
         }
         _ => {
-            anyhow::bail!("the demo answered something else than its nodes; is it of this version?")
+            anyhow::bail!(
+                "unexpected response from the demo; check that it runs this version of torc"
+            )
         }
     }
 }
@@ -162,7 +166,7 @@ pub(crate) async fn wait_ready(admin: &str) -> anyhow::Result<()> {
     match tokio::time::timeout(READY_MAX, wait).await {
         Ok(()) => Ok(()),
         Err(_) => anyhow::bail!(
-            "the node that was started again is not ready after {} s",
+            "the restarted node did not become ready within {} s",
             READY_MAX.as_secs()
         ),
     }

@@ -34,7 +34,7 @@ pub(crate) async fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let duration = args.drive.duration;
     if let Some(after) = args.kill_after.filter(|after| *after >= duration) {
         return Err(Usage(format!(
-            "--kill-after {after:?} is not within --duration {duration:?}: nobody would be killed"
+            "--kill-after ({after:?}) must be less than --duration ({duration:?})"
         ))
         .into());
     }
@@ -96,7 +96,7 @@ async fn with_nodes(
         (Some(_), Some(last)) => Some(last),
         (Some(_), None) => {
             return Err(Usage(
-                "--kill-after needs at least two nodes of --start or --demo".to_owned(),
+                "--kill-after needs --start or --demo with at least two nodes".to_owned(),
             )
             .into());
         }
@@ -161,7 +161,7 @@ pub(crate) async fn load(
     let (loaded, stopped) = watch("load", end, stops, work).await?;
     let loaded = loaded?;
     if stopped {
-        anyhow::bail!("stopped before all records were written");
+        anyhow::bail!("interrupted during the load phase");
     }
     Ok(loaded)
 }
@@ -191,7 +191,7 @@ pub(crate) async fn with_trouble<T>(
     tokio::pin!(work);
     tokio::select! {
         done = &mut work => {
-            eprint_line("nobody was killed: the measurement ended before");
+            eprint_line("no node was killed: the measurement ended before --kill-after");
             return done;
         }
         () = tokio::time::sleep(kill_after) => {}
@@ -222,15 +222,15 @@ fn print(result: &RunResult) -> anyhow::Result<()> {
         output::line(line)?;
     }
     output::line(format!("availability: {}", result.availability.sentence()))?;
-    for (reason, count) in &result.totals.reasons {
+    for (reason, count) in &result.totals.failures {
         output::line(format!("errors: {count} x {reason}"))?;
     }
     output::line(format!(
-        "load generator: {:.1} us of processor time and {:.2} context switches for an operation",
+        "load generator: {:.1} us of CPU and {:.2} context switches per operation",
         result.instrument.cpu_us_per_operation, result.instrument.context_switches_per_operation
     ))?;
     if result.stopped {
-        output::line("stopped before its time")?;
+        output::line("the run was interrupted")?;
     }
     Ok(())
 }

@@ -191,8 +191,8 @@ impl Bed<'_> {
             Ok(all) => Some(all.addresses),
             Err(error) => {
                 eprint_line(&format!(
-                    "staleness: left out, it takes several nodes, and those that the ring names cannot be used from here: \
-                     {error}. Name some with --node"
+                    "staleness: skipped: it needs at least two nodes, and the addresses in the ring are not usable: \
+                     {error}. List the nodes with --node"
                 ));
                 None
             }
@@ -287,7 +287,7 @@ impl Bed<'_> {
             _ => {
                 if !self.args.no_outage {
                     eprint_line(&format!(
-                        "{name}: left out, these nodes cannot be killed from here (--start or --demo)"
+                        "{name}: skipped: killing a node needs --start or --demo with at least two nodes"
                     ));
                 }
                 return Ok(Some(None));

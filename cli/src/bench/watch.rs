@@ -47,7 +47,7 @@ pub(crate) async fn watch<T: Send + 'static>(
         tokio::select! {
             done = &mut work => {
                 bar.finish_and_clear();
-                return done.context("the load ended by a fault of its own");
+                return done.context("the load generator panicked");
             }
             () = stops.wait(), if !progress.is_stopped() => progress.stop(),
             _ = look.tick() => {

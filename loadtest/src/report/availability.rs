@@ -80,8 +80,8 @@ impl Availability {
     #[must_use]
     pub fn cells(&self) -> Vec<String> {
         let recovered = match (self.first_trouble_seconds, self.recovery_seconds) {
-            (None, _) => "no trouble".to_owned(),
-            (_, None) => "not".to_owned(),
+            (None, _) => "no outage".to_owned(),
+            (_, None) => "not recovered".to_owned(),
             (_, Some(seconds)) => format!("{seconds:.1}"),
         };
         let silence = self.longest_silence_seconds;
@@ -102,16 +102,16 @@ impl Availability {
     pub fn sentence(&self) -> String {
         let [answered, up, silence, _]: [String; 4] = self.cells().try_into().unwrap_or_default();
         let trouble = match (self.first_trouble_seconds, self.recovery_seconds) {
-            (None, _) => "no trouble".to_owned(),
-            (_, None) => "not recovered by the end".to_owned(),
+            (None, _) => "no outage".to_owned(),
+            (_, None) => "did not recover before the run ended".to_owned(),
             (_, Some(seconds)) => format!("recovered after {seconds:.1} s"),
         };
         let silence = if self.longest_silence_seconds > 0.0 {
-            format!("longest silence {silence} s; ")
+            format!("longest stall {silence} s; ")
         } else {
             String::new()
         };
-        format!("{answered} of the operations answered, up {up} of the time; {silence}{trouble}")
+        format!("{answered} of operations succeeded, up {up} of the time; {silence}{trouble}")
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
         );
         let said = seen.sentence();
         assert!(
-            said.ends_with("up 100.000 % of the time; no trouble"),
+            said.ends_with("up 100.000 % of the time; no outage"),
             "{said}"
         );
     }

@@ -107,10 +107,10 @@ impl Page {
             page.paragraph(&line);
         }
         page.note(
-            "Latency of a closed loop counts from the moment at which the request was sent, of an open loop from the \
-             moment at which it was due. Reads of records that are not there are answers, not errors.",
+            "In a closed loop, latency is measured from when a request is sent; in an open loop, from when it was \
+             scheduled. A read of a missing record counts as a success.",
         );
-        page.section("From second to second");
+        page.section("Over time");
         let series = |of: fn(&Point) -> Option<f64>| -> Vec<Line> {
             results.iter().map(|result| line(result, of)).collect()
         };
@@ -121,7 +121,7 @@ impl Page {
             ..Frame::default()
         };
         page.plot(
-            frame("Throughput", "operations a second"),
+            frame("Throughput", "operations per second"),
             series(|point| Some(point.throughput)),
         );
         page.plot(
@@ -133,20 +133,20 @@ impl Page {
         );
         page.section("Availability");
         page.table(&AVAILABILITY_COLUMNS, results.iter().map(availability_row));
-        page.note("Judged by tenths of a second. Recovered: nothing fails any more and throughput is back at 90 %.");
-        page.section("The load generator");
+        page.note("Measured in 100 ms intervals. Recovered means that errors have stopped and throughput is back to 90 %.");
+        page.section("Load generator");
         page.table(
             &[
                 "TARGET",
                 "CPU us/op",
                 "CONTEXT SWITCHES/op",
-                "SENT LATE p99 ms",
+                "SEND DELAY p99 ms",
             ],
             results.iter().map(instrument_row),
         );
         page.note(
-            "What the measurement itself took on the machine that sent the load. Where that is most of its processors, \
-             the load is the limit and not the target.",
+            "Resources used by the load generator. If it uses most of its machine's CPU, it is the bottleneck, not the \
+             target.",
         );
         page.finish()
     }
@@ -171,9 +171,9 @@ fn latency(point: &Point) -> Option<f64> {
 /// Heads of the columns of [`availability_row`].
 pub(crate) const AVAILABILITY_COLUMNS: [&str; 5] = [
     "TARGET",
-    "ANSWERED",
-    "TIME UP",
-    "LONGEST SILENCE s",
+    "SUCCESS RATE",
+    "UPTIME",
+    "LONGEST STALL s",
     "RECOVERED AFTER s",
 ];
 
@@ -207,10 +207,11 @@ fn asked(result: &RunResult) -> String {
         return target;
     }
     let asking = &result.asking;
-    let replicas =
-        |given: Option<Quorum>| given.map_or_else(|| "the bucket's".to_owned(), |r| r.to_string());
+    let replicas = |given: Option<Quorum>| {
+        given.map_or_else(|| "bucket default".to_owned(), |r| r.to_string())
+    };
     format!(
-        "{target}: bucket {}; replicas that reads waited for: {}, writes: {}.",
+        "{target}: bucket {}, r = {}, w = {}.",
         asking.bucket,
         replicas(asking.r),
         replicas(asking.w)
@@ -221,11 +222,10 @@ fn asked(result: &RunResult) -> String {
 pub(super) fn loop_of(pace: Pace) -> String {
     match pace {
         Pace::Closed => {
-            "closed loop: each connection sends its next request when the last is answered"
-                .to_owned()
+            "closed loop (each connection waits for a response before its next request)".to_owned()
         }
         Pace::Open { per_second, .. } => {
-            format!("open loop at {} operations a second", number(per_second))
+            format!("open loop at {} operations per second", number(per_second))
         }
     }
 }

@@ -10,7 +10,7 @@ use super::availability::Availability;
 use crate::drive::{Measured, Plan};
 use crate::pace::Pace;
 use crate::record::Tally;
-use crate::target::{Asking, Target, TargetKind};
+use crate::target::{Asking, Failure, Target, TargetKind};
 use crate::workload::{Choice, KINDS, ValueSize, Workload};
 
 /// Latencies in microseconds. Of an open loop they count from the time at which an operation was due.
@@ -66,6 +66,9 @@ pub struct Totals {
     /// Errors by reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub reasons: BTreeMap<String, u64>,
+    /// The same errors, for display.
+    #[serde(skip)]
+    pub failures: BTreeMap<Failure, u64>,
 }
 
 impl Totals {
@@ -84,7 +87,8 @@ impl Totals {
             late += tally.late;
             for (reason, count) in &tally.errors {
                 totals.errors += count;
-                *totals.reasons.entry(reason.to_string()).or_default() += count;
+                *totals.reasons.entry(reason.json_key()).or_default() += count;
+                *totals.failures.entry(*reason).or_default() += count;
             }
         }
         let answered = latency.len();

@@ -94,17 +94,17 @@ pub const SWEEP_COLUMNS: [&str; 15] = [
     "r",
     "w",
     "r+w>n",
-    "PER SECOND",
+    "OPS/s",
     "p50 ms",
     "p90 ms",
     "p99 ms",
     "p99.9 ms",
     "MAX ms",
     "STALE READS",
-    "OF PROBES",
-    "OLDEST ms",
-    "ANSWERED",
-    "RECOVERED s",
+    "PROBES",
+    "MAX STALENESS ms",
+    "SUCCESS RATE",
+    "RECOVERY s",
 ];
 
 impl SweepResult {
@@ -130,15 +130,15 @@ impl SweepResult {
         });
         if probes > 0 {
             lines.push(if misses == 0 {
-                format!("Where r + w > n, none of {} reads missed the last acknowledged write.", number(probes as f64))
+                format!("With r + w > n, none of {} reads missed the last acknowledged write.", number(probes as f64))
             } else {
-                format!("Where r + w > n, {misses} of {} reads missed the last acknowledged write: a promise is broken.", number(probes as f64))
+                format!("With r + w > n, {misses} of {} reads missed the last acknowledged write: the quorum guarantee was violated.", number(probes as f64))
             });
         }
         let worst = probed(false).max_by(|(_, a), (_, b)| a.probability.total_cmp(&b.probability));
         if let Some((combination, staleness)) = worst {
             lines.push(format!(
-                "Stale most often: {} with {:.4} % of its reads; the oldest value had been overwritten for {:.2} ms.",
+                "Highest stale read rate: {} with {:.4} % of reads; maximum staleness {:.2} ms.",
                 combination.name(),
                 staleness.probability * 100.0,
                 staleness.oldest_value_ms
@@ -153,12 +153,12 @@ impl SweepResult {
     /// The report: a page that is understood without us.
     #[must_use]
     pub fn page(&self) -> String {
-        let mut page = Page::new("torc bench: what n, r and w cost, and what they buy");
+        let mut page = Page::new("torc bench: performance and consistency by n, r and w");
         page.paragraph(
-            "Each key is kept on n nodes. A write is acknowledged when w of them have stored it; a read is answered when r \
-             of them have spoken, with the newest value among theirs. If r + w > n, every read meets every acknowledged \
-             write. Smaller numbers are faster and survive more failures, and may show old values for a moment. This page \
-             shows how much of each, as measured.",
+            "Each key is stored on n nodes. A write is acknowledged once w replicas have stored it. A read waits for r \
+             replicas and returns the newest of their values. If r + w > n, every read sees every acknowledged write. \
+             Lower values of r and w are faster and tolerate more failures, but may briefly return stale data. This report \
+             measures that trade-off.",
         );
         for line in self.verdict() {
             page.paragraph(&line);
@@ -166,10 +166,9 @@ impl SweepResult {
         page.section("All combinations");
         page.table(&SWEEP_COLUMNS, self.rows());
         page.note(&format!(
-            "{} ({}), {} records of {}; {} connections, {}. Latency over all operations. Answered and recovered: measured \
-             while one node was killed and returned; recovered means that nothing failed any more and throughput was back at \
-             90 %. Where too few nodes are left for r or w, operations fail until the node is back: that is what \
-             waiting for all of them means.",
+            "{} ({}), {} records of {}; {} connections, {}. Latency covers all operations. Success rate and recovery time \
+             were measured while one node was killed and restarted. Recovered means that errors had stopped and throughput \
+             was back to 90 %. If fewer than r or w replicas remain, operations fail until the node is back.",
             self.workload.name,
             self.workload.mix,
             number(self.workload.records as f64),
@@ -197,10 +196,10 @@ impl SweepResult {
         };
         page.section("Staleness");
         page.paragraph(&format!(
-            "How likely a read misses the last acknowledged write, by the time between the acknowledgement and the read \
+            "The probability that a read misses the last acknowledged write, by the time since the acknowledgement \
              (Bailis et al., Probabilistically bounded staleness, 2012). Each write was read once{}.",
             if first.addresses > 1 {
-                ", through another address than the one that took it"
+                ", through a different address than the write"
             } else {
                 ""
             }
@@ -221,7 +220,7 @@ impl SweepResult {
         };
         let lines: Vec<Line> = self.combinations.iter().filter_map(curve).collect();
         if lines.is_empty() {
-            page.paragraph("No read of any combination was stale.");
+            page.paragraph("No stale reads were observed.");
         }
         let frame = Frame {
             title: "Reads that missed the last acknowledged write",
@@ -236,9 +235,9 @@ impl SweepResult {
             "PROBES",
             "STALE",
             "% OF READS",
-            "AT MOST % (95 % SURE)",
-            "OLDEST VALUE ms",
-            "WRITES BEHIND",
+            "UPPER BOUND % (95 % CONFIDENCE)",
+            "MAX STALENESS ms",
+            "MAX VERSIONS BEHIND",
         ];
         let rows = self.combinations.iter().filter_map(|combination| {
             let staleness = combination.staleness.as_ref()?;
@@ -256,7 +255,7 @@ impl SweepResult {
     }
 
     fn latency_section(&self, page: &mut Page) {
-        page.section("Latency by kind of operation");
+        page.section("Latency by operation");
         let columns = [
             "COMBINATION",
             "OPERATION",
@@ -300,12 +299,12 @@ impl SweepResult {
         };
         page.section("One node killed");
         page.paragraph(&format!(
-            "A node was killed (SIGKILL) {:.0} s into the measurement and started again {:.0} s later, under {}.",
+            "A node was killed (SIGKILL) {:.0} s into the measurement and restarted {:.0} s later, under {}.",
             first.killed_after_seconds,
             first.returned_after_seconds - first.killed_after_seconds,
             match self.pace {
                 Pace::Closed => {
-                    "half the load that the combination had carried before, at a steady rate"
+                    "a constant load of half the combination's measured throughput"
                 }
                 Pace::Open { .. } => "the same load",
             }
@@ -319,17 +318,17 @@ impl SweepResult {
                 .collect(),
         });
         let frame = Frame {
-            title: "Throughput while a node is killed and returns",
+            title: "Throughput while a node is killed and restarted",
             x: "seconds",
-            y: "operations answered a second",
+            y: "successful operations per second",
             ..Frame::default()
         };
         page.plot(frame, lines.collect());
         let columns = [
             "COMBINATION",
-            "ANSWERED",
-            "TIME UP",
-            "LONGEST SILENCE s",
+            "SUCCESS RATE",
+            "UPTIME",
+            "LONGEST STALL s",
             "RECOVERED AFTER s",
             "ERRORS",
         ];
@@ -338,7 +337,7 @@ impl SweepResult {
             row.extend(outage.availability.cells());
             let reasons: Vec<String> = outage
                 .totals
-                .reasons
+                .failures
                 .iter()
                 .map(|(reason, count)| format!("{count} x {reason}"))
                 .collect();
@@ -448,7 +447,7 @@ mod tests {
         assert!(combination(1, 1, 5).keeps_its_promise());
         assert!(combination(2, 2, 0).keeps_its_promise());
         assert!(!combination(2, 2, 1).keeps_its_promise());
-        assert!(sweep(vec![combination(2, 2, 1)]).verdict()[0].contains("broken"));
+        assert!(sweep(vec![combination(2, 2, 1)]).verdict()[0].contains("violated"));
         assert!(sweep(vec![combination(2, 2, 0)]).verdict()[0].contains("none of 1,000"));
     }
 
@@ -456,7 +455,7 @@ mod tests {
     fn the_page_says_how_it_was_measured() {
         let mut sweep = sweep(vec![combination(1, 1, 5)]);
         assert!(sweep.page().contains("1 connections, closed loop"));
-        assert!(!sweep.page().contains("through another address"));
+        assert!(!sweep.page().contains("through a different address"));
         sweep.pace = Pace::Open {
             per_second: 2_000.0,
             arrivals: Arrivals::Constant,
@@ -464,14 +463,10 @@ mod tests {
         let staleness = sweep.combinations[0].staleness.as_mut();
         staleness.expect("measured").addresses = 3;
         let page = sweep.page();
-        assert!(page.contains("1 connections, open loop at 2,000 operations a second"));
-        assert!(page.contains("through another address"));
+        assert!(page.contains("1 connections, open loop at 2,000 operations per second"));
+        assert!(page.contains("through a different address"));
         sweep.combinations[0].staleness = None;
-        assert!(
-            !sweep
-                .page()
-                .contains("No read of any combination was stale")
-        );
+        assert!(!sweep.page().contains("No stale reads were observed"));
     }
 
     #[test]
@@ -495,6 +490,6 @@ mod tests {
         );
         let page = sweep.page();
         assert!(page.contains("n=3 r=1 w=1") && page.contains("n=3 r=2 w=2"));
-        assert!(page.contains("Stale most often: n=3 r=1 w=1 with 0.5000 %"));
+        assert!(page.contains("Highest stale read rate: n=3 r=1 w=1 with 0.5000 %"));
     }
 }

@@ -9,7 +9,7 @@ pub const RUN_COLUMNS: [&str; 11] = [
     "OPERATION",
     "COUNT",
     "ERRORS",
-    "PER SECOND",
+    "OPS/s",
     "p50 ms",
     "p90 ms",
     "p99 ms",

@@ -159,7 +159,7 @@ impl Target {
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if asking.bucket.is_empty() || !asking.bucket.chars().all(plain) {
             return Err(Error::Unfit(
-                "the bucket's name may have letters, digits, `-`, `_` and `.`",
+                "a bucket name may contain only letters, digits, `-`, `_` and `.`",
             ));
         }
         Ok(Self {
@@ -394,17 +394,34 @@ pub enum Failure {
     NotSent,
 }
 
+impl Failure {
+    /// Returns its key in the `reasons` of JSON reports. These keys are an interface; the displayed text is not.
+    pub(crate) fn json_key(self) -> String {
+        match self {
+            Self::Status(status) => return format!("status {status}"),
+            Self::ConnectionRefused => "connection refused",
+            Self::NotConnected => "not connected",
+            Self::ConnectionLost => "connection lost",
+            Self::Timeout => "no answer in time",
+            Self::Malformed => "answer not understood",
+            Self::Refused => "refused",
+            Self::NotSent => "not sent before the end",
+        }
+        .to_owned()
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Status(status) => write!(f, "status {status}"),
+            Self::Status(status) => write!(f, "HTTP {status}"),
             Self::ConnectionRefused => f.write_str("connection refused"),
-            Self::NotConnected => f.write_str("not connected"),
+            Self::NotConnected => f.write_str("connection failed"),
             Self::ConnectionLost => f.write_str("connection lost"),
-            Self::Timeout => f.write_str("no answer in time"),
-            Self::Malformed => f.write_str("answer not understood"),
-            Self::Refused => f.write_str("refused"),
-            Self::NotSent => f.write_str("not sent before the end"),
+            Self::Timeout => f.write_str("timeout"),
+            Self::Malformed => f.write_str("malformed response"),
+            Self::Refused => f.write_str("request rejected"),
+            Self::NotSent => f.write_str("not sent before the run ended"),
         }
     }
 }

@@ -132,7 +132,8 @@ pub(crate) struct AskArgs {
     /// Bucket
     #[arg(long, short, value_name = "NAME", default_value = "default")]
     pub(crate) bucket: String,
-    /// Replicas to wait for in reads: one, quorum, all, or a number [default: the bucket's]
+    /// Replicas to wait for in reads: one, quorum, all, or a number; with etcd, one selects serializable reads
+    /// [default: the bucket's; linearizable with etcd]
     #[arg(short, value_name = "REPLICAS")]
     pub(crate) r: Option<Quorum>,
     /// Replicas to wait for in writes [default: the bucket's]
@@ -157,7 +158,8 @@ pub(crate) struct ReportArgs {
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
     /// System to benchmark: torc (over HTTP), torc-client (sends each request to a replica), redis,
-    /// redis-cluster or etcd. Systems other than torc need addresses: redis=127.0.0.1:6379
+    /// redis-cluster, etcd-grpc (etcd's native API) or etcd (its slower HTTP gateway). Systems other than torc
+    /// need addresses: redis=127.0.0.1:6379
     #[arg(long, value_name = "NAME[=ADDRESS,...]", default_value = "torc")]
     pub(crate) target: TargetSpec,
     #[command(flatten)]
@@ -231,8 +233,9 @@ pub(crate) struct SweepArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct CompareArgs {
-    /// System to benchmark, with its addresses (torc, torc-client, redis, redis-cluster or etcd); repeat for each:
-    /// --target torc=127.0.0.1:8081 --target redis=127.0.0.1:6379 --target etcd=127.0.0.1:2379
+    /// System to benchmark, with its addresses (torc, torc-client, redis, redis-cluster, etcd-grpc, or etcd for
+    /// its slower HTTP gateway); repeat for each:
+    /// --target torc=127.0.0.1:8081 --target redis=127.0.0.1:6379 --target etcd-grpc=127.0.0.1:2379
     #[arg(long, value_name = "NAME[=ADDRESS,...]", required = true)]
     pub(crate) target: Vec<TargetSpec>,
     #[command(flatten)]

@@ -26,8 +26,10 @@ pub(crate) async fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let is_torc = matches!(args.target.kind, TargetKind::Torc | TargetKind::TorcClient);
     if !is_torc && args.target.addresses.is_empty() {
         let name = args.target.kind.name();
+        let is_etcd = matches!(args.target.kind, TargetKind::Etcd | TargetKind::EtcdGrpc);
+        let port = if is_etcd { 2379 } else { 6379 };
         return Err(Usage(format!(
-            "--target {name} needs an address, such as {name}=127.0.0.1:6379"
+            "--target {name} needs an address, such as {name}=127.0.0.1:{port}"
         ))
         .into());
     }

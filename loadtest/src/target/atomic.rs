@@ -23,6 +23,7 @@ impl Connection {
                 .map(|_| true),
             (Wire::Client(wire), true) => wire.swap(key, value).await,
             (Wire::Etcd(wire), true) => wire.swap(key, value).await,
+            (Wire::EtcdGrpc(wire), true) => wire.swap(key, value).await,
             (Wire::Redis(_), true) => Err(Failure::Refused),
         }
     }

@@ -2,6 +2,8 @@
 
 mod atomic;
 mod etcd;
+mod etcd_grpc;
+mod grpc;
 mod http;
 mod redis;
 mod torc;
@@ -36,10 +38,12 @@ pub enum TargetKind {
     RedisCluster,
     /// etcd through its HTTP gateway (v3).
     Etcd,
+    /// etcd through its native gRPC API (v3).
+    EtcdGrpc,
 }
 
 /// Their names, for messages.
-pub const TARGET_NAMES: &str = "torc, torc-client, redis, redis-cluster, etcd";
+pub const TARGET_NAMES: &str = "torc, torc-client, redis, redis-cluster, etcd, etcd-grpc";
 
 impl TargetKind {
     /// Its name on the command line and in reports.
@@ -51,6 +55,7 @@ impl TargetKind {
             Self::Redis => "redis",
             Self::RedisCluster => "redis-cluster",
             Self::Etcd => "etcd",
+            Self::EtcdGrpc => "etcd-grpc",
         }
     }
 }
@@ -75,6 +80,7 @@ impl FromStr for TargetSpec {
             TargetKind::Redis,
             TargetKind::RedisCluster,
             TargetKind::Etcd,
+            TargetKind::EtcdGrpc,
         ];
         let kind = kinds.into_iter().find(|kind| kind.name() == name);
         let kind = kind.ok_or_else(|| Error::UnknownName {
@@ -269,12 +275,14 @@ pub(crate) struct Connector {
 enum Shared {
     None,
     Client(torc_client::Client),
+    Grpc(grpc::Pool),
 }
 
 impl Connector {
     pub(crate) fn new(target: &Target) -> Result<Self, Error> {
         let shared = match target.kind {
             TargetKind::TorcClient => Shared::Client(torc::client(target)?),
+            TargetKind::EtcdGrpc => Shared::Grpc(grpc::Pool::new(&target.addresses)),
             _ => Shared::None,
         };
         Ok(Self {
@@ -290,7 +298,14 @@ impl Connector {
             (Shared::Client(client), _) => {
                 Wire::Client(torc::Routed::new(client.clone(), &target.asking))
             }
-            (_, TargetKind::Etcd) => Wire::Etcd(etcd::Etcd::new(target, first)),
+            (Shared::Grpc(pool), _) => Wire::EtcdGrpc(etcd_grpc::EtcdGrpc::new(
+                pool.clone(),
+                first,
+                &target.asking,
+            )),
+            (_, TargetKind::Etcd | TargetKind::EtcdGrpc) => {
+                Wire::Etcd(etcd::Etcd::new(target, first))
+            }
             (_, TargetKind::Redis | TargetKind::RedisCluster) => {
                 Wire::Redis(redis::Redis::new(target, first))
             }
@@ -320,6 +335,7 @@ enum Wire {
     Client(torc::Routed),
     Redis(redis::Redis),
     Etcd(etcd::Etcd),
+    EtcdGrpc(etcd_grpc::EtcdGrpc),
 }
 
 /// One operation.
@@ -356,9 +372,10 @@ impl Connection {
     pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
         let deadline = self.deadline;
         match &mut self.wire {
-            // Those two see to it themselves, and ask another address then.
+            // These enforce the deadline themselves, and then move on to the next address.
             Wire::Torc(wire) => wire.perform(request).await,
             Wire::Etcd(wire) => wire.perform(request).await,
+            Wire::EtcdGrpc(wire) => wire.perform(request).await,
             Wire::Client(wire) => within(deadline, wire.perform(request)).await,
             Wire::Redis(wire) => within(deadline, wire.perform(request)).await,
         }
@@ -378,6 +395,8 @@ async fn within<'a>(
 pub enum Failure {
     /// Answered with this status.
     Status(u16),
+    /// A gRPC call returned this status code.
+    GrpcStatus(u8),
     /// Nobody listens.
     ConnectionRefused,
     /// No connection came about for another reason.
@@ -399,6 +418,7 @@ impl Failure {
     pub(crate) fn json_key(self) -> String {
         match self {
             Self::Status(status) => return format!("status {status}"),
+            Self::GrpcStatus(code) => return format!("grpc status {code}"),
             Self::ConnectionRefused => "connection refused",
             Self::NotConnected => "not connected",
             Self::ConnectionLost => "connection lost",
@@ -415,6 +435,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status) => write!(f, "HTTP {status}"),
+            Self::GrpcStatus(code) => write!(f, "gRPC status {code}"),
             Self::ConnectionRefused => f.write_str("connection refused"),
             Self::NotConnected => f.write_str("connection failed"),
             Self::ConnectionLost => f.write_str("connection lost"),

@@ -1,12 +1,15 @@
 //! Redis and etcd as targets: real servers, on free ports, in folders of their own.
 //! `scripts/services.sh` installs them.
 
+use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use tempfile::TempDir;
 use torc_loadtest::drive::{Plan, Progress, load, run};
 use torc_loadtest::pace::Pace;
@@ -208,17 +211,56 @@ fn a_redis_cluster_is_driven() {
     check(&drive(&format!("redis-cluster={}", server.address)));
 }
 
-#[test]
-fn etcd_is_driven() {
+/// Returns the sum of the counters of `incr`, read through the HTTP gateway.
+fn sum_of_counters(address: SocketAddr) -> u64 {
+    let [key, range_end] = ["counter", "countes"].map(|key| STANDARD.encode(key));
+    let body = serde_json::json!({"key": key, "range_end": range_end}).to_string();
+    let mut stream = TcpStream::connect(address).expect("a connection");
+    let length = body.len();
+    write!(
+        stream,
+        "POST /v3/kv/range HTTP/1.0\r\ncontent-length: {length}\r\n\r\n{body}"
+    )
+    .expect("a request");
+    let response = std::io::read_to_string(stream).expect("a response");
+    let (_, body) = response.split_once("\r\n\r\n").expect("a body");
+    let range: serde_json::Value = serde_json::from_str(body).expect("JSON");
+    let counter = |entry: &serde_json::Value| -> Option<u64> {
+        let value = STANDARD.decode(entry["value"].as_str()?).ok()?;
+        String::from_utf8(value).ok()?.parse().ok()
+    };
+    let entries = range["kvs"].as_array().expect("counters").iter();
+    entries.map(|entry| counter(entry).expect("a number")).sum()
+}
+
+fn check_etcd(kind: &str) {
     if lacks("etcd") {
         return;
     }
     let server = etcd();
-    check(&drive(&format!("etcd={}", server.address)));
-    let atomic = drive_mix(&format!("etcd={}", server.address), "cas=1,incr=1");
+    let spec = format!("{kind}={}", server.address);
+    check(&drive(&spec));
+
+    let atomic = drive_mix(&spec, "cas=1,incr=1");
     assert_eq!(
         (atomic.totals.operations, atomic.totals.errors),
         (800, 0),
         "{atomic:?}"
     );
+    let increments = atomic.phases["run"].kinds["incr"].operations;
+    assert_eq!(sum_of_counters(server.address), increments);
+
+    let deleting = drive_mix(&spec, "get=1,delete=1");
+    assert_eq!(deleting.totals.errors, 0, "{deleting:?}");
+    assert!(deleting.totals.missing > 0, "{deleting:?}");
+}
+
+#[test]
+fn etcd_is_driven() {
+    check_etcd("etcd");
+}
+
+#[test]
+fn etcd_is_driven_through_grpc() {
+    check_etcd("etcd-grpc");
 }

@@ -1,0 +1,174 @@
+//! etcd through its native gRPC API (v3).
+//!
+//! The messages declare only the fields in use. Source: `api/etcdserverpb/rpc.proto` and
+//! `api/mvccpb/kv.proto` in the etcd repository.
+
+use bytes::Bytes;
+use prost::Message;
+use torc_client::Quorum;
+
+use super::grpc::{Channel, Pool};
+use super::{Asking, Done, Failure, Request};
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const PUT: &str = "/etcdserverpb.KV/Put";
+const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+
+/// `CompareTarget.MOD`.
+const COMPARE_MOD_REVISION: i32 = 2;
+
+#[derive(Message)]
+struct RangeRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    range_end: Vec<u8>,
+    #[prost(int64, tag = "3")]
+    limit: i64,
+    #[prost(bool, tag = "7")]
+    serializable: bool,
+}
+
+#[derive(Message)]
+struct RangeResponse {
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+}
+
+#[derive(Message)]
+struct KeyValue {
+    #[prost(int64, tag = "3")]
+    mod_revision: i64,
+    #[prost(bytes = "bytes", tag = "5")]
+    value: Bytes,
+}
+
+#[derive(Message)]
+struct PutRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    key: Vec<u8>,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+}
+
+#[derive(Message)]
+struct DeleteRangeRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    key: Vec<u8>,
+}
+
+/// A comparison for equality, which is the default `result`.
+#[derive(Message)]
+struct Compare {
+    #[prost(int32, tag = "2")]
+    target: i32,
+    #[prost(bytes = "vec", tag = "3")]
+    key: Vec<u8>,
+    /// A member of a `oneof`, so it is sent even when it is 0.
+    #[prost(int64, optional, tag = "6")]
+    mod_revision: Option<i64>,
+}
+
+#[derive(Message)]
+struct RequestOp {
+    #[prost(message, optional, tag = "2")]
+    request_put: Option<PutRequest>,
+}
+
+#[derive(Message)]
+struct TxnRequest {
+    #[prost(message, repeated, tag = "1")]
+    compare: Vec<Compare>,
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<RequestOp>,
+}
+
+#[derive(Message)]
+struct TxnResponse {
+    #[prost(bool, tag = "2")]
+    succeeded: bool,
+}
+
+/// A client of etcd with one request in flight.
+#[derive(Debug)]
+pub(crate) struct EtcdGrpc {
+    channel: Channel,
+    serializable: bool,
+    /// The first entry of the last read; revision 0 if there was none.
+    last: KeyValue,
+}
+
+impl EtcdGrpc {
+    pub(crate) fn new(pool: Pool, first: usize, asking: &Asking) -> Self {
+        Self {
+            channel: Channel::new(pool, first, asking.deadline),
+            serializable: matches!(asking.r, Some(Quorum::One | Quorum::Count(1))),
+            last: KeyValue::default(),
+        }
+    }
+
+    pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
+        match request {
+            Request::Get { key } => self.range(key, Vec::new(), 0).await,
+            Request::Scan { keys } => {
+                // A range end of one zero byte means all keys from the first on.
+                let start = keys.first().map_or("", String::as_str);
+                self.range(start, vec![0], keys.len()).await
+            }
+            Request::Put { key, value } => {
+                let () = self.channel.call(PUT, &put(key, value)).await?;
+                Ok(Done::Written)
+            }
+            Request::Delete { key } => {
+                let request = DeleteRangeRequest { key: key.into() };
+                let () = self.channel.call(DELETE_RANGE, &request).await?;
+                Ok(Done::Written)
+            }
+        }
+    }
+
+    async fn range(
+        &mut self,
+        key: &str,
+        range_end: Vec<u8>,
+        limit: usize,
+    ) -> Result<Done<'_>, Failure> {
+        let request = RangeRequest {
+            key: key.into(),
+            range_end,
+            limit: i64::try_from(limit).unwrap_or(i64::MAX),
+            serializable: self.serializable,
+        };
+        self.last = KeyValue::default();
+        let response: RangeResponse = self.channel.call(RANGE, &request).await?;
+        let Some(first) = response.kvs.into_iter().next() else {
+            return Ok(Done::Missing);
+        };
+        self.last = first;
+        Ok(Done::Value(&self.last.value))
+    }
+
+    /// Writes the key in a transaction if it is unchanged since the last read. Returns whether it was written.
+    pub(super) async fn swap(&mut self, key: &str, value: &Bytes) -> Result<bool, Failure> {
+        let request = TxnRequest {
+            compare: vec![Compare {
+                target: COMPARE_MOD_REVISION,
+                key: key.into(),
+                mod_revision: Some(self.last.mod_revision),
+            }],
+            success: vec![RequestOp {
+                request_put: Some(put(key, value)),
+            }],
+        };
+        let response: TxnResponse = self.channel.call(TXN, &request).await?;
+        Ok(response.succeeded)
+    }
+}
+
+fn put(key: &str, value: &Bytes) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        value: value.clone(),
+    }
+}

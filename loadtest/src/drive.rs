@@ -25,7 +25,7 @@ use crate::pace::{Pace, Schedule, Ticker};
 use crate::record::Record;
 use crate::target::{Connection, Connector, Done, Failure, Request, Target};
 use crate::usage::Usage;
-use crate::workload::{Drawn, Generator, Kind, Records, Workload, key};
+use crate::workload::{Drawn, Generator, Kind, Records, Workload};
 
 /// Connections of one run.
 pub const CONNECTIONS_MAX: usize = 4_096;
@@ -539,7 +539,8 @@ impl Lane<'_> {
                     },
                 )
             };
-            let result = perform(&mut connection, drawn, &value, &mut keys).await;
+            let workload = &self.shared.workload;
+            let result = perform(&mut connection, workload, drawn, &value, &mut keys).await;
             if drawn.kind == Kind::Insert {
                 self.shared.records.end(drawn.record);
             }
@@ -564,7 +565,7 @@ impl Lane<'_> {
             if record >= self.shared.workload.records {
                 return;
             }
-            let key = key(record);
+            let key = self.shared.workload.key(record);
             let value = self.generator.borrow_mut().value();
             let mut attempt = 1;
             loop {
@@ -610,11 +611,12 @@ impl Lane<'_> {
 /// One operation; answers whether a record that was read is missing.
 async fn perform(
     connection: &mut Connection,
+    workload: &Workload,
     drawn: Drawn,
     value: &Bytes,
     keys: &mut Vec<String>,
 ) -> Result<bool, Failure> {
-    let key = key(drawn.record);
+    let key = workload.key(drawn.record);
     let read = Request::Get { key: &key };
     let write = Request::Put { key: &key, value };
     match drawn.kind {
@@ -640,10 +642,13 @@ async fn perform(
             .increment(&format!("counter{}", drawn.record))
             .await
             .map(|()| false),
-        Kind::Scan => {
+        Kind::Scan | Kind::Prefix => {
+            let records = drawn.record..drawn.record + drawn.count;
             keys.clear();
-            keys.extend((drawn.record..drawn.record + drawn.count).map(self::key));
-            let done = connection.perform(Request::Scan { keys }).await?;
+            keys.extend(records.map(|record| workload.key(record)));
+            let prefix = (drawn.kind == Kind::Prefix).then(|| workload.prefix(drawn.record));
+            let prefix = prefix.as_deref();
+            let done = connection.perform(Request::Scan { keys, prefix }).await?;
             Ok(done == Done::Missing)
         }
     }

@@ -16,7 +16,7 @@ pub enum Error {
     },
     /// A mix that is none.
     #[error(
-        "invalid operation mix `{given}`; expected weights such as get=95,put=5 (operations: get, put, insert, scan, rmw, delete, cas, incr)"
+        "invalid operation mix `{given}`; expected weights such as get=95,put=5 (operations: get, put, insert, scan, prefix, rmw, delete, cas, incr)"
     )]
     BadMix {
         /// What was given.

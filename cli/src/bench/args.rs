@@ -44,7 +44,8 @@ pub(crate) struct WorkloadArgs {
         conflicts_with = "mix"
     )]
     pub(crate) workload: String,
-    /// Custom operation mix, as weights: get=90,put=9,delete=1 (operations: get, put, insert, scan, rmw, delete, cas, incr)
+    /// Custom operation mix, as weights: get=90,put=9,delete=1 (operations: get, put, insert, scan, prefix, rmw,
+    /// delete, cas, incr)
     #[arg(long, value_name = "WEIGHTS")]
     pub(crate) mix: Option<Mix>,
     /// Key distribution: zipfian, latest or uniform [default: the workload's; uniform with --mix]
@@ -53,6 +54,9 @@ pub(crate) struct WorkloadArgs {
     /// Number of records that the load phase writes
     #[arg(long, value_name = "COUNT", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(crate) records: u64,
+    /// Group the keys under prefixes of this many keys each; the prefix operation reads one group
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    pub(crate) keys_per_prefix: u64,
     /// Value size: 1KiB, 100B-10KiB, zipf:100B-10KiB, or weighted 1KiB*9,64KiB*1
     #[arg(long, value_name = "SIZE", default_value = "1KiB")]
     pub(crate) value_size: ValueSize,

@@ -4,10 +4,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use serde::Serialize;
-use torc_loadtest::report::{Page, RUN_COLUMNS, RunResult, missing_line, run_rows};
+use torc_loadtest::report::{Page, RUN_COLUMNS, RunResult, notes, run_rows};
 
 use super::args::CompareArgs;
-use super::run::{load, measure, target};
+use super::run::{load, measure, probe, target};
 use super::{plan, workload, write_files};
 use crate::args::{DATA_DEFAULT, Output};
 use crate::demo::Stops;
@@ -29,7 +29,7 @@ pub(crate) async fn run(args: &CompareArgs) -> anyhow::Result<ExitCode> {
     if args.target.len() > TARGETS_MAX {
         return Err(Usage(format!("at most {TARGETS_MAX} targets can be compared")).into());
     }
-    let targets = args
+    let mut targets = args
         .target
         .iter()
         .map(|spec| {
@@ -39,8 +39,8 @@ pub(crate) async fn run(args: &CompareArgs) -> anyhow::Result<ExitCode> {
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
     // Nobody's load begins before all are known to be there.
-    for target in &targets {
-        target.probe(args.drive.allow_remote).await?;
+    for target in &mut targets {
+        probe(target, &workload, &args.drive).await?;
     }
     let mut stops = Stops::new()?;
     let mut compared = Compared {
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &CompareArgs) -> anyhow::Result<ExitCode> {
         Output::Text => {
             let rows = compared.targets.iter().flat_map(run_rows);
             output::line(output::table(&RUN_COLUMNS, rows))?;
-            for line in compared.targets.iter().filter_map(missing_line) {
+            for line in compared.targets.iter().flat_map(notes) {
                 output::line(line)?;
             }
         }

@@ -63,9 +63,11 @@ fn workload(args: &WorkloadArgs) -> anyhow::Result<Workload> {
             mix: mix.clone(),
             choice: Choice::Uniform,
             records: args.records,
+            keys_per_prefix: 1,
             value_size: size,
         },
     };
+    workload.keys_per_prefix = args.keys_per_prefix;
     if let Some(choice) = args.distribution {
         workload.choice = choice;
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use torc_loadtest::drive::{self, Measured, Plan};
-use torc_loadtest::report::{Page, RUN_COLUMNS, RunResult, missing_line, run_rows};
+use torc_loadtest::report::{Page, RUN_COLUMNS, RunResult, notes, run_rows};
 use torc_loadtest::target::{Asking, Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Kind, Workload};
 
@@ -103,8 +103,8 @@ async fn with_nodes(
             .into());
         }
     };
-    let target = target(&args.target, ask, &args.drive, || nodes.addresses())?;
-    target.probe(args.drive.allow_remote).await?;
+    let mut target = target(&args.target, ask, &args.drive, || nodes.addresses())?;
+    probe(&mut target, workload, &args.drive).await?;
     let loaded = if args.workload.no_load {
         None
     } else {
@@ -145,6 +145,19 @@ pub(crate) fn target(
         credentials: crate::connect::credentials(&spec.addresses)?,
         ..Target::new(&spec, asking, drive.allow_remote)?
     })
+}
+
+/// Checks that the target responds, and finds out how it can perform the workload's scans.
+pub(crate) async fn probe(
+    target: &mut Target,
+    workload: &Workload,
+    drive: &DriveArgs,
+) -> anyhow::Result<()> {
+    target.probe(drive.allow_remote).await?;
+    if workload.mix.has_scans() {
+        target.probe_scans().await?;
+    }
+    Ok(())
 }
 
 /// The load phase.
@@ -220,7 +233,7 @@ pub(crate) async fn with_trouble<T>(
 
 fn print(result: &RunResult) -> anyhow::Result<()> {
     output::line(output::table(&RUN_COLUMNS, run_rows(result)))?;
-    if let Some(line) = missing_line(result) {
+    for line in notes(result) {
         output::line(line)?;
     }
     output::line(format!("availability: {}", result.availability.sentence()))?;

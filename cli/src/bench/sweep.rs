@@ -19,7 +19,7 @@ use torc_loadtest::workload::{Choice, Workload};
 use super::args::{AskArgs, SweepArgs};
 use super::buckets::{Buckets, CONFLICT_MODES};
 use super::nodes::Nodes;
-use super::run::{load, measure, target, with_trouble};
+use super::run::{load, measure, probe, target, with_trouble};
 use super::watch::{End, eprint_line, watch};
 use super::{plan, workload, write_files};
 use crate::args::Output;
@@ -159,15 +159,18 @@ impl Bed<'_> {
                     .collect()
             };
             let (reads, writes) = (quorums(&self.args.r), quorums(&self.args.w));
-            let all = self.target(&bucket.name, None)?;
-            all.probe(self.args.drive.allow_remote).await?;
+            let mut all = self.target(&bucket.name, None)?;
+            probe(&mut all, &self.workload, &self.args.drive).await?;
             self.probed = self.probed_through(&all).await;
             if !self.args.workload.no_load {
                 load(&self.plan, &all, &self.workload, &mut self.stops).await?;
             }
             for r in &reads {
                 for w in &writes {
-                    let target = self.target(&bucket.name, Some((*r, *w)))?;
+                    let target = Target {
+                        scans: all.scans,
+                        ..self.target(&bucket.name, Some((*r, *w)))?
+                    };
                     let combination = self
                         .combination(&target, (u16::from(bucket.n), *r, *w))
                         .await?;
@@ -238,6 +241,7 @@ impl Bed<'_> {
             r,
             w,
             overlaps: r + w > n,
+            scans: run.scans,
             run: PhaseResult::of(&measured),
             instrument: run.instrument,
             staleness,

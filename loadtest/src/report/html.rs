@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::plot::{Frame, Line, draw};
 use super::result::{Point, RunResult};
-use super::table::{RUN_COLUMNS, millis, missing_line, number, run_rows};
+use super::table::{RUN_COLUMNS, millis, notes, number, run_rows};
 use crate::pace::Pace;
 use crate::target::TargetKind;
 use torc_client::Quorum;
@@ -103,7 +103,7 @@ impl Page {
         }
         page.section("Throughput and latency");
         page.table(&RUN_COLUMNS, results.iter().flat_map(run_rows));
-        for line in results.iter().filter_map(missing_line) {
+        for line in results.iter().flat_map(notes) {
             page.paragraph(&line);
         }
         page.note(

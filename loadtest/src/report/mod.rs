@@ -13,4 +13,4 @@ pub use html::Page;
 pub use modes::{MODES_WORKLOAD, ModeResult, modes_table};
 pub use result::{Instrument, Latency, PhaseResult, Point, RunResult, Totals, WorkloadView};
 pub use sweep::{Combination, Outage, SWEEP_COLUMNS, SweepResult};
-pub use table::{RUN_COLUMNS, missing_line, number, run_rows};
+pub use table::{RUN_COLUMNS, notes, number, run_rows};

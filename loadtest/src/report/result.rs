@@ -10,7 +10,7 @@ use super::availability::Availability;
 use crate::drive::{Measured, Plan};
 use crate::pace::Pace;
 use crate::record::Tally;
-use crate::target::{Asking, Failure, Target, TargetKind};
+use crate::target::{Asking, Failure, ScanMethod, Target, TargetKind};
 use crate::workload::{Choice, KINDS, ValueSize, Workload};
 
 /// Latencies in microseconds. Of an open loop they count from the time at which an operation was due.
@@ -181,6 +181,8 @@ pub struct WorkloadView {
     pub distribution: Choice,
     /// How many.
     pub records: u64,
+    /// Number of records that share a prefix.
+    pub keys_per_prefix: u64,
     /// Their values.
     pub value_size: ValueSize,
 }
@@ -194,6 +196,7 @@ impl WorkloadView {
             mix: workload.mix.to_string(),
             distribution: workload.choice,
             records: workload.records,
+            keys_per_prefix: workload.keys_per_prefix,
             value_size: workload.value_size.clone(),
         }
     }
@@ -210,6 +213,9 @@ pub struct RunResult {
     pub asking: Asking,
     /// The workload.
     pub workload: WorkloadView,
+    /// How scans were performed, if the workload has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scans: Option<ScanMethod>,
     /// Connections.
     pub connections: usize,
     /// Closed or open loop.
@@ -257,6 +263,7 @@ impl RunResult {
                 .collect(),
             asking: target.asking.clone(),
             workload: WorkloadView::of(workload),
+            scans: workload.mix.has_scans().then_some(target.scans),
             connections: plan.connections,
             pace: plan.pace,
             seed: plan.seed,
@@ -338,6 +345,7 @@ pub(crate) mod tests {
             addresses: Vec::new(),
             asking: Asking::default(),
             workload: WorkloadView::of(&workload),
+            scans: None,
             connections: 1,
             pace: Pace::Closed,
             seed: 1,

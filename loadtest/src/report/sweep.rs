@@ -6,10 +6,11 @@ use super::html::{Page, loop_of};
 use super::modes::{MODES_WORKLOAD, ModeResult, modes_table};
 use super::plot::{Frame, Line};
 use super::result::{PhaseResult, RunResult, Totals, WorkloadView};
-use super::table::{millis, missing, number};
+use super::table::{millis, missing, number, scan_note};
 use super::{Availability, Instrument, Point};
 use crate::pace::Pace;
 use crate::staleness::Staleness;
+use crate::target::ScanMethod;
 
 /// Availability while one node is killed and returns.
 #[derive(Clone, Debug, Serialize)]
@@ -40,6 +41,9 @@ pub struct Combination {
     pub w: u16,
     /// Whether every read meets every acknowledged write: r + w > n.
     pub overlaps: bool,
+    /// How scans were performed, if the workload has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scans: Option<ScanMethod>,
     /// Throughput and latency of the workload.
     #[serde(flatten)]
     pub run: PhaseResult,
@@ -147,6 +151,13 @@ impl SweepResult {
         let counted = self.combinations.iter().map(|one| one.run.missing());
         let counted = counted.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
         lines.extend(missing(counted));
+        let mut scan_notes: Vec<String> = self
+            .combinations
+            .iter()
+            .filter_map(|one| Some(format!("n={}: {}", one.n, scan_note(one.scans)?)))
+            .collect();
+        scan_notes.dedup();
+        lines.extend(scan_notes);
         lines
     }
 
@@ -415,6 +426,7 @@ mod tests {
             r,
             w,
             overlaps: r + w > 3,
+            scans: None,
             run: PhaseResult::default(),
             instrument: Instrument::default(),
             staleness: Some(Staleness {

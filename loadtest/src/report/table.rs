@@ -1,6 +1,7 @@
 //! Results as rows of a table.
 
 use super::result::{RunResult, Totals};
+use crate::target::ScanMethod;
 
 /// Heads of the columns of [`run_rows`].
 pub const RUN_COLUMNS: [&str; 11] = [
@@ -39,14 +40,23 @@ pub fn run_rows(result: &RunResult) -> Vec<Vec<String>> {
     rows
 }
 
-/// A line for a run whose reads found no record: that is another thing to measure than reading values.
+/// Returns the caveats of a run: scans that were not range scans, and reads that found no record.
 #[must_use]
-pub fn missing_line(result: &RunResult) -> Option<String> {
-    let missing = missing(result.phases.get("run")?.missing())?;
-    Some(format!("{}: {missing}", result.target.name()))
+pub fn notes(result: &RunResult) -> Vec<String> {
+    let run = result.phases.get("run");
+    let missing = run.and_then(|run| missing(run.missing()));
+    let notes = scan_note(result.scans).into_iter().chain(missing);
+    notes
+        .map(|note| format!("{}: {note}", result.target.name()))
+        .collect()
 }
 
-/// The same for reads that were counted.
+pub(super) fn scan_note(scans: Option<ScanMethod>) -> Option<String> {
+    (scans == Some(ScanMethod::BatchGet))
+        .then(|| "range scans are not available, so each scan was a batch of gets.".to_owned())
+}
+
+/// Returns a note if any reads found no record.
 pub(crate) fn missing((missing, reads): (u64, u64)) -> Option<String> {
     let [of, all] = [missing, reads].map(|count| number(count as f64));
     (missing > 0).then(|| format!("{of} of {all} reads found no record."))
@@ -97,13 +107,10 @@ mod tests {
 
     #[test]
     fn reads_that_found_nothing_are_named_beside_their_row() {
-        let line = |missing| missing_line(&run_of_reads(2_000, missing));
+        let line = |missing| notes(&run_of_reads(2_000, missing));
         assert_eq!(run_rows(&run_of_reads(2_000, 1_500)).len(), 1);
-        assert_eq!(
-            line(1_500).as_deref(),
-            Some("torc: 1,500 of 2,000 reads found no record.")
-        );
-        assert_eq!(line(0), None);
+        assert_eq!(line(1_500), ["torc: 1,500 of 2,000 reads found no record."]);
+        assert_eq!(line(0), [""; 0]);
     }
 
     #[test]

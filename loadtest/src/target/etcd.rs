@@ -8,6 +8,7 @@ use serde::Deserialize;
 use torc_client::Quorum;
 
 use super::http::{Asked, Http};
+use super::scan::prefix_end;
 use super::{Done, Failure, Request, Target};
 
 /// A connection to etcd.
@@ -64,7 +65,16 @@ impl Etcd {
                 self.push(r#"{"key":""#, key.as_bytes());
                 "/v3/kv/deleterange"
             }
-            Request::Scan { keys } => {
+            Request::Scan {
+                prefix: Some(prefix),
+                ..
+            } => {
+                self.push(r#"{"key":""#, prefix.as_bytes());
+                self.push(r#"","range_end":""#, &prefix_end(prefix));
+                self.push_serializable();
+                "/v3/kv/range"
+            }
+            Request::Scan { keys, .. } => {
                 // etcd's keys have an order: from the first on, to the end of all keys.
                 self.push(
                     r#"{"key":""#,
@@ -98,7 +108,8 @@ impl Etcd {
         let body = self.http.body(&answer.body);
         let range: Range<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         self.revision = 0;
-        let Some(pair) = range.kvs.first() else {
+        let enough = range.kvs.len() >= request.records_min();
+        let Some(pair) = range.kvs.first().filter(|_| enough) else {
             return Ok(Done::Missing);
         };
         self.revision = pair.mod_revision.parse().map_err(|_| Failure::Malformed)?;

@@ -8,6 +8,7 @@ use prost::Message;
 use torc_client::Quorum;
 
 use super::grpc::{Channel, Pool};
+use super::scan::prefix_end;
 use super::{Asking, Done, Failure, Request};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -109,43 +110,38 @@ impl EtcdGrpc {
     }
 
     pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
-        match request {
-            Request::Get { key } => self.range(key, Vec::new(), 0).await,
-            Request::Scan { keys } => {
-                // A range end of one zero byte means all keys from the first on.
-                let start = keys.first().map_or("", String::as_str);
-                self.range(start, vec![0], keys.len()).await
+        let (key, range_end, limit) = match request {
+            Request::Get { key } => (key, Vec::new(), 0),
+            Request::Scan {
+                prefix: Some(prefix),
+                ..
+            } => (prefix, prefix_end(prefix), 0),
+            // A range end of one zero byte means all keys from the first on.
+            Request::Scan { keys, .. } => {
+                (keys.first().map_or("", String::as_str), vec![0], keys.len())
             }
             Request::Put { key, value } => {
                 let () = self.channel.call(PUT, &put(key, value)).await?;
-                Ok(Done::Written)
+                return Ok(Done::Written);
             }
             Request::Delete { key } => {
                 let request = DeleteRangeRequest { key: key.into() };
                 let () = self.channel.call(DELETE_RANGE, &request).await?;
-                Ok(Done::Written)
+                return Ok(Done::Written);
             }
-        }
-    }
-
-    async fn range(
-        &mut self,
-        key: &str,
-        range_end: Vec<u8>,
-        limit: usize,
-    ) -> Result<Done<'_>, Failure> {
-        let request = RangeRequest {
+        };
+        let range = RangeRequest {
             key: key.into(),
             range_end,
             limit: i64::try_from(limit).unwrap_or(i64::MAX),
             serializable: self.serializable,
         };
         self.last = KeyValue::default();
-        let response: RangeResponse = self.channel.call(RANGE, &request).await?;
-        let Some(first) = response.kvs.into_iter().next() else {
+        let mut response: RangeResponse = self.channel.call(RANGE, &range).await?;
+        if response.kvs.len() < request.records_min().max(1) {
             return Ok(Done::Missing);
-        };
-        self.last = first;
+        }
+        self.last = response.kvs.swap_remove(0);
         Ok(Done::Value(&self.last.value))
     }
 

@@ -6,6 +6,7 @@ mod etcd_grpc;
 mod grpc;
 mod http;
 mod redis;
+mod scan;
 mod torc;
 
 use std::fmt;
@@ -18,6 +19,7 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use torc_client::{Credentials, Quorum};
 
+pub use self::scan::ScanMethod;
 use crate::address::Address;
 use crate::error::Error;
 
@@ -144,6 +146,8 @@ pub struct Target {
     pub asking: Asking,
     /// The token and TLS settings for torc.
     pub credentials: Credentials,
+    /// How scans are performed; [`Target::probe_scans`] may change it.
+    pub scans: ScanMethod,
 }
 
 impl Target {
@@ -173,6 +177,7 @@ impl Target {
             addresses: addresses.into(),
             asking,
             credentials: Credentials::default().for_addresses(&spec.addresses),
+            scans: ScanMethod::default_for(spec.kind),
         })
     }
 
@@ -351,16 +356,31 @@ pub(crate) enum Request<'a> {
     Delete {
         key: &'a str,
     },
-    /// These records, the first of which is named first.
+    /// Reads all records with the prefix or, without one, `keys.len()` records from the first key on. A target
+    /// without range scans reads `keys`.
     Scan {
         keys: &'a [String],
+        prefix: Option<&'a str>,
     },
+}
+
+impl Request<'_> {
+    /// Returns how many records a read must find not to count as missing.
+    fn records_min(self) -> usize {
+        match self {
+            Self::Scan {
+                keys,
+                prefix: Some(_),
+            } => keys.len(),
+            _ => 1,
+        }
+    }
 }
 
 /// What came of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Done<'a> {
-    /// A value that was read; of a scan, all that was read.
+    /// A value that was read; unspecified for a scan.
     Value(&'a [u8]),
     /// There is none.
     Missing,

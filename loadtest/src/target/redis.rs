@@ -50,7 +50,7 @@ impl Redis {
             Request::Put { key, value } => drop(command.arg("SET").arg(key).arg(&value[..])),
             Request::Delete { key } => drop(command.arg("DEL").arg(key)),
             // Redis has no order of keys: the records of a scan are read by their names, in one command.
-            Request::Scan { keys } => drop(command.arg("MGET").arg(keys)),
+            Request::Scan { keys, .. } => drop(command.arg("MGET").arg(keys)),
         }
         if matches!(self.wire, Wire::None) {
             self.wire = self.connect().await.map_err(|error| failure(&error))?;
@@ -77,7 +77,7 @@ impl Redis {
             (Request::Put { .. }, Value::Okay) | (Request::Delete { .. }, Value::Int(_)) => {
                 Ok(Done::Written)
             }
-            (Request::Scan { keys }, Value::Array(values)) if values.len() == keys.len() => {
+            (Request::Scan { keys, .. }, Value::Array(values)) if values.len() == keys.len() => {
                 Ok(Done::Value(&[]))
             }
             _ => Err(Failure::Malformed),

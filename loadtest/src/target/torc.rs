@@ -11,6 +11,7 @@ use torc_client::{
 };
 
 use super::http::{Asked, Http};
+use super::scan::{ScanMethod, Selection, scan};
 use super::{Asking, Done, Failure, Request, Target};
 use crate::error::Error;
 
@@ -24,7 +25,8 @@ pub(crate) struct Torc {
     write_query: String,
     /// Lines of a scan.
     lines: String,
-    r: Option<Quorum>,
+    asking: Asking,
+    scans: ScanMethod,
 }
 
 impl Torc {
@@ -41,7 +43,8 @@ impl Torc {
             read_query: query("r", asking.r),
             write_query: query("w", asking.w),
             lines: String::new(),
-            r: asking.r,
+            asking: asking.clone(),
+            scans: target.scans,
         }
     }
 
@@ -50,7 +53,14 @@ impl Torc {
             Request::Get { key } => ("GET", key, &self.read_query, &[][..]),
             Request::Put { key, value } => ("PUT", key, &self.write_query, &value[..]),
             Request::Delete { key } => ("DELETE", key, &self.write_query, &[][..]),
-            Request::Scan { keys } => return self.scan(keys).await,
+            Request::Scan { keys, .. } if self.scans == ScanMethod::BatchGet => {
+                return self.batch_get(keys).await;
+            }
+            Request::Scan { keys, prefix } => {
+                let start = Selection::From(keys.first().map_or("", String::as_str));
+                let selection = prefix.map_or(start, Selection::Prefix);
+                return scan(&mut self.http, &self.asking, selection, keys.len()).await;
+            }
         };
         let asked = Asked {
             header: None,
@@ -68,11 +78,11 @@ impl Torc {
         }
     }
 
-    /// torc has no order of keys: the records of a scan are read by their names, in one batch.
-    async fn scan(&mut self, keys: &[String]) -> Result<Done<'_>, Failure> {
+    /// Stands in for a scan on a bucket without an ordered index.
+    async fn batch_get(&mut self, keys: &[String]) -> Result<Done<'_>, Failure> {
         self.lines.clear();
         for key in keys {
-            push_get(&mut self.lines, key, self.r);
+            push_get(&mut self.lines, key, self.asking.r);
             self.lines.push('\n');
         }
         let asked = Asked {
@@ -245,7 +255,7 @@ impl Routed {
                 deleted.map_err(|error| failure(&error))?;
                 Ok(Done::Written)
             }
-            Request::Scan { keys } => {
+            Request::Scan { keys, .. } => {
                 // The client's own operations of a batch know no `r`.
                 let line = |key: &String| {
                     let mut line = String::new();

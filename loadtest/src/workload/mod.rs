@@ -47,10 +47,12 @@ pub enum Kind {
     Cas,
     /// Add 1 to a counter.
     Incr,
+    /// Read all records that share a prefix; see [`Workload::keys_per_prefix`].
+    Prefix,
 }
 
 /// All kinds, in the order of [`Kind`]'s numbers.
-pub const KINDS: [Kind; 8] = [
+pub const KINDS: [Kind; 9] = [
     Kind::Get,
     Kind::Put,
     Kind::Insert,
@@ -59,6 +61,7 @@ pub const KINDS: [Kind; 8] = [
     Kind::Delete,
     Kind::Cas,
     Kind::Incr,
+    Kind::Prefix,
 ];
 
 impl Kind {
@@ -74,12 +77,16 @@ impl Kind {
             Self::Delete => "delete",
             Self::Cas => "cas",
             Self::Incr => "incr",
+            Self::Prefix => "prefix",
         }
     }
 
     /// Whether it reads, and may find nothing.
     pub(crate) fn reads(self) -> bool {
-        matches!(self, Self::Get | Self::Scan | Self::Rmw | Self::Cas)
+        matches!(
+            self,
+            Self::Get | Self::Scan | Self::Prefix | Self::Rmw | Self::Cas
+        )
     }
 }
 
@@ -112,6 +119,12 @@ impl Mix {
     #[must_use]
     pub fn has(&self, kind: Kind) -> bool {
         self.0[kind as usize] > 0
+    }
+
+    /// Returns whether it has range or prefix scans.
+    #[must_use]
+    pub fn has_scans(&self) -> bool {
+        self.has(Kind::Scan) || self.has(Kind::Prefix)
     }
 }
 
@@ -193,11 +206,31 @@ pub struct Workload {
     pub choice: Choice,
     /// Records that the load phase writes.
     pub records: u64,
+    /// Number of consecutive records that share a prefix (`user123/0`, `user123/1`, ...). At least 1, which gives
+    /// YCSB's keys.
+    pub keys_per_prefix: u64,
     /// Their values.
     pub value_size: ValueSize,
 }
 
 impl Workload {
+    /// Returns the key of a record.
+    pub(crate) fn key(&self, record: u64) -> String {
+        let prefix = self.prefix(record);
+        match self.keys_per_prefix {
+            1 => prefix,
+            count => format!("{prefix}{}", record % count),
+        }
+    }
+
+    /// Returns the prefix that a record shares with its neighbours.
+    pub(crate) fn prefix(&self, record: u64) -> String {
+        match self.keys_per_prefix {
+            1 => key(record),
+            count => key(record / count) + "/",
+        }
+    }
+
     /// Returns `cas` or `incr` over uniformly chosen keys, or one of YCSB's workloads.
     ///
     /// # Errors
@@ -214,6 +247,7 @@ impl Workload {
             mix: Mix::of(&[(kind, 1)]),
             choice: Choice::Uniform,
             records,
+            keys_per_prefix: 1,
             value_size,
         })
     }
@@ -244,6 +278,7 @@ impl Workload {
             mix: Mix::of(mix),
             choice,
             records,
+            keys_per_prefix: 1,
             value_size,
         })
     }
@@ -340,12 +375,15 @@ impl Generator {
     /// The next operation.
     pub(crate) fn draw(&mut self) -> Drawn {
         let kind = self.workload.mix.draw(&mut self.rng);
+        let keys_per_prefix = self.workload.keys_per_prefix;
         let record = match kind {
             Kind::Insert => self.records.begin(),
+            Kind::Prefix => self.record() / keys_per_prefix * keys_per_prefix,
             _ => self.record(),
         };
         let count = match kind {
             Kind::Scan => self.rng.random_range(1..=SCAN_MAX),
+            Kind::Prefix => keys_per_prefix.min(self.records.known() - record),
             _ => 1,
         };
         Drawn {

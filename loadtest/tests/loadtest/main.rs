@@ -4,4 +4,5 @@ mod common;
 mod instrument;
 mod nodes;
 mod others;
+mod scans;
 mod staleness;

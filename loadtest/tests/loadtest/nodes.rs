@@ -13,7 +13,7 @@ use torc_client::{Quorum, RingMember, RingView};
 use torc_loadtest::Error;
 use torc_loadtest::drive::{Plan, Progress, run};
 use torc_loadtest::pace::Pace;
-use torc_loadtest::target::{Asking, Target};
+use torc_loadtest::target::{Asking, ScanMethod, Target};
 use torc_loadtest::workload::Workload;
 
 use crate::common::{listen, serve};
@@ -179,7 +179,10 @@ fn scans_wait_for_as_many_replicas_as_they_were_told_to() {
             r: Some(Quorum::One),
             ..Asking::default()
         };
-        let target = target(kind, &nodes.addresses, asking);
+        let target = Target {
+            scans: ScanMethod::BatchGet,
+            ..target(kind, &nodes.addresses, asking)
+        };
         let workload = Workload::ycsb("e", 100, "1KiB".parse().expect("a size"));
         let plan = Plan {
             connections: 1,

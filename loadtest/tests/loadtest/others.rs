@@ -138,7 +138,7 @@ fn etcd() -> Server {
 
 /// Loads records, then does some of everything; answers what came of it.
 fn drive(spec: &str) -> RunResult {
-    drive_mix(spec, "get=5,put=4,insert=1,scan=1,rmw=2")
+    drive_mix(spec, "get=5,put=4,insert=1,scan=1,prefix=1,rmw=2")
 }
 
 fn drive_mix(spec: &str, mix: &str) -> RunResult {
@@ -158,6 +158,7 @@ fn drive_mix(spec: &str, mix: &str) -> RunResult {
         mix: mix.parse().expect("a mix"),
         choice: Choice::Uniform,
         records: 300,
+        keys_per_prefix: 7,
         value_size: "100B-3KiB".parse().expect("a size"),
     });
     let plan = Plan {
@@ -182,7 +183,7 @@ fn check(result: &RunResult) {
     );
     // Nothing is deleted, so all that is read must be there.
     assert_eq!(result.totals.missing, 0, "{result:?}");
-    for kind in ["get", "put", "insert", "scan", "rmw"] {
+    for kind in ["get", "put", "insert", "scan", "prefix", "rmw"] {
         assert!(
             result.phases["run"].kinds.contains_key(kind),
             "{kind} in {result:?}"

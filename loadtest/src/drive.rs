@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 
 use crate::error::Error;
 use crate::pace::{Pace, Schedule, Ticker};
-use crate::record::Record;
+use crate::record::{GapTracker, Record};
 use crate::target::{Connection, Connector, Done, Failure, Request, Target};
 use crate::usage::Usage;
 use crate::workload::{Drawn, Generator, Kind, Records, Workload};
@@ -163,6 +163,8 @@ pub struct Measured {
     pub(crate) record: Record,
     /// As long as planned; when it was ended early, to the last answer.
     pub(crate) lasted: Duration,
+    /// Longest time without a successful operation.
+    pub(crate) longest_gap: Duration,
     pub(crate) usage: Usage,
     /// It was ended early.
     pub(crate) stopped: bool,
@@ -182,6 +184,7 @@ struct Shared<'a> {
     end: Instant,
     claimed: AtomicU64,
     failed: AtomicU64,
+    gaps: GapTracker,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -230,6 +233,7 @@ pub fn load(
         end: begin + DURATION_MAX,
         claimed: AtomicU64::new(0),
         failed: AtomicU64::new(0),
+        gaps: GapTracker::default(),
     };
     let measured = work(&shared)?;
     let failed = shared.failed.load(Ordering::Relaxed);
@@ -273,6 +277,7 @@ pub fn run(
         end: begin + plan.duration,
         claimed: AtomicU64::new(0),
         failed: AtomicU64::new(0),
+        gaps: GapTracker::default(),
     };
     work(&shared)
 }
@@ -311,6 +316,7 @@ fn work(shared: &Shared<'_>) -> Result<Measured, Error> {
     })?;
     measured.stopped = shared.progress.is_stopped();
     measured.lasted = shared.lasted(measured.lasted);
+    measured.longest_gap = shared.gaps.longest(measured.lasted);
     measured.record.close(measured.lasted);
     Ok(measured)
 }
@@ -380,6 +386,7 @@ fn worker(shared: &Shared<'_>, number: usize, workers: usize) -> Result<Measured
     Ok(Measured {
         record: lane.record.into_inner(),
         lasted,
+        longest_gap: Duration::ZERO,
         usage: Usage::of_thread().since(before.get()),
         stopped: false,
     })
@@ -551,6 +558,10 @@ impl Lane<'_> {
     fn ended(&self, kind: Kind, due: Instant, result: Result<bool, Failure>) {
         let now = Instant::now();
         self.record.borrow_mut().add(kind, due, now, result);
+        if result.is_ok() {
+            let since_begin = now.saturating_duration_since(self.shared.begin);
+            self.shared.gaps.success(since_begin);
+        }
         self.last.set(self.last.get().max(now));
         self.shared.progress.step();
     }

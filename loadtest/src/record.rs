@@ -3,6 +3,7 @@
 //! Invariant: nothing grows with the number of operations; the series grow with time, which is bounded.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -185,6 +186,30 @@ impl Record {
     }
 }
 
+/// Tracks the longest time between two successful operations of any workers.
+#[derive(Debug, Default)]
+pub(crate) struct GapTracker {
+    last_success_ns: AtomicU64,
+    longest_ns: AtomicU64,
+}
+
+impl GapTracker {
+    /// Records a success at this time since the start of the measurement.
+    pub(crate) fn success(&self, at: Duration) {
+        let at = saturated(at);
+        let previous = self.last_success_ns.fetch_max(at, Ordering::Relaxed);
+        self.longest_ns
+            .fetch_max(at.saturating_sub(previous), Ordering::Relaxed);
+    }
+
+    /// Returns the longest gap of a measurement of this length, counting one that is still open at its end.
+    pub(crate) fn longest(&self, lasted: Duration) -> Duration {
+        let [last, longest] = [&self.last_success_ns, &self.longest_ns]
+            .map(|nanos| Duration::from_nanos(nanos.load(Ordering::Relaxed)));
+        longest.max(lasted.saturating_sub(last))
+    }
+}
+
 fn saturated(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -207,6 +232,21 @@ fn add<C: hdrhistogram::Counter>(mine: &mut Histogram<C>, theirs: &Histogram<C>)
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_longest_gap_is_between_successes_or_at_either_end() {
+        let longest = |successes: &[u64]| {
+            let gaps = GapTracker::default();
+            for millis in successes {
+                gaps.success(Duration::from_millis(*millis));
+            }
+            gaps.longest(Duration::from_millis(100)).as_millis()
+        };
+        assert_eq!(longest(&[10, 20, 19, 75, 90]), 55);
+        assert_eq!(longest(&[70, 80]), 70);
+        assert_eq!(longest(&[10, 20]), 80);
+        assert_eq!(longest(&[]), 100);
+    }
 
     #[test]
     fn a_measurement_has_its_planned_length_whenever_the_last_answer_came() {

@@ -240,6 +240,12 @@ fn print(result: &RunResult) -> anyhow::Result<()> {
     for (reason, count) in &result.totals.failures {
         output::line(format!("errors: {count} x {reason}"))?;
     }
+    if result.totals.errors > 0 {
+        output::line(format!(
+            "outcomes: {} refused, {} unknown; longest gap between successes {:.0} ms",
+            result.totals.refused, result.totals.unknown_outcomes, result.longest_gap_ms
+        ))?;
+    }
     output::line(format!(
         "load generator: {:.1} us of CPU and {:.2} context switches per operation",
         result.instrument.cpu_us_per_operation, result.instrument.context_switches_per_operation

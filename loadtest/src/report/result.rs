@@ -11,7 +11,7 @@ use crate::drive::{Measured, Plan};
 use crate::pace::Pace;
 use crate::record::Tally;
 use crate::target::{Asking, Failure, ScanMethod, Target, TargetKind};
-use crate::workload::{Choice, KINDS, ValueSize, Workload};
+use crate::workload::{Choice, KINDS, Kind, ValueSize, Workload};
 
 /// Latencies in microseconds. Of an open loop they count from the time at which an operation was due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -55,6 +55,10 @@ pub struct Totals {
     pub operations: u64,
     /// Operations that failed.
     pub errors: u64,
+    /// Errors that certainly had no effect: the request was rejected or never sent.
+    pub refused: u64,
+    /// Errors of writes that may still have taken effect. The remaining errors are failed reads.
+    pub unknown_outcomes: u64,
     /// Reads of records that are not there; no errors.
     pub missing: u64,
     /// Length of the measurement in seconds: as planned, unless it was ended early.
@@ -72,14 +76,14 @@ pub struct Totals {
 }
 
 impl Totals {
-    fn of<'a>(tallies: impl Iterator<Item = &'a Tally>, lasted: Duration) -> Self {
+    fn of<'a>(tallies: impl Iterator<Item = (Kind, &'a Tally)>, lasted: Duration) -> Self {
         let (seconds, mut late) = (lasted.as_secs_f64(), 0);
         let mut totals = Self {
             seconds,
             ..Self::default()
         };
         let mut latency = crate::record::histogram::<u64>(3);
-        for tally in tallies {
+        for (kind, tally) in tallies {
             // All histograms have the same bounds.
             let added = latency.add(&tally.latency);
             debug_assert!(added.is_ok(), "{added:?}");
@@ -87,6 +91,11 @@ impl Totals {
             late += tally.late;
             for (reason, count) in &tally.errors {
                 totals.errors += count;
+                if reason.is_refusal() {
+                    totals.refused += count;
+                } else if kind.writes() {
+                    totals.unknown_outcomes += count;
+                }
                 *totals.reasons.entry(reason.json_key()).or_default() += count;
                 *totals.failures.entry(*reason).or_default() += count;
             }
@@ -119,13 +128,13 @@ impl PhaseResult {
         let occurred = |tally: &&Tally| !tally.latency.is_empty() || !tally.errors.is_empty();
         let kinds = KINDS.into_iter().zip(tallies);
         Self {
-            totals: Totals::of(tallies.iter(), measured.lasted),
+            totals: Totals::of(kinds.clone(), measured.lasted),
             kinds: kinds
                 .filter(|(_, tally)| occurred(tally))
                 .map(|(kind, tally)| {
                     (
                         kind.name(),
-                        Totals::of(std::iter::once(tally), measured.lasted),
+                        Totals::of(std::iter::once((kind, tally)), measured.lasted),
                     )
                 })
                 .collect(),
@@ -229,6 +238,8 @@ pub struct RunResult {
     pub phases: BTreeMap<&'static str, PhaseResult>,
     /// How the measured phase went.
     pub availability: Availability,
+    /// Longest time in the measured phase without a successful operation, in milliseconds.
+    pub longest_gap_ms: f64,
     /// What the load generator used in it.
     pub instrument: Instrument,
     /// The measured phase from second to second.
@@ -270,6 +281,7 @@ impl RunResult {
             totals,
             phases,
             availability,
+            longest_gap_ms: run.longest_gap.as_micros() as f64 / 1_000.0,
             instrument: instrument(run, matches!(plan.pace, Pace::Open { .. })),
             series: series(run),
             stopped: run.stopped,
@@ -352,6 +364,7 @@ pub(crate) mod tests {
             totals,
             phases: BTreeMap::from([("run", phase)]),
             availability: Availability::of(&[], (operations, 0)),
+            longest_gap_ms: 0.0,
             instrument: Instrument::default(),
             series: Vec::new(),
             stopped: false,

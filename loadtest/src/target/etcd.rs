@@ -100,7 +100,7 @@ impl Etcd {
         };
         let answer = self.http.exchange(asked).await?;
         if answer.status != 200 {
-            return Err(Failure::Status(answer.status));
+            return Err(self.http.failure(&answer));
         }
         if !matches!(request, Request::Get { .. } | Request::Scan { .. }) {
             return Ok(Done::Written);
@@ -141,7 +141,7 @@ impl Etcd {
         };
         let answer = self.http.exchange(asked).await?;
         if answer.status != 200 {
-            return Err(Failure::Status(answer.status));
+            return Err(self.http.failure(&answer));
         }
         let done: Transaction =
             serde_json::from_slice(self.http.body(&answer.body)).map_err(|_| Failure::Malformed)?;

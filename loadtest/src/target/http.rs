@@ -98,6 +98,11 @@ impl Http {
         &self.input[range.clone()]
     }
 
+    /// Returns the failure that an error response stands for.
+    pub(crate) fn failure(&self, response: &Answered) -> Failure {
+        Failure::of_response(response.status, self.body(&response.body))
+    }
+
     /// Returns the status of the last response and one of its headers.
     pub(crate) fn last_header(&self, name: &str) -> Option<(u16, String)> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::Serialize;
-use torc_client::{Credentials, Quorum};
+use torc_client::{Credentials, Outcome, Problem, Quorum};
 
 pub use self::scan::ScanMethod;
 use crate::address::Address;
@@ -413,8 +413,10 @@ async fn within<'a>(
 /// Why an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Failure {
-    /// Answered with this status.
+    /// An HTTP response with this status; a write may still take effect.
     Status(u16),
+    /// An HTTP response with this status, which rules out that the request had an effect.
+    Rejected(u16),
     /// A gRPC call returned this status code.
     GrpcStatus(u8),
     /// Nobody listens.
@@ -434,10 +436,40 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Classifies an HTTP error response as torc's client does: by its `outcome`, or else by its status.
+    fn of_response(status: u16, body: &[u8]) -> Self {
+        Self::of_problem(&Problem {
+            status,
+            ..serde_json::from_slice(body).unwrap_or_default()
+        })
+    }
+
+    fn of_problem(problem: &Problem) -> Self {
+        match problem.outcome() {
+            Outcome::NotWritten => Self::Rejected(problem.status),
+            Outcome::Unknown => Self::Status(problem.status),
+        }
+    }
+
+    /// Returns whether the request was rejected or never sent, and so certainly had no effect.
+    #[must_use]
+    pub fn is_refusal(self) -> bool {
+        match self {
+            Self::Rejected(_)
+            | Self::ConnectionRefused
+            | Self::NotConnected
+            | Self::Refused
+            | Self::NotSent => true,
+            // INVALID_ARGUMENT, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAUTHENTICATED
+            Self::GrpcStatus(code) => matches!(code, 3 | 7 | 8 | 12 | 16),
+            Self::Status(_) | Self::ConnectionLost | Self::Timeout | Self::Malformed => false,
+        }
+    }
+
     /// Returns its key in the `reasons` of JSON reports. These keys are an interface; the displayed text is not.
     pub(crate) fn json_key(self) -> String {
         match self {
-            Self::Status(status) => return format!("status {status}"),
+            Self::Status(status) | Self::Rejected(status) => return format!("status {status}"),
             Self::GrpcStatus(code) => return format!("grpc status {code}"),
             Self::ConnectionRefused => "connection refused",
             Self::NotConnected => "not connected",
@@ -455,6 +487,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status) => write!(f, "HTTP {status}"),
+            Self::Rejected(status) => write!(f, "HTTP {status} (refused)"),
             Self::GrpcStatus(code) => write!(f, "gRPC status {code}"),
             Self::ConnectionRefused => f.write_str("connection refused"),
             Self::NotConnected => f.write_str("connection failed"),

@@ -98,7 +98,7 @@ pub(super) async fn scan(
         let response = get(http, &path).await?;
         let body = http.body(&response.body);
         if response.status != 200 {
-            return Err(Failure::Status(response.status));
+            return Err(http.failure(&response));
         }
         let page: Page<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         found += page.keys.len();

@@ -74,7 +74,7 @@ impl Torc {
             200 | 300 => Ok(Done::Value(self.http.body(&answer.body))),
             204 => Ok(Done::Written),
             404 if says(self.http.body(&answer.body), b"no-such-key") => Ok(Done::Missing),
-            status => Err(Failure::Status(status)),
+            _ => Err(self.http.failure(&answer)),
         }
     }
 
@@ -94,7 +94,7 @@ impl Torc {
         };
         let answer = self.http.exchange(asked).await?;
         if answer.status != 200 {
-            return Err(Failure::Status(answer.status));
+            return Err(self.http.failure(&answer));
         }
         self.check_lines(&answer.body, keys.len())?;
         Ok(Done::Value(self.http.body(&answer.body)))
@@ -146,10 +146,11 @@ impl Torc {
             header,
             body: value,
         };
-        match self.http.exchange(asked).await?.status {
+        let answer = self.http.exchange(asked).await?;
+        match answer.status {
             204 => Ok(true),
             412 => Ok(false),
-            status => Err(Failure::Status(status)),
+            _ => Err(self.http.failure(&answer)),
         }
     }
 
@@ -161,9 +162,10 @@ impl Torc {
             header: None,
             body: &[],
         };
-        match self.http.exchange(asked).await?.status {
+        let answer = self.http.exchange(asked).await?;
+        match answer.status {
             200 => Ok(()),
-            status => Err(Failure::Status(status)),
+            _ => Err(self.http.failure(&answer)),
         }
     }
 }
@@ -307,7 +309,7 @@ fn failure(error: &ClientError) -> Failure {
         Cause::TooLarge { .. } | Cause::NotUnderstood { .. } => Failure::Malformed,
     };
     match error {
-        ClientError::Refused { problem, .. } => Failure::Status(problem.status),
+        ClientError::Refused { problem, .. } => Failure::of_problem(problem),
         ClientError::Unreachable { cause, .. } | ClientError::Unknown { cause, .. } => {
             of_cause(cause)
         }

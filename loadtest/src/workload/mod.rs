@@ -81,6 +81,11 @@ impl Kind {
         }
     }
 
+    /// Returns whether it changes a record.
+    pub(crate) fn writes(self) -> bool {
+        !matches!(self, Self::Get | Self::Scan | Self::Prefix)
+    }
+
     /// Whether it reads, and may find nothing.
     pub(crate) fn reads(self) -> bool {
         matches!(

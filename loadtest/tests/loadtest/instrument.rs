@@ -391,3 +391,34 @@ fn a_server_that_is_not_there_is_counted_not_waited_for() {
         ["connection refused"]
     );
 }
+
+#[test]
+fn failed_writes_are_counted_by_their_outcome() {
+    for (mix, body, expected) in [
+        ("put=1", r#"{"outcome":"not-written"}"#, (20, 0)),
+        ("put=1", r#"{"outcome":"unknown"}"#, (0, 20)),
+        ("put=1", "a proxy's error page", (0, 20)),
+        ("get=1", "{}", (0, 0)),
+    ] {
+        let address = common::serve(common::listen(), move |request| async move {
+            request.into_body().collect().await.expect("a body");
+            let response = Response::builder().status(503);
+            response.body(Full::new(body.into())).expect("a response")
+        });
+        let workload = Arc::new(Workload {
+            mix: mix.parse().expect("a mix"),
+            ..(*reads()).clone()
+        });
+        let mut plan = plan(1, Pace::Closed, Duration::from_secs(60));
+        plan.operations = 20;
+        let target = target(address);
+        let measured = run(&plan, &target, &workload, &Progress::default()).expect("measured");
+        let totals = RunResult::of((&target, &workload, &plan), None, &measured).totals;
+        assert_eq!(
+            (totals.refused, totals.unknown_outcomes),
+            expected,
+            "{body}"
+        );
+        assert_eq!(totals.reasons, [("status 503".to_owned(), 20)].into());
+    }
+}

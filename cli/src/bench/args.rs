@@ -118,9 +118,10 @@ pub(crate) struct NodesArgs {
     /// Start a temporary cluster with this many nodes, and remove it afterwards
     #[arg(long, value_name = "NODES", conflicts_with = "demo", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub(crate) start: Option<u16>,
-    /// Durability of the nodes of --start: fsync, interval or os
-    #[arg(long, value_name = "WHEN", default_value = "os")]
-    pub(crate) durability: String,
+    /// Durability of the nodes of --start: fsync, interval or os [default: os]. For nodes that are already
+    /// running, it only labels the report
+    #[arg(long, value_name = "WHEN")]
+    pub(crate) durability: Option<String>,
     /// Use the nodes of the running `torc demo`; if several demos are running, give its process ID
     #[arg(long, value_name = "PID", num_args = 0..=1, default_missing_value = "0")]
     pub(crate) demo: Option<u32>,
@@ -242,6 +243,9 @@ pub(crate) struct CompareArgs {
     /// --target torc=127.0.0.1:8081 --target redis=127.0.0.1:6379 --target etcd-grpc=127.0.0.1:2379
     #[arg(long, value_name = "NAME[=ADDRESS,...]", required = true)]
     pub(crate) target: Vec<TargetSpec>,
+    /// Durability that the torc nodes run with: fsync, interval or os. It only labels the report
+    #[arg(long, value_name = "WHEN", value_parser = super::nodes::DURABILITIES, hide_possible_values = true)]
+    pub(crate) durability: Option<String>,
     #[command(flatten)]
     pub(crate) workload: WorkloadArgs,
     #[command(flatten)]

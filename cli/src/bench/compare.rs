@@ -4,12 +4,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use serde::Serialize;
-use torc_loadtest::report::{Page, RUN_COLUMNS, RunResult, notes, run_rows};
+use torc_loadtest::report::{Environment, Page, RUN_COLUMNS, RunResult, notes, run_rows};
 
 use super::args::CompareArgs;
 use super::run::{load, measure, probe, target};
-use super::{plan, workload, write_files};
-use crate::args::{DATA_DEFAULT, Output};
+use super::{plan, report, workload};
+use crate::args::DATA_DEFAULT;
 use crate::demo::Stops;
 use crate::exit::Usage;
 use crate::output;
@@ -23,7 +23,7 @@ struct Compared {
     targets: Vec<RunResult>,
 }
 
-pub(crate) async fn run(args: &CompareArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &CompareArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
     let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
     plan.check()?;
     if args.target.len() > TARGETS_MAX {
@@ -40,6 +40,7 @@ pub(crate) async fn run(args: &CompareArgs) -> anyhow::Result<ExitCode> {
         .collect::<anyhow::Result<Vec<_>>>()?;
     // Nobody's load begins before all are known to be there.
     for target in &mut targets {
+        target.server.durability.clone_from(&args.durability);
         probe(target, &workload, &args.drive).await?;
     }
     let mut stops = Stops::new()?;
@@ -60,21 +61,21 @@ pub(crate) async fn run(args: &CompareArgs) -> anyhow::Result<ExitCode> {
             break;
         }
     }
-    write_files(&args.report, &compared, || {
-        Page::of_runs(
-            &format!("torc bench: {} side by side", workload.name),
-            &compared.targets,
-        )
-    })?;
-    match args.report.output {
-        Output::Json => output::json(&compared)?,
-        Output::Text => {
-            let rows = compared.targets.iter().flat_map(run_rows);
-            output::line(output::table(&RUN_COLUMNS, rows))?;
-            for line in compared.targets.iter().flat_map(notes) {
-                output::line(line)?;
-            }
-        }
-    }
+    let title = format!("torc bench: {} side by side", workload.name);
+    let page = || Page::of_runs(&title, environment, &compared.targets);
+    let print = || print(&compared.targets);
+    report(&args.report, environment, &compared, page, print)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn print(results: &[RunResult]) -> anyhow::Result<()> {
+    let rows = results.iter().flat_map(run_rows);
+    output::line(output::table(&RUN_COLUMNS, rows))?;
+    for line in results.iter().flat_map(notes) {
+        output::line(line)?;
+    }
+    for result in results {
+        output::line(format!("{}: {}", result.target.name(), result.server))?;
+    }
+    Ok(())
 }

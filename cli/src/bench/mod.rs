@@ -16,18 +16,22 @@ use anyhow::Context as _;
 use serde::Serialize;
 use torc_loadtest::drive::Plan;
 use torc_loadtest::pace::{Arrivals, Pace};
+use torc_loadtest::report::Environment;
 use torc_loadtest::workload::{Choice, Workload};
 
 use self::args::{ArrivalsArg, BenchArgs, BenchCommand, DriveArgs, ReportArgs, WorkloadArgs};
+use crate::args::Output;
+use crate::output;
 
 /// Most threads of a load unless more are asked for.
 const WORKERS_DEFAULT_MAX: usize = 8;
 
 pub(crate) async fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
+    let environment = Environment::capture(crate::VERSION);
     match args.command {
-        BenchCommand::Run(args) => run::run(&args).await,
-        BenchCommand::Sweep(args) => sweep::run(&args).await,
-        BenchCommand::Compare(args) => compare::run(&args).await,
+        BenchCommand::Run(args) => run::run(&args, &environment).await,
+        BenchCommand::Sweep(args) => sweep::run(&args, &environment).await,
+        BenchCommand::Compare(args) => compare::run(&args, &environment).await,
     }
 }
 
@@ -74,21 +78,43 @@ fn workload(args: &WorkloadArgs) -> anyhow::Result<Workload> {
     Ok(workload)
 }
 
-/// Writes the files that were asked for.
-fn write_files(
+/// A result with the circumstances of its run. Its JSON is an interface.
+#[derive(Serialize)]
+struct Report<'a, T> {
+    #[serde(flatten)]
+    environment: &'a Environment,
+    #[serde(flatten)]
+    result: &'a T,
+}
+
+/// Writes the requested files, and prints the result as JSON or with `print`.
+fn report(
     args: &ReportArgs,
+    environment: &Environment,
     result: &impl Serialize,
     page: impl FnOnce() -> String,
+    print: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
+    let report = Report {
+        environment,
+        result,
+    };
     let write = |path: &Path, text: String| {
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
     };
     if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(result).context("cannot write JSON")?;
+        let text = serde_json::to_string_pretty(&report).context("cannot write JSON")?;
         write(path, text + "\n")?;
     }
     if let Some(path) = &args.html {
         write(path, page())?;
+    }
+    match args.output {
+        Output::Json => output::json(&report)?,
+        Output::Text => {
+            print()?;
+            output::line(environment.to_string())?;
+        }
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use torc_client::Error as ClientError;
+use torc_loadtest::target::ServerInfo;
 
 use super::args::NodesArgs;
 use crate::args::{DemoArgs, DemoTarget, Output};
@@ -14,6 +15,7 @@ use crate::demo::node::{ENDED, LEFT};
 use crate::exit::Usage;
 use crate::output::Progress;
 
+pub(super) const DURABILITIES: [&str; 3] = ["fsync", "interval", "os"];
 /// First data port of a cluster of one's own: away from a demo's.
 const BASE_PORT: u16 = 28_081;
 /// Time for one question to a node.
@@ -40,7 +42,7 @@ impl Nodes {
             crate::connect::use_no_credentials();
         }
         if let Some(nodes) = args.start {
-            return Self::start(nodes, &args.durability, stops).await;
+            return Self::start(nodes, durability_to_start(args), stops).await;
         }
         if let Some(pid) = args.demo {
             let target = DemoTarget {
@@ -54,7 +56,7 @@ impl Nodes {
     }
 
     async fn start(nodes: u16, durability: &str, stops: &mut Stops) -> anyhow::Result<Self> {
-        if !["fsync", "interval", "os"].contains(&durability) {
+        if !DURABILITIES.contains(&durability) {
             return Err(Usage(format!(
                 "invalid --durability `{durability}`; expected fsync, interval or os"
             ))
@@ -81,6 +83,19 @@ impl Nodes {
             return Err(error);
         }
         Ok(Self::Own(cluster, home))
+    }
+
+    /// Returns the version and durability of the nodes, as far as they are known.
+    pub(crate) fn server(&self, args: &NodesArgs) -> ServerInfo {
+        let detected = match self {
+            Self::Own(..) => Some(durability_to_start(args).to_owned()),
+            Self::Demo(_, views) => views.iter().find_map(|view| durability_of(view.pid?)),
+            Self::Given(_) => None,
+        };
+        ServerInfo {
+            version: matches!(self, Self::Own(..)).then(|| crate::VERSION.to_owned()),
+            durability: detected.or_else(|| args.durability.clone()),
+        }
     }
 
     /// Data addresses.
@@ -138,6 +153,18 @@ impl Nodes {
         }
         Ok(())
     }
+}
+
+fn durability_to_start(args: &NodesArgs) -> &str {
+    args.durability.as_deref().unwrap_or("os")
+}
+
+/// Reads the durability of a demo's node from its command line. Works only on Linux.
+fn durability_of(pid: u32) -> Option<String> {
+    let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let command = String::from_utf8_lossy(&command);
+    let mut arguments = command.split('\0').skip_while(|one| *one != "--durability");
+    arguments.nth(1).map(str::to_owned)
 }
 
 async fn views(target: &DemoTarget) -> anyhow::Result<Vec<NodeView>> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use torc_loadtest::drive::{self, Measured, Plan};
-use torc_loadtest::report::{Page, RUN_COLUMNS, RunResult, notes, run_rows};
+use torc_loadtest::report::{Environment, Page, RUN_COLUMNS, RunResult, notes, run_rows};
 use torc_loadtest::target::{Asking, Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Kind, Workload};
 
@@ -13,14 +13,13 @@ use super::args::{AskArgs, DriveArgs, RunArgs};
 use super::buckets::Buckets;
 use super::nodes::{Nodes, wait_ready};
 use super::watch::{End, eprint_line, watch};
-use super::{plan, workload, write_files};
-use crate::args::Output;
+use super::{plan, report, workload};
 use crate::demo::Stops;
 use crate::demo::control::Action;
 use crate::exit::Usage;
 use crate::output;
 
-pub(crate) async fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
     let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
     plan.check()?;
     let is_torc = matches!(args.target.kind, TargetKind::Torc | TargetKind::TorcClient);
@@ -46,16 +45,9 @@ pub(crate) async fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let closed = nodes.close(&mut stops).await;
     let result = result?;
     closed?;
-    write_files(&args.report, &result, || {
-        Page::of_runs(
-            &format!("torc bench: {}", workload.name),
-            std::slice::from_ref(&result),
-        )
-    })?;
-    match args.report.output {
-        Output::Json => output::json(&result)?,
-        Output::Text => print(&result)?,
-    }
+    let title = format!("torc bench: {}", workload.name);
+    let page = || Page::of_runs(&title, environment, std::slice::from_ref(&result));
+    report(&args.report, environment, &result, page, || print(&result))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -104,6 +96,11 @@ async fn with_nodes(
         }
     };
     let mut target = target(&args.target, ask, &args.drive, || nodes.addresses())?;
+    if args.target.addresses.is_empty() {
+        target.server = nodes.server(&args.nodes);
+    } else {
+        target.server.durability.clone_from(&args.nodes.durability);
+    }
     probe(&mut target, workload, &args.drive).await?;
     let loaded = if args.workload.no_load {
         None
@@ -154,6 +151,7 @@ pub(crate) async fn probe(
     drive: &DriveArgs,
 ) -> anyhow::Result<()> {
     target.probe(drive.allow_remote).await?;
+    target.probe_server().await;
     if workload.mix.has_scans() {
         target.probe_scans().await?;
     }
@@ -253,5 +251,6 @@ fn print(result: &RunResult) -> anyhow::Result<()> {
     if result.stopped {
         output::line("the run was interrupted")?;
     }
+    output::line(format!("{}: {}", result.target.name(), result.server))?;
     Ok(())
 }

@@ -9,8 +9,8 @@ use torc_loadtest::address::Address;
 use torc_loadtest::drive::{self, Plan};
 use torc_loadtest::pace::Pace;
 use torc_loadtest::report::{
-    Combination, MODES_WORKLOAD, ModeResult, Outage, PhaseResult, RunResult, SWEEP_COLUMNS,
-    SweepResult, WorkloadView, modes_table,
+    Combination, Environment, MODES_WORKLOAD, ModeResult, Outage, PhaseResult, RunResult,
+    SWEEP_COLUMNS, SweepResult, WorkloadView, modes_table,
 };
 use torc_loadtest::staleness::{self, Staleness, StalenessPlan};
 use torc_loadtest::target::{Target, TargetKind, TargetSpec};
@@ -21,8 +21,7 @@ use super::buckets::{Buckets, CONFLICT_MODES};
 use super::nodes::Nodes;
 use super::run::{load, measure, probe, target, with_trouble};
 use super::watch::{End, eprint_line, watch};
-use super::{plan, workload, write_files};
-use crate::args::Output;
+use super::{plan, report, workload};
 use crate::demo::Stops;
 use crate::output;
 
@@ -40,7 +39,7 @@ struct Bed<'a> {
     probed: Option<Arc<[Address]>>,
 }
 
-pub(crate) async fn run(args: &SweepArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &SweepArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
     let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
     plan.check()?;
     let mut stops = Stops::new()?;
@@ -57,23 +56,8 @@ pub(crate) async fn run(args: &SweepArgs) -> anyhow::Result<ExitCode> {
     let closed = bed.nodes.close(&mut bed.stops).await;
     let result = result?;
     closed?;
-    write_files(&args.report, &result, || result.page())?;
-    match args.report.output {
-        Output::Json => output::json(&result)?,
-        Output::Text => {
-            output::line(output::table(&SWEEP_COLUMNS, result.rows()))?;
-            for line in result.verdict() {
-                output::line(line)?;
-            }
-            if !result.modes.is_empty() {
-                let (columns, rows) = modes_table(&result.modes);
-                output::line(format!(
-                    "\n{MODES_WORKLOAD}\n{}",
-                    output::table(&columns, rows)
-                ))?;
-            }
-        }
-    }
+    let page = || result.page(environment);
+    report(&args.report, environment, &result, page, || print(&result))?;
     let kept = result
         .combinations
         .iter()
@@ -83,6 +67,22 @@ pub(crate) async fn run(args: &SweepArgs) -> anyhow::Result<ExitCode> {
     } else {
         ExitCode::FAILURE
     })
+}
+
+fn print(result: &SweepResult) -> anyhow::Result<()> {
+    output::line(output::table(&SWEEP_COLUMNS, result.rows()))?;
+    for line in result.verdict() {
+        output::line(line)?;
+    }
+    if !result.modes.is_empty() {
+        let (columns, rows) = modes_table(&result.modes);
+        output::line(format!(
+            "\n{MODES_WORKLOAD}\n{}",
+            output::table(&columns, rows)
+        ))?;
+    }
+    output::line(format!("torc: {}", result.server))?;
+    Ok(())
 }
 
 impl Bed<'_> {
@@ -142,6 +142,7 @@ impl Bed<'_> {
     async fn all(&mut self, buckets: &[RingBucket]) -> anyhow::Result<SweepResult> {
         let mut result = SweepResult {
             addresses: self.nodes.addresses(),
+            server: self.nodes.server(&self.args.nodes),
             workload: WorkloadView::of(&self.workload),
             connections: self.plan.connections,
             pace: self.plan.pace,

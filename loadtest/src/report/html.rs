@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use super::environment::Environment;
 use super::plot::{Frame, Line, draw};
 use super::result::{Point, RunResult};
 use super::table::{RUN_COLUMNS, millis, notes, number, run_rows};
@@ -93,11 +94,12 @@ impl Page {
 
     /// Runs of one workload, side by side where there are several.
     #[must_use]
-    pub fn of_runs(title: &str, results: &[RunResult]) -> String {
+    pub fn of_runs(title: &str, environment: &Environment, results: &[RunResult]) -> String {
         let mut page = Self::new(title);
         if let Some(first) = results.first() {
             page.paragraph(&about(first));
         }
+        page.note(&environment.to_string());
         for result in results {
             page.note(&asked(result));
         }
@@ -112,7 +114,8 @@ impl Page {
         );
         page.section("Over time");
         let series = |of: fn(&Point) -> Option<f64>| -> Vec<Line> {
-            results.iter().map(|result| line(result, of)).collect()
+            let numbered = results.iter().enumerate();
+            numbered.map(|(at, result)| line(at, result, of)).collect()
         };
         let frame = |title, y| Frame {
             title,
@@ -153,9 +156,10 @@ impl Page {
 }
 
 /// The series of a run, without the points of which there is nothing to say.
-fn line(result: &RunResult, of: fn(&Point) -> Option<f64>) -> Line {
+fn line(series: usize, result: &RunResult, of: fn(&Point) -> Option<f64>) -> Line {
     let points = result.series.iter();
     Line {
+        series,
         name: result.target.name().to_owned(),
         points: points
             .filter_map(|point| Some((point.second as f64, of(point)?)))
@@ -199,19 +203,20 @@ fn instrument_row(result: &RunResult) -> Vec<String> {
 /// Who was asked, and for how much consistency.
 fn asked(result: &RunResult) -> String {
     let target = format!(
-        "{} at {}",
+        "{} at {}: {}",
         result.target.name(),
-        result.addresses.join(", ")
+        result.addresses.join(", "),
+        result.server
     );
     if !matches!(result.target, TargetKind::Torc | TargetKind::TorcClient) {
-        return target;
+        return target + ".";
     }
     let asking = &result.asking;
     let replicas = |given: Option<Quorum>| {
         given.map_or_else(|| "bucket default".to_owned(), |r| r.to_string())
     };
     format!(
-        "{target}: bucket {}, r = {}, w = {}.",
+        "{target}, bucket {}, r = {}, w = {}.",
         asking.bucket,
         replicas(asking.r),
         replicas(asking.w)
@@ -261,9 +266,46 @@ mod tests {
 
     #[test]
     fn the_page_says_when_reads_found_nothing() {
-        let page = |missing| Page::of_runs("t", &[run_of_reads(2_000, missing)]);
+        let page = |missing| {
+            Page::of_runs(
+                "t",
+                &Environment::capture("1"),
+                &[run_of_reads(2_000, missing)],
+            )
+        };
         assert!(page(2_000).contains("2,000 of 2,000 reads found no record"));
         assert!(!page(0).contains("found no record"));
+    }
+
+    #[test]
+    fn the_page_states_date_version_machine_and_durability() {
+        let environment = Environment::capture("9.8.7");
+        let mut result = run_of_reads(1, 0);
+        result.server.durability = Some("fsync".to_owned());
+        let page = Page::of_runs("t", &environment, &[result]);
+        let cores = format!("{} cores", environment.machine.cores);
+        for expected in [&environment.date, "9.8.7", &cores, "durability fsync"] {
+            assert!(page.contains(expected), "{expected}");
+        }
+    }
+
+    #[test]
+    fn a_target_keeps_its_colour_in_a_plot_that_lacks_another() {
+        let results = [0.0, 5.0].map(|throughput| RunResult {
+            series: vec![Point {
+                second: 1,
+                throughput,
+                errors: 0,
+                p50: 1.0,
+                p99: 1.0,
+                max: 1.0,
+            }],
+            ..run_of_reads(1, 0)
+        });
+        let page = Page::of_runs("t", &Environment::capture("1"), &results).to_lowercase();
+        let colours = |plot: &str| ["#0072b2", "#d55e00"].map(|colour| plot.contains(colour));
+        let plots: Vec<_> = page.split("<svg").skip(1).map(colours).collect();
+        assert_eq!(plots, [[true, true], [false, true]]);
     }
 
     #[test]
@@ -282,8 +324,8 @@ mod tests {
             point(2, 0.0, 0.0),
             point(3, 1.0, 7_000.0),
         ];
-        assert_eq!(line(&result, latency).points, [(1.0, 5.0), (3.0, 7.0)]);
-        let all = line(&result, |point| Some(point.throughput));
+        assert_eq!(line(0, &result, latency).points, [(1.0, 5.0), (3.0, 7.0)]);
+        let all = line(0, &result, |point| Some(point.throughput));
         assert_eq!(all.points.len(), 3, "that nothing was answered is seen");
     }
 

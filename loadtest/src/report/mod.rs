@@ -1,6 +1,7 @@
 //! Results: values that become JSON, rows of a table, and an HTML page.
 
 mod availability;
+mod environment;
 mod html;
 mod modes;
 mod plot;
@@ -9,6 +10,7 @@ mod sweep;
 mod table;
 
 pub use availability::Availability;
+pub use environment::{Environment, Machine};
 pub use html::Page;
 pub use modes::{MODES_WORKLOAD, ModeResult, modes_table};
 pub use result::{Instrument, Latency, PhaseResult, Point, RunResult, Totals, WorkloadView};

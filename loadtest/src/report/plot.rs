@@ -16,6 +16,8 @@ const LOG_MIN: f64 = 1e-7;
 /// A line in a plot.
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
+    /// Position of the series in the report. It selects the style, so a series looks the same in every plot.
+    pub(crate) series: usize,
     pub(crate) name: String,
     pub(crate) points: Vec<(f64, f64)>,
 }
@@ -36,8 +38,7 @@ pub(crate) fn draw(frame: Frame<'_>, lines: Vec<Line>) -> Option<String> {
     let plots: Vec<Plot> = lines
         .into_iter()
         .filter(shown)
-        .zip(COLOURS.iter().cycle())
-        .map(|(line, colour)| {
+        .map(|line| {
             let points = line
                 .points
                 .into_iter()
@@ -49,10 +50,15 @@ pub(crate) fn draw(frame: Frame<'_>, lines: Vec<Line>) -> Option<String> {
             });
             let plot = LinePlot::new()
                 .with_data(points.collect::<Vec<_>>())
-                .with_color(*colour)
+                .with_color(COLOURS[line.series % COLOURS.len()])
                 .with_stroke_width(2.0)
                 .with_legend(line.name);
-            Plot::Line(plot)
+            Plot::Line(match line.series / COLOURS.len() % 4 {
+                0 => plot,
+                1 => plot.with_dashed(),
+                2 => plot.with_dotted(),
+                _ => plot.with_dashdot(),
+            })
         })
         .collect();
     if plots.is_empty() {
@@ -84,6 +90,7 @@ mod tests {
 
     fn line(points: &[(f64, f64)]) -> Line {
         Line {
+            series: 0,
             name: "a < b".to_owned(),
             points: points.to_vec(),
         }
@@ -100,7 +107,10 @@ mod tests {
             frame,
             vec![
                 line(&[(1.0, 0.0), (2.0, 5.0)]),
-                line(&[(1.0, 3.0), (2.0, 1.0)]),
+                Line {
+                    series: 1,
+                    ..line(&[(1.0, 3.0), (2.0, 1.0)])
+                },
             ],
         )
         .expect("drawn");

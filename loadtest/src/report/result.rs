@@ -10,7 +10,7 @@ use super::availability::Availability;
 use crate::drive::{Measured, Plan};
 use crate::pace::Pace;
 use crate::record::Tally;
-use crate::target::{Asking, Failure, ScanMethod, Target, TargetKind};
+use crate::target::{Asking, Failure, ScanMethod, ServerInfo, Target, TargetKind};
 use crate::workload::{Choice, KINDS, Kind, ValueSize, Workload};
 
 /// Latencies in microseconds. Of an open loop they count from the time at which an operation was due.
@@ -218,6 +218,8 @@ pub struct RunResult {
     pub target: TargetKind,
     /// Its addresses.
     pub addresses: Vec<String>,
+    /// Its version and durability.
+    pub server: ServerInfo,
     /// How it was asked.
     pub asking: Asking,
     /// The workload.
@@ -272,6 +274,7 @@ impl RunResult {
                 .iter()
                 .map(|address| address.text.clone())
                 .collect(),
+            server: target.server.clone(),
             asking: target.asking.clone(),
             workload: WorkloadView::of(workload),
             scans: workload.mix.has_scans().then_some(target.scans),
@@ -355,6 +358,7 @@ pub(crate) mod tests {
         RunResult {
             target: TargetKind::Torc,
             addresses: Vec::new(),
+            server: ServerInfo::default(),
             asking: Asking::default(),
             workload: WorkloadView::of(&workload),
             scans: None,

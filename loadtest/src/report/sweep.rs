@@ -7,10 +7,10 @@ use super::modes::{MODES_WORKLOAD, ModeResult, modes_table};
 use super::plot::{Frame, Line};
 use super::result::{PhaseResult, RunResult, Totals, WorkloadView};
 use super::table::{millis, missing, number, scan_note};
-use super::{Availability, Instrument, Point};
+use super::{Availability, Environment, Instrument, Point};
 use crate::pace::Pace;
 use crate::staleness::Staleness;
-use crate::target::ScanMethod;
+use crate::target::{ScanMethod, ServerInfo};
 
 /// Availability while one node is killed and returns.
 #[derive(Clone, Debug, Serialize)]
@@ -76,6 +76,8 @@ impl Combination {
 pub struct SweepResult {
     /// What was driven.
     pub addresses: Vec<String>,
+    /// Version and durability of the nodes.
+    pub server: ServerInfo,
     /// The workload of throughput and availability.
     pub workload: WorkloadView,
     /// Connections.
@@ -163,7 +165,7 @@ impl SweepResult {
 
     /// The report: a page that is understood without us.
     #[must_use]
-    pub fn page(&self) -> String {
+    pub fn page(&self, environment: &Environment) -> String {
         let mut page = Page::new("torc bench: performance and consistency by n, r and w");
         page.paragraph(
             "Each key is stored on n nodes. A write is acknowledged once w replicas have stored it. A read waits for r \
@@ -171,6 +173,8 @@ impl SweepResult {
              Lower values of r and w are faster and tolerate more failures, but may briefly return stale data. This report \
              measures that trade-off.",
         );
+        page.note(&environment.to_string());
+        page.note(&format!("torc: {}.", self.server));
         for line in self.verdict() {
             page.paragraph(&line);
         }
@@ -215,7 +219,7 @@ impl SweepResult {
                 ""
             }
         ));
-        let curve = |combination: &Combination| {
+        let curve = |(series, combination): (usize, &Combination)| {
             let staleness = combination
                 .staleness
                 .as_ref()
@@ -223,13 +227,15 @@ impl SweepResult {
             // A bin of few probes says little.
             let bins = staleness.curve.iter().filter(|bin| bin.probes >= 20);
             Some(Line {
+                series,
                 name: combination.name(),
                 points: bins
                     .map(|bin| ((bin.mean_us / 1_000.0).max(0.01), bin.probability * 100.0))
                     .collect(),
             })
         };
-        let lines: Vec<Line> = self.combinations.iter().filter_map(curve).collect();
+        let numbered = self.combinations.iter().enumerate();
+        let lines: Vec<Line> = numbered.filter_map(curve).collect();
         if lines.is_empty() {
             page.paragraph("No stale reads were observed.");
         }
@@ -320,13 +326,16 @@ impl SweepResult {
                 Pace::Open { .. } => "the same load",
             }
         ));
-        let lines = outages().map(|(combination, outage)| Line {
-            name: combination.name(),
-            points: outage
-                .series
-                .iter()
-                .map(|point| (point.second as f64, point.throughput))
-                .collect(),
+        let numbered = self.combinations.iter().enumerate();
+        let lines = numbered.filter_map(|(series, combination)| {
+            let points = combination.outage.as_ref()?.series.iter();
+            Some(Line {
+                series,
+                name: combination.name(),
+                points: points
+                    .map(|point| (point.second as f64, point.throughput))
+                    .collect(),
+            })
         });
         let frame = Frame {
             title: "Throughput while a node is killed and restarted",
@@ -444,6 +453,7 @@ mod tests {
         let workload = crate::workload::Workload::ycsb("a", 10, size).expect("a workload");
         SweepResult {
             addresses: Vec::new(),
+            server: ServerInfo::default(),
             workload: WorkloadView::of(&workload),
             connections: 1,
             pace: Pace::Closed,
@@ -466,19 +476,31 @@ mod tests {
     #[test]
     fn the_page_says_how_it_was_measured() {
         let mut sweep = sweep(vec![combination(1, 1, 5)]);
-        assert!(sweep.page().contains("1 connections, closed loop"));
-        assert!(!sweep.page().contains("through a different address"));
+        assert!(
+            sweep
+                .page(&Environment::capture("1"))
+                .contains("1 connections, closed loop")
+        );
+        assert!(
+            !sweep
+                .page(&Environment::capture("1"))
+                .contains("through a different address")
+        );
         sweep.pace = Pace::Open {
             per_second: 2_000.0,
             arrivals: Arrivals::Constant,
         };
         let staleness = sweep.combinations[0].staleness.as_mut();
         staleness.expect("measured").addresses = 3;
-        let page = sweep.page();
+        let page = sweep.page(&Environment::capture("1"));
         assert!(page.contains("1 connections, open loop at 2,000 operations per second"));
         assert!(page.contains("through a different address"));
         sweep.combinations[0].staleness = None;
-        assert!(!sweep.page().contains("No stale reads were observed"));
+        assert!(
+            !sweep
+                .page(&Environment::capture("1"))
+                .contains("No stale reads were observed")
+        );
     }
 
     #[test]
@@ -500,7 +522,7 @@ mod tests {
                 .iter()
                 .all(|row| row.len() == SWEEP_COLUMNS.len())
         );
-        let page = sweep.page();
+        let page = sweep.page(&Environment::capture("1"));
         assert!(page.contains("n=3 r=1 w=1") && page.contains("n=3 r=2 w=2"));
         assert!(page.contains("Highest stale read rate: n=3 r=1 w=1 with 0.5000 %"));
     }

@@ -69,6 +69,18 @@ pub(crate) struct Asked<'a> {
     pub(crate) body: &'a [u8],
 }
 
+impl<'a> Asked<'a> {
+    pub(crate) fn get(path: &'a [&'a str]) -> Self {
+        Self {
+            method: "GET",
+            path,
+            content_type: None,
+            header: None,
+            body: &[],
+        }
+    }
+}
+
 impl Http {
     /// To these addresses, beginning with number `first`.
     pub(crate) fn new(addresses: Arc<[Address]>, first: usize, deadline: Duration) -> Self {

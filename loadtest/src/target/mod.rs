@@ -7,6 +7,7 @@ mod grpc;
 mod http;
 mod redis;
 mod scan;
+mod server;
 mod torc;
 
 use std::fmt;
@@ -20,6 +21,7 @@ use serde::Serialize;
 use torc_client::{Credentials, Outcome, Problem, Quorum};
 
 pub use self::scan::ScanMethod;
+pub use self::server::ServerInfo;
 use crate::address::Address;
 use crate::error::Error;
 
@@ -148,6 +150,8 @@ pub struct Target {
     pub credentials: Credentials,
     /// How scans are performed; [`Target::probe_scans`] may change it.
     pub scans: ScanMethod,
+    /// Version and durability of the servers; see [`Target::probe_server`].
+    pub server: ServerInfo,
 }
 
 impl Target {
@@ -178,6 +182,7 @@ impl Target {
             asking,
             credentials: Credentials::default().for_addresses(&spec.addresses),
             scans: ScanMethod::default_for(spec.kind),
+            server: ServerInfo::default(),
         })
     }
 

@@ -1,10 +1,12 @@
 //! Redis, single or as a cluster, by the `redis` crate.
 
+use std::collections::HashMap;
+
 use bytes::Bytes;
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::cluster::ClusterClient;
 use redis::cluster_async::ClusterConnection;
-use redis::{AsyncConnectionConfig, Client, Cmd, RedisError, Value};
+use redis::{AsyncConnectionConfig, Client, Cmd, InfoDict, RedisError, Value};
 
 use super::{Done, Failure, Request, Target, TargetKind};
 
@@ -131,6 +133,29 @@ async fn named_by(address: &str) -> Result<Vec<String>, RedisError> {
         .filter(|address| !address.starts_with(':'))
         .map(str::to_owned)
         .collect())
+}
+
+/// Returns the version and durability of the server at the first address. Hosted servers often disable `CONFIG`.
+pub(super) async fn describe(target: &Target) -> Option<(Option<String>, Option<String>)> {
+    let client = Client::open(format!("redis://{}", target.addresses.first()?.text)).ok()?;
+    let mut connection = client.get_multiplexed_async_connection().await.ok()?;
+    let info: InfoDict = redis::cmd("INFO")
+        .arg("server")
+        .query_async(&mut connection)
+        .await
+        .ok()?;
+    let config: HashMap<String, String> = redis::cmd("CONFIG")
+        .arg(&["GET", "append*"])
+        .query_async(&mut connection)
+        .await
+        .unwrap_or_default();
+    let durability = match config.get("appendonly").map(String::as_str) {
+        Some("yes") => config
+            .get("appendfsync")
+            .map(|policy| format!("appendfsync {policy}")),
+        other => other.map(|setting| format!("appendonly {setting}")),
+    };
+    Some((info.get("redis_version"), durability))
 }
 
 fn failure(error: &RedisError) -> Failure {

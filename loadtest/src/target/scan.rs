@@ -8,7 +8,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::http::{Answered, Asked, Http};
+use super::http::{Asked, Http};
 use super::{Asking, Done, Failure, Target, TargetKind};
 use crate::error::Error;
 
@@ -46,7 +46,8 @@ impl Target {
         for first in 0..self.addresses.len() {
             let mut http = Http::new(self.addresses.clone(), first, self.asking.deadline)
                 .with_credentials(self.credentials.clone());
-            match get(&mut http, &path).await.map(|response| response.status) {
+            let response = http.exchange(Asked::get(&[&path])).await;
+            match response.map(|response| response.status) {
                 Ok(200) => self.scans = ScanMethod::Range,
                 Ok(400) => self.scans = ScanMethod::BatchGet,
                 other => {
@@ -95,7 +96,7 @@ pub(super) async fn scan(
     let (mut found, mut cursor) = (0, None::<String>);
     while began.elapsed() < asking.deadline {
         let path = page_path(asking, selection, count - found, cursor.as_deref());
-        let response = get(http, &path).await?;
+        let response = http.exchange(Asked::get(&[&path])).await?;
         let body = http.body(&response.body);
         if response.status != 200 {
             return Err(http.failure(&response));
@@ -136,17 +137,6 @@ fn page_path(
         let _ = write!(path, "&cursor={cursor}");
     }
     path
-}
-
-async fn get(http: &mut Http, path: &str) -> Result<Answered, Failure> {
-    let request = Asked {
-        method: "GET",
-        path: &[path],
-        content_type: None,
-        header: None,
-        body: &[],
-    };
-    http.exchange(request).await
 }
 
 /// Returns the exclusive end of the range of keys with this non-empty prefix.

@@ -142,7 +142,7 @@ fn drive(spec: &str) -> RunResult {
 }
 
 fn drive_mix(spec: &str, mix: &str) -> RunResult {
-    let target = Target::new(&spec.parse().expect("a target"), Asking::default(), false)
+    let mut target = Target::new(&spec.parse().expect("a target"), Asking::default(), false)
         .expect("on this machine");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -153,6 +153,7 @@ fn drive_mix(spec: &str, mix: &str) -> RunResult {
         assert!(begin.elapsed() < STARTED_MAX, "{spec}: {error}");
         thread::sleep(Duration::from_millis(50));
     }
+    runtime.block_on(target.probe_server());
     let workload = Arc::new(Workload {
         name: "some of everything".to_owned(),
         mix: mix.parse().expect("a mix"),
@@ -190,6 +191,11 @@ fn check(result: &RunResult) {
         );
     }
     assert_eq!(result.phases["load"].totals.operations, 300);
+    let server = &result.server;
+    assert!(
+        server.version.is_some() && server.durability.is_some(),
+        "{server:?}"
+    );
 }
 
 #[test]

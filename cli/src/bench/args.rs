@@ -134,9 +134,9 @@ pub(crate) struct NodesArgs {
 /// How torc is asked.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AskArgs {
-    /// Bucket
-    #[arg(long, short, value_name = "NAME", default_value = "default")]
-    pub(crate) bucket: String,
+    /// Bucket; the keys stay in it [default: default; with --demo, a temporary bucket]
+    #[arg(long, short, value_name = "NAME")]
+    pub(crate) bucket: Option<String>,
     /// Replicas to wait for in reads: one, quorum, all, or a number; with etcd, one selects serializable reads
     /// [default: the bucket's; linearizable with etcd]
     #[arg(short, value_name = "REPLICAS")]
@@ -201,9 +201,9 @@ pub(crate) struct SweepArgs {
     /// Write quorums; values above n are skipped
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,2,3", value_parser = clap::value_parser!(u16).range(1..=255))]
     pub(crate) w: Vec<u16>,
-    /// Bucket to use for its own replication factor
-    #[arg(long, short, value_name = "NAME", default_value = "default")]
-    pub(crate) bucket: String,
+    /// Bucket to use for its own replication factor; the keys stay in it [default: default; with --demo, none]
+    #[arg(long, short, value_name = "NAME")]
+    pub(crate) bucket: Option<String>,
     #[command(flatten)]
     pub(crate) workload: WorkloadArgs,
     #[command(flatten)]

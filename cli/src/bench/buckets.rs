@@ -8,6 +8,7 @@ use torc_client::{BucketWish, ClientConfig, RingBucket, RingView};
 use super::nodes::Nodes;
 use crate::exit::Usage;
 
+pub(crate) const DEFAULT_BUCKET: &str = "default";
 pub(crate) const CONFLICT_MODES: [&str; 3] = ["lww", "siblings", "linearizable"];
 /// Time for a node to take part in a decision.
 const DECIDE_MAX: Duration = Duration::from_secs(20);
@@ -24,8 +25,14 @@ pub(crate) struct Buckets {
 
 impl Buckets {
     /// Finds a bucket for each n: `given` if it has that n, else `bench-nN`, which is made if it is missing
-    /// and the nodes are a cluster started here or a demo.
-    pub(crate) async fn open(nodes: &Nodes, given: &str, wanted: &[u16]) -> anyhow::Result<Self> {
+    /// and the nodes are a cluster started here or a demo. Without `given` it tries `default`, except on a demo.
+    pub(crate) async fn open(
+        nodes: &Nodes,
+        given: Option<&str>,
+        wanted: &[u16],
+    ) -> anyhow::Result<Self> {
+        let may_use_given = given.is_some() || !matches!(nodes, Nodes::Demo(..));
+        let given = given.unwrap_or(DEFAULT_BUCKET);
         let ring = ring(nodes.addresses()).await?;
         let members = ring.members.len();
         if let Some(n) = wanted.iter().find(|n| usize::from(**n) > members) {
@@ -40,7 +47,8 @@ impl Buckets {
             made: Vec::new(),
         };
         for &n in wanted {
-            let found = match find(&ring, given, n).or_else(|| find(&ring, &own_name(n), n)) {
+            let found = find(&ring, given, n).filter(|_| may_use_given);
+            let found = match found.or_else(|| find(&ring, &own_name(n), n)) {
                 Some(found) => found,
                 None => match buckets.make(nodes, &ring, (given, n)).await {
                     Ok(made) => made,
@@ -82,7 +90,7 @@ impl Buckets {
         };
         // Before it is sent: a request whose answer is lost may have made it.
         self.made.push(name.clone());
-        create(admins, nodes.addresses(), &name, &wish).await
+        create(admins, nodes.running_addresses(), &name, &wish).await
     }
 
     /// Creates a temporary bucket of this conflict mode.
@@ -98,10 +106,20 @@ impl Buckets {
             conflict: Some(mode.to_owned()),
             ..BucketWish::default()
         };
-        Ok(Self {
-            all: vec![create(admins, nodes.addresses(), &name, &wish).await?],
+        let created = create(admins, nodes.running_addresses(), &name, &wish).await;
+        let mut buckets = Self {
+            all: Vec::new(),
             made: vec![name],
-        })
+        };
+        match created {
+            Ok(bucket) => buckets.all.push(bucket),
+            Err(error) => {
+                // The bucket may exist all the same. If it does not, deleting it fails, which is of no interest.
+                let _ = buckets.close(nodes).await;
+                return Err(error);
+            }
+        }
+        Ok(buckets)
     }
 
     /// Deletes those that were made.

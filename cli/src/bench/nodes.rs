@@ -107,11 +107,19 @@ impl Nodes {
         }
     }
 
+    /// Data addresses, without those of a demo's killed or paused nodes.
+    pub(crate) fn running_addresses(&self) -> Vec<String> {
+        match self {
+            Self::Demo(_, views) => running(views).map(|view| view.http.clone()).collect(),
+            _ => self.addresses(),
+        }
+    }
+
     /// Admin addresses, where they are known: of nodes that are this machine's to play with.
     pub(crate) fn admins(&self) -> Option<Vec<String>> {
         match self {
             Self::Own(cluster, _) => Some(cluster.admin_addresses()),
-            Self::Demo(_, views) => Some(views.iter().map(|view| view.admin.clone()).collect()),
+            Self::Demo(_, views) => Some(running(views).map(|view| view.admin.clone()).collect()),
             Self::Given(_) => None,
         }
     }
@@ -153,6 +161,10 @@ impl Nodes {
         }
         Ok(())
     }
+}
+
+fn running(views: &[NodeView]) -> impl Iterator<Item = &NodeView> {
+    views.iter().filter(|view| view.state == "running")
 }
 
 fn durability_to_start(args: &NodesArgs) -> &str {

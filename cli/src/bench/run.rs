@@ -10,7 +10,7 @@ use torc_loadtest::target::{Asking, Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Kind, Workload};
 
 use super::args::{AskArgs, DriveArgs, RunArgs};
-use super::buckets::Buckets;
+use super::buckets::{Buckets, DEFAULT_BUCKET};
 use super::nodes::{Nodes, wait_ready};
 use super::watch::{End, eprint_line, watch};
 use super::{plan, report, workload};
@@ -51,7 +51,22 @@ pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Re
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs on a temporary bucket if a conflict mode is asked for, or the workload needs one.
+/// Returns the conflict mode of the temporary bucket that the run needs, if any.
+fn temporary_mode<'a>(args: &'a RunArgs, workload: &Workload, nodes: &Nodes) -> Option<&'a str> {
+    let bucket = args.ask.bucket.as_deref();
+    let is_atomic = workload.mix.has(Kind::Cas) || workload.mix.has(Kind::Incr);
+    if let Some(mode) = &args.conflict {
+        Some(mode)
+    } else if is_atomic && matches!(bucket, None | Some(DEFAULT_BUCKET)) {
+        nodes.admins().map(|_| "linearizable")
+    } else {
+        // A demo outlives the run, and its user does not want the benchmark's keys.
+        let on_demo = matches!(nodes, Nodes::Demo(..)) && args.target.addresses.is_empty();
+        (on_demo && bucket.is_none()).then_some("lww")
+    }
+}
+
+/// Runs on a temporary bucket if one is needed.
 async fn with_bucket(
     args: &RunArgs,
     plan: &Plan,
@@ -59,18 +74,12 @@ async fn with_bucket(
     nodes: &mut Nodes,
     stops: &mut Stops,
 ) -> anyhow::Result<RunResult> {
-    let is_atomic = workload.mix.has(Kind::Cas) || workload.mix.has(Kind::Incr);
-    let implied = is_atomic && args.ask.bucket == "default" && nodes.admins().is_some();
-    let Some(mode) = args
-        .conflict
-        .as_deref()
-        .or(implied.then_some("linearizable"))
-    else {
+    let Some(mode) = temporary_mode(args, workload, nodes) else {
         return with_nodes(args, &args.ask, plan, workload, nodes, stops).await;
     };
     let buckets = Buckets::of_mode(nodes, mode).await?;
     let ask = AskArgs {
-        bucket: buckets.all[0].name.clone(),
+        bucket: Some(buckets.all[0].name.clone()),
         ..args.ask.clone()
     };
     let result = with_nodes(args, &ask, plan, workload, nodes, stops).await;
@@ -133,7 +142,7 @@ pub(crate) fn target(
         spec.addresses = addresses();
     }
     let asking = Asking {
-        bucket: ask.bucket.clone(),
+        bucket: ask.bucket.as_deref().unwrap_or(DEFAULT_BUCKET).to_owned(),
         r: ask.r,
         w: ask.w,
         deadline: drive.deadline,

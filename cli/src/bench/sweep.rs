@@ -17,7 +17,7 @@ use torc_loadtest::target::{Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Choice, Workload};
 
 use super::args::{AskArgs, SweepArgs};
-use super::buckets::{Buckets, CONFLICT_MODES};
+use super::buckets::{Buckets, CONFLICT_MODES, DEFAULT_BUCKET};
 use super::nodes::Nodes;
 use super::run::{load, measure, probe, target, with_trouble};
 use super::watch::{End, eprint_line, watch};
@@ -88,8 +88,9 @@ fn print(result: &SweepResult) -> anyhow::Result<()> {
 impl Bed<'_> {
     async fn sweep(&mut self) -> anyhow::Result<SweepResult> {
         // Checks the addresses before anything is sent to them.
-        self.target(&self.args.bucket, None)?;
-        let buckets = Buckets::open(&self.nodes, &self.args.bucket, &self.args.n).await?;
+        let given = self.args.bucket.as_deref();
+        self.target(given.unwrap_or(DEFAULT_BUCKET), None)?;
+        let buckets = Buckets::open(&self.nodes, given, &self.args.n).await?;
         let result = self.all(&buckets.all).await;
         let closed = buckets.close(&self.nodes).await;
         let mut result = result?;
@@ -206,7 +207,7 @@ impl Bed<'_> {
     fn target(&self, bucket: &str, quorums: Option<(u16, u16)>) -> anyhow::Result<Target> {
         let count = |count: u16| u8::try_from(count).map_or(Quorum::All, Quorum::Count);
         let ask = AskArgs {
-            bucket: bucket.to_owned(),
+            bucket: Some(bucket.to_owned()),
             r: quorums.map(|(r, _)| count(r)),
             w: quorums.map(|(_, w)| count(w)),
         };

@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
 use torc_e2e::cluster::{Cluster, Options};
+use torc_e2e::http::{Client, Request};
 use torc_e2e::process::{spawn, torc};
 use torc_e2e::wait;
 
@@ -104,6 +105,61 @@ fn a_run_with_a_killed_node_ends_in_a_report() {
             "{field}"
         );
     }
+}
+
+/// A running `torc demo`. Its nodes stop when it is killed.
+struct Demo(Child);
+
+impl Drop for Demo {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_run_on_a_demo_leaves_no_keys_or_buckets_even_with_a_node_down() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let command = |arguments: &str| {
+        let mut command = torc(home.path());
+        command
+            .args(arguments.split_whitespace())
+            .env("TMPDIR", home.path())
+            .env("XDG_RUNTIME_DIR", home.path())
+            .stdin(Stdio::null());
+        command
+    };
+    let run = |arguments: &str| json(&command(arguments).output().expect("torc runs"));
+    let log = home.path().join("demo.log");
+    let mut demo = command("demo --nodes 3 --base-port 26081");
+    demo.stdout(fs::File::create(&log).expect("a log"));
+    let _demo = Demo(spawn(demo));
+    wait::until("the demo to be ready", DONE_MAX, || {
+        let said = fs::read_to_string(&log).unwrap_or_default();
+        said.contains("curl ").then_some(()).ok_or(said)
+    });
+    let nodes = run("demo ls --output json");
+    let node = nodes["nodes"][0]["http"]
+        .as_str()
+        .and_then(|http| http.parse().ok());
+    let mut node = Client::new(node.expect("an address"), DONE_MAX);
+    let mut get = |path| node.send(&Request::get(path)).expect("a response").json();
+    let buckets = get("/ring")["buckets"].clone();
+    let killed = command("demo kill 3").output().expect("torc runs");
+    assert!(killed.status.success(), "{killed:?}");
+
+    let result = run(
+        "bench run --demo --records 50 --connections 2 --warm-up 0s --duration 300ms --output json",
+    );
+    assert!(number(&result, "/phases/load/operations") >= 50.0);
+    assert_eq!(
+        get("/kv/default?prefix=user")["keys"],
+        serde_json::json!([])
+    );
+    wait::until("the temporary bucket to go", DONE_MAX, || {
+        let now = get("/ring")["buckets"].clone();
+        (now == buckets).then_some(()).ok_or(now.to_string())
+    });
 }
 
 #[test]

@@ -113,8 +113,10 @@ doc: deps ## build the API documentation
 	@$(ENV) RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --no-deps --workspace && \
 	  echo "open $$CARGO_TARGET_DIR/doc/torc_protocol/index.html"
 
-bench: deps ## measure torc beside its limits, and write the ratios to target/bench.json (docs/performance.md)
+bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--etcd; docs/performance.md)
 	@$(ENV) scripts/bench.sh
+	@$(ENV) scripts/bench/scale.py "$$CARGO_TARGET_DIR/release/torc" --size $(or $(SIZE),small) \
+	  --json target/bench-scale.json $(BENCH_ARGS)
 
 fuzz: deps ## fuzz everything that parses bytes from outside (FUZZ_SECONDS=... or FUZZ_RUNS=...)
 	@$(ENV) scripts/fuzz.sh

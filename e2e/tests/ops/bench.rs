@@ -1,5 +1,6 @@
 //! `torc bench`: from one command to a report, with clusters of its own, and nothing left behind.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -240,19 +241,55 @@ fn no_load_goes_to_another_machine_by_accident() {
     }
 }
 
-#[test]
-fn the_regression_bench_passes_its_own_tests() {
-    let tests = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../scripts/bench/test_bench.py"
-    );
+/// Runs a script of `scripts/bench`, which must succeed, and returns its standard output.
+fn python(script: &str, arguments: &[&OsStr]) -> String {
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/bench");
     let output = Command::new("python3")
-        .args(["-B", tests])
+        .arg("-B")
+        .arg(scripts.join(script))
+        .args(arguments)
         .output()
-        .unwrap();
+        .expect("python3 runs");
     assert!(
         output.status.success(),
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+fn the_regression_bench_passes_its_own_tests() {
+    python("test_bench.py", &[]);
+}
+
+#[test]
+fn the_scale_bench_passes_its_own_tests() {
+    python("test_scale.py", &[]);
+}
+
+#[test]
+fn the_scale_bench_measures_a_cluster() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let file = home.path().join("result.json");
+    let arguments = [
+        torc_e2e::binary::torc().as_os_str(),
+        "--scale=0.01".as_ref(),
+        "--rows=get,put".as_ref(),
+        "--json".as_ref(),
+        file.as_os_str(),
+    ];
+    assert!(python("scale.py", &arguments).contains("| put | torc |"));
+    let result: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    for figure in [
+        "get/torc/per_second",
+        "get/torc/peak_rss_mib",
+        "put/torc/cpu_us",
+        "put/torc/threads/torc-commit/all",
+    ] {
+        assert!(
+            number(&result, &format!("/rows/{figure}")) > 0.0,
+            "{figure}"
+        );
+    }
 }

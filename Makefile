@@ -35,7 +35,7 @@ PHASE := $(ENV) scripts/phase.sh
 RELEASE = scripts/release.sh $(LOCKED) -p torc && scripts/large-pieces.sh "$$CARGO_TARGET_DIR/release/torc"
 PARTS := fmt-check length purity script-lint deny clippy doc-check
 
-.PHONY: help deps services build install demo up down check test test-long mutant-seeds lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean
+.PHONY: help deps services build install demo up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -79,6 +79,10 @@ test-long: deps services ## run the long version of every test, with new seeds (
 mutant-seeds: deps ## regenerate the table of seeds that expose the simulator's mutants
 	@$(ENV) UPDATE_MUTANT_SEEDS=1 $(CARGO) test $(LOCKED) -p torc-sim --test sim every_deliberate_bug -- --nocapture
 
+# Selecting the CLI's tests makes cargo build the binary, with the same features as `make test`.
+reference: deps ## regenerate docs/reference from the code
+	@$(ENV) UPDATE_REFERENCE=1 $(CARGO) test $(LOCKED) --workspace --test ops --test cli manual::reference
+
 lint: deps $(PARTS) ## check formatting, file sizes, core purity, scripts, licences and advisories, clippy, docs
 
 # The parts of lint in this order, also under `make -j`: what is quick to fail comes first.
@@ -113,8 +117,10 @@ doc: deps ## build the API documentation
 	@$(ENV) RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --no-deps --workspace && \
 	  echo "open $$CARGO_TARGET_DIR/doc/torc_protocol/index.html"
 
-bench: deps ## benchmark torc against its baselines and write the ratios to target/bench.json (docs/performance.md)
+bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--etcd; docs/performance.md)
 	@$(ENV) scripts/bench.sh
+	@$(ENV) scripts/bench/scale.py "$$CARGO_TARGET_DIR/release/torc" --size $(or $(SIZE),small) \
+	  --json target/bench-scale.json $(BENCH_ARGS)
 
 fuzz: deps ## fuzz all parsers of external input (FUZZ_SECONDS=... or FUZZ_RUNS=...)
 	@$(ENV) scripts/fuzz.sh

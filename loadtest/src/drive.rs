@@ -22,10 +22,10 @@ use tokio::sync::Notify;
 
 use crate::error::Error;
 use crate::pace::{Pace, Schedule, Ticker};
-use crate::record::Record;
+use crate::record::{GapTracker, Record};
 use crate::target::{Connection, Connector, Done, Failure, Request, Target};
 use crate::usage::Usage;
-use crate::workload::{Drawn, Generator, Kind, Records, Workload, key};
+use crate::workload::{Drawn, Generator, Kind, Records, Workload};
 
 /// Connections of one run.
 pub const CONNECTIONS_MAX: usize = 4_096;
@@ -101,7 +101,7 @@ impl Plan {
             && self.duration <= DURATION_MAX
             && self.warm_up <= DURATION_MAX;
         range(
-            "the time",
+            "the duration",
             format!("{:?}", self.duration),
             time,
             "1ms",
@@ -163,6 +163,8 @@ pub struct Measured {
     pub(crate) record: Record,
     /// As long as planned; when it was ended early, to the last answer.
     pub(crate) lasted: Duration,
+    /// Longest time without a successful operation.
+    pub(crate) longest_gap: Duration,
     pub(crate) usage: Usage,
     /// It was ended early.
     pub(crate) stopped: bool,
@@ -182,6 +184,7 @@ struct Shared<'a> {
     end: Instant,
     claimed: AtomicU64,
     failed: AtomicU64,
+    gaps: GapTracker,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -230,6 +233,7 @@ pub fn load(
         end: begin + DURATION_MAX,
         claimed: AtomicU64::new(0),
         failed: AtomicU64::new(0),
+        gaps: GapTracker::default(),
     };
     let measured = work(&shared)?;
     let failed = shared.failed.load(Ordering::Relaxed);
@@ -273,6 +277,7 @@ pub fn run(
         end: begin + plan.duration,
         claimed: AtomicU64::new(0),
         failed: AtomicU64::new(0),
+        gaps: GapTracker::default(),
     };
     work(&shared)
 }
@@ -311,6 +316,7 @@ fn work(shared: &Shared<'_>) -> Result<Measured, Error> {
     })?;
     measured.stopped = shared.progress.is_stopped();
     measured.lasted = shared.lasted(measured.lasted);
+    measured.longest_gap = shared.gaps.longest(measured.lasted);
     measured.record.close(measured.lasted);
     Ok(measured)
 }
@@ -380,6 +386,7 @@ fn worker(shared: &Shared<'_>, number: usize, workers: usize) -> Result<Measured
     Ok(Measured {
         record: lane.record.into_inner(),
         lasted,
+        longest_gap: Duration::ZERO,
         usage: Usage::of_thread().since(before.get()),
         stopped: false,
     })
@@ -539,7 +546,8 @@ impl Lane<'_> {
                     },
                 )
             };
-            let result = perform(&mut connection, drawn, &value, &mut keys).await;
+            let workload = &self.shared.workload;
+            let result = perform(&mut connection, workload, drawn, &value, &mut keys).await;
             if drawn.kind == Kind::Insert {
                 self.shared.records.end(drawn.record);
             }
@@ -550,6 +558,10 @@ impl Lane<'_> {
     fn ended(&self, kind: Kind, due: Instant, result: Result<bool, Failure>) {
         let now = Instant::now();
         self.record.borrow_mut().add(kind, due, now, result);
+        if result.is_ok() {
+            let since_begin = now.saturating_duration_since(self.shared.begin);
+            self.shared.gaps.success(since_begin);
+        }
         self.last.set(self.last.get().max(now));
         self.shared.progress.step();
     }
@@ -564,7 +576,7 @@ impl Lane<'_> {
             if record >= self.shared.workload.records {
                 return;
             }
-            let key = key(record);
+            let key = self.shared.workload.key(record);
             let value = self.generator.borrow_mut().value();
             let mut attempt = 1;
             loop {
@@ -610,11 +622,12 @@ impl Lane<'_> {
 /// One operation; answers whether a record that was read is missing.
 async fn perform(
     connection: &mut Connection,
+    workload: &Workload,
     drawn: Drawn,
     value: &Bytes,
     keys: &mut Vec<String>,
 ) -> Result<bool, Failure> {
-    let key = key(drawn.record);
+    let key = workload.key(drawn.record);
     let read = Request::Get { key: &key };
     let write = Request::Put { key: &key, value };
     match drawn.kind {
@@ -640,10 +653,13 @@ async fn perform(
             .increment(&format!("counter{}", drawn.record))
             .await
             .map(|()| false),
-        Kind::Scan => {
+        Kind::Scan | Kind::Prefix => {
+            let records = drawn.record..drawn.record + drawn.count;
             keys.clear();
-            keys.extend((drawn.record..drawn.record + drawn.count).map(self::key));
-            let done = connection.perform(Request::Scan { keys }).await?;
+            keys.extend(records.map(|record| workload.key(record)));
+            let prefix = (drawn.kind == Kind::Prefix).then(|| workload.prefix(drawn.record));
+            let prefix = prefix.as_deref();
+            let done = connection.perform(Request::Scan { keys, prefix }).await?;
             Ok(done == Done::Missing)
         }
     }

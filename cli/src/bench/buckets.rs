@@ -8,6 +8,7 @@ use torc_client::{BucketWish, ClientConfig, RingBucket, RingView};
 use super::nodes::Nodes;
 use crate::exit::Usage;
 
+pub(crate) const DEFAULT_BUCKET: &str = "default";
 pub(crate) const CONFLICT_MODES: [&str; 3] = ["lww", "siblings", "linearizable"];
 /// Time for a node to take part in a decision.
 const DECIDE_MAX: Duration = Duration::from_secs(20);
@@ -24,14 +25,20 @@ pub(crate) struct Buckets {
 
 impl Buckets {
     /// Finds a bucket for each n: `given` if it has that n, else `bench-nN`, which is made if it is missing
-    /// and the nodes are a cluster started here or a demo.
-    pub(crate) async fn open(nodes: &Nodes, given: &str, wanted: &[u16]) -> anyhow::Result<Self> {
+    /// and the nodes are a cluster started here or a demo. Without `given` it tries `default`, except on a demo.
+    pub(crate) async fn open(
+        nodes: &Nodes,
+        given: Option<&str>,
+        wanted: &[u16],
+    ) -> anyhow::Result<Self> {
+        let may_use_given = given.is_some() || !matches!(nodes, Nodes::Demo(..));
+        let given = given.unwrap_or(DEFAULT_BUCKET);
         let ring = ring(nodes.addresses()).await?;
         let members = ring.members.len();
         if let Some(n) = wanted.iter().find(|n| usize::from(**n) > members) {
             let reason = format!(
-                "n = {n} needs {n} nodes, and there are {members}: with fewer, keys have fewer replicas. Add nodes \
-                 (`--start {n}` starts a cluster of its own), or leave {n} out of --n"
+                "n = {n} needs {n} nodes, but the cluster has {members}. Add nodes, use `--start {n}` for a \
+                 temporary cluster, or remove {n} from --n"
             );
             return Err(Usage(reason).into());
         }
@@ -40,7 +47,8 @@ impl Buckets {
             made: Vec::new(),
         };
         for &n in wanted {
-            let found = match find(&ring, given, n).or_else(|| find(&ring, &own_name(n), n)) {
+            let found = find(&ring, given, n).filter(|_| may_use_given);
+            let found = match found.or_else(|| find(&ring, &own_name(n), n)) {
                 Some(found) => found,
                 None => match buckets.make(nodes, &ring, (given, n)).await {
                     Ok(made) => made,
@@ -64,14 +72,14 @@ impl Buckets {
         let name = own_name(n);
         if let Some(other) = ring.buckets.iter().find(|bucket| bucket.name == name) {
             let reason = format!(
-                "the bucket `{name}` has n = {}; `torc bucket update {name} -n {n}` mends it",
+                "bucket `{name}` has n = {}; change it with `torc bucket update {name} -n {n}`",
                 other.n
             );
             return Err(Usage(reason).into());
         }
         let Some(admins) = nodes.admins() else {
             let reason = format!(
-                "no bucket of n = {n}: neither `{given}` nor `{name}` is one. Make it with \
+                "neither `{given}` nor `{name}` is a bucket with n = {n}; create one with \
                  `torc bucket create {name} -n {n}`"
             );
             return Err(Usage(reason).into());
@@ -82,14 +90,14 @@ impl Buckets {
         };
         // Before it is sent: a request whose answer is lost may have made it.
         self.made.push(name.clone());
-        create(admins, nodes.addresses(), &name, &wish).await
+        create(admins, nodes.running_addresses(), &name, &wish).await
     }
 
     /// Creates a temporary bucket of this conflict mode.
     pub(crate) async fn of_mode(nodes: &Nodes, mode: &str) -> anyhow::Result<Self> {
         let admins = nodes.admins().ok_or_else(|| {
             Usage(
-                "--conflict needs --start or --demo; elsewhere name a bucket with --bucket"
+                "--conflict needs --start or --demo; for other clusters, select a bucket with --bucket"
                     .to_owned(),
             )
         })?;
@@ -98,10 +106,20 @@ impl Buckets {
             conflict: Some(mode.to_owned()),
             ..BucketWish::default()
         };
-        Ok(Self {
-            all: vec![create(admins, nodes.addresses(), &name, &wish).await?],
+        let created = create(admins, nodes.running_addresses(), &name, &wish).await;
+        let mut buckets = Self {
+            all: Vec::new(),
             made: vec![name],
-        })
+        };
+        match created {
+            Ok(bucket) => buckets.all.push(bucket),
+            Err(error) => {
+                // The bucket may exist all the same. If it does not, deleting it fails, which is of no interest.
+                let _ = buckets.close(nodes).await;
+                return Err(error);
+            }
+        }
+        Ok(buckets)
     }
 
     /// Deletes those that were made.
@@ -117,7 +135,7 @@ impl Buckets {
         let admin = crate::connect::admin(admins, DECIDE_MAX)?;
         for name in self.made {
             admin.delete_bucket(&name).await.with_context(|| {
-                format!("the bucket `{name}` is left; `torc bucket delete {name} --yes` removes it")
+                format!("cannot delete the temporary bucket `{name}`; run `torc bucket delete {name} --yes`")
             })?;
         }
         Ok(())
@@ -151,7 +169,7 @@ pub(crate) async fn create(
     let created = crate::connect::admin(admins, DECIDE_MAX)?
         .put_bucket(name, wish)
         .await
-        .with_context(|| format!("cannot make the bucket `{name}`"))?;
+        .with_context(|| format!("cannot create bucket `{name}`"))?;
     let everywhere = async {
         let mut found = None;
         for address in addresses {
@@ -173,7 +191,7 @@ pub(crate) async fn create(
         .flatten()
         .with_context(|| {
             format!(
-                "not every node knows the bucket `{name}` after {} s",
+                "bucket `{name}` did not reach all nodes within {} s",
                 APPLY_MAX.as_secs()
             )
         })

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use torc_client::Error as ClientError;
+use torc_loadtest::target::ServerInfo;
 
 use super::args::NodesArgs;
 use crate::args::{DemoArgs, DemoTarget, Output};
@@ -14,6 +15,7 @@ use crate::demo::node::{ENDED, LEFT};
 use crate::exit::Usage;
 use crate::output::Progress;
 
+pub(super) const DURABILITIES: [&str; 3] = ["fsync", "interval", "os"];
 /// First data port of a cluster of one's own: away from a demo's.
 const BASE_PORT: u16 = 28_081;
 /// Time for one question to a node.
@@ -40,7 +42,7 @@ impl Nodes {
             crate::connect::use_no_credentials();
         }
         if let Some(nodes) = args.start {
-            return Self::start(nodes, &args.durability, stops).await;
+            return Self::start(nodes, durability_to_start(args), stops).await;
         }
         if let Some(pid) = args.demo {
             let target = DemoTarget {
@@ -54,9 +56,9 @@ impl Nodes {
     }
 
     async fn start(nodes: u16, durability: &str, stops: &mut Stops) -> anyhow::Result<Self> {
-        if !["fsync", "interval", "os"].contains(&durability) {
+        if !DURABILITIES.contains(&durability) {
             return Err(Usage(format!(
-                "--durability is `{durability}`; give fsync, interval or os"
+                "invalid --durability `{durability}`; expected fsync, interval or os"
             ))
             .into());
         }
@@ -73,7 +75,7 @@ impl Nodes {
         let mut progress = Progress::new();
         let started = tokio::select! {
             started = cluster.start(&mut progress) => started,
-            () = stops.wait() => Err(anyhow::anyhow!("stopped before the cluster was ready")),
+            () = stops.wait() => Err(anyhow::anyhow!("interrupted before the cluster was ready")),
         };
         progress.finish();
         if let Err(error) = started {
@@ -81,6 +83,19 @@ impl Nodes {
             return Err(error);
         }
         Ok(Self::Own(cluster, home))
+    }
+
+    /// Returns the version and durability of the nodes, as far as they are known.
+    pub(crate) fn server(&self, args: &NodesArgs) -> ServerInfo {
+        let detected = match self {
+            Self::Own(..) => Some(durability_to_start(args).to_owned()),
+            Self::Demo(_, views) => views.iter().find_map(|view| durability_of(view.pid?)),
+            Self::Given(_) => None,
+        };
+        ServerInfo {
+            version: matches!(self, Self::Own(..)).then(|| crate::VERSION.to_owned()),
+            durability: detected.or_else(|| args.durability.clone()),
+        }
     }
 
     /// Data addresses.
@@ -92,11 +107,19 @@ impl Nodes {
         }
     }
 
+    /// Data addresses, without those of a demo's killed or paused nodes.
+    pub(crate) fn running_addresses(&self) -> Vec<String> {
+        match self {
+            Self::Demo(_, views) => running(views).map(|view| view.http.clone()).collect(),
+            _ => self.addresses(),
+        }
+    }
+
     /// Admin addresses, where they are known: of nodes that are this machine's to play with.
     pub(crate) fn admins(&self) -> Option<Vec<String>> {
         match self {
             Self::Own(cluster, _) => Some(cluster.admin_addresses()),
-            Self::Demo(_, views) => Some(views.iter().map(|view| view.admin.clone()).collect()),
+            Self::Demo(_, views) => Some(running(views).map(|view| view.admin.clone()).collect()),
             Self::Given(_) => None,
         }
     }
@@ -117,13 +140,15 @@ impl Nodes {
         let reply = match self {
             Self::Own(cluster, _) => cluster.carry_out(&request).await,
             Self::Demo(target, _) => control::ask(target, &request).await?,
-            Self::Given(_) => anyhow::bail!("these nodes cannot be killed from here"),
+            Self::Given(_) => anyhow::bail!("killing a node needs --start or --demo"),
         };
         match reply {
             Reply::Done { admin, .. } => Ok(admin),
             Reply::Refused { reason } => anyhow::bail!(reason),
             Reply::Nodes { .. } => {
-                anyhow::bail!("the demo answered something else; is it of this version?")
+                anyhow::bail!(
+                    "unexpected response from the demo; check that it runs this version of torc"
+                )
             }
         }
     }
@@ -138,6 +163,22 @@ impl Nodes {
     }
 }
 
+fn running(views: &[NodeView]) -> impl Iterator<Item = &NodeView> {
+    views.iter().filter(|view| view.state == "running")
+}
+
+fn durability_to_start(args: &NodesArgs) -> &str {
+    args.durability.as_deref().unwrap_or("os")
+}
+
+/// Reads the durability of a demo's node from its command line. Works only on Linux.
+fn durability_of(pid: u32) -> Option<String> {
+    let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let command = String::from_utf8_lossy(&command);
+    let mut arguments = command.split('\0').skip_while(|one| *one != "--durability");
+    arguments.nth(1).map(str::to_owned)
+}
+
 async fn views(target: &DemoTarget) -> anyhow::Result<Vec<NodeView>> {
     match control::ask(target, &Request::List).await? {
         Reply::Nodes { mut nodes } => {
@@ -146,7 +187,9 @@ async fn views(target: &DemoTarget) -> anyhow::Result<Vec<NodeView>> {
             Ok(nodes)
         }
         _ => {
-            anyhow::bail!("the demo answered something else than its nodes; is it of this version?")
+            anyhow::bail!(
+                "unexpected response from the demo; check that it runs this version of torc"
+            )
         }
     }
 }
@@ -162,7 +205,7 @@ pub(crate) async fn wait_ready(admin: &str) -> anyhow::Result<()> {
     match tokio::time::timeout(READY_MAX, wait).await {
         Ok(()) => Ok(()),
         Err(_) => anyhow::bail!(
-            "the node that was started again is not ready after {} s",
+            "the restarted node did not become ready within {} s",
             READY_MAX.as_secs()
         ),
     }

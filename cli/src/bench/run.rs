@@ -5,36 +5,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use torc_loadtest::drive::{self, Measured, Plan};
-use torc_loadtest::report::{Page, RUN_COLUMNS, RunResult, missing_line, run_rows};
+use torc_loadtest::report::{Environment, Page, RUN_COLUMNS, RunResult, notes, run_rows};
 use torc_loadtest::target::{Asking, Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Kind, Workload};
 
 use super::args::{AskArgs, DriveArgs, RunArgs};
-use super::buckets::Buckets;
+use super::buckets::{Buckets, DEFAULT_BUCKET};
 use super::nodes::{Nodes, wait_ready};
 use super::watch::{End, eprint_line, watch};
-use super::{plan, workload, write_files};
-use crate::args::Output;
+use super::{plan, report, workload};
 use crate::demo::Stops;
 use crate::demo::control::Action;
 use crate::exit::Usage;
 use crate::output;
 
-pub(crate) async fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
     let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
     plan.check()?;
     let is_torc = matches!(args.target.kind, TargetKind::Torc | TargetKind::TorcClient);
     if !is_torc && args.target.addresses.is_empty() {
         let name = args.target.kind.name();
+        let is_etcd = matches!(args.target.kind, TargetKind::Etcd | TargetKind::EtcdGrpc);
+        let port = if is_etcd { 2379 } else { 6379 };
         return Err(Usage(format!(
-            "--target {name} needs an address, such as {name}=127.0.0.1:6379"
+            "--target {name} needs an address, such as {name}=127.0.0.1:{port}"
         ))
         .into());
     }
     let duration = args.drive.duration;
     if let Some(after) = args.kill_after.filter(|after| *after >= duration) {
         return Err(Usage(format!(
-            "--kill-after {after:?} is not within --duration {duration:?}: nobody would be killed"
+            "--kill-after ({after:?}) must be less than --duration ({duration:?})"
         ))
         .into());
     }
@@ -44,20 +45,28 @@ pub(crate) async fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let closed = nodes.close(&mut stops).await;
     let result = result?;
     closed?;
-    write_files(&args.report, &result, || {
-        Page::of_runs(
-            &format!("torc bench: {}", workload.name),
-            std::slice::from_ref(&result),
-        )
-    })?;
-    match args.report.output {
-        Output::Json => output::json(&result)?,
-        Output::Text => print(&result)?,
-    }
+    let title = format!("torc bench: {}", workload.name);
+    let page = || Page::of_runs(&title, environment, std::slice::from_ref(&result));
+    report(&args.report, environment, &result, page, || print(&result))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs on a temporary bucket if a conflict mode is asked for, or the workload needs one.
+/// Returns the conflict mode of the temporary bucket that the run needs, if any.
+fn temporary_mode<'a>(args: &'a RunArgs, workload: &Workload, nodes: &Nodes) -> Option<&'a str> {
+    let bucket = args.ask.bucket.as_deref();
+    let is_atomic = workload.mix.has(Kind::Cas) || workload.mix.has(Kind::Incr);
+    if let Some(mode) = &args.conflict {
+        Some(mode)
+    } else if is_atomic && matches!(bucket, None | Some(DEFAULT_BUCKET)) {
+        nodes.admins().map(|_| "linearizable")
+    } else {
+        // A demo outlives the run, and its user does not want the benchmark's keys.
+        let on_demo = matches!(nodes, Nodes::Demo(..)) && args.target.addresses.is_empty();
+        (on_demo && bucket.is_none()).then_some("lww")
+    }
+}
+
+/// Runs on a temporary bucket if one is needed.
 async fn with_bucket(
     args: &RunArgs,
     plan: &Plan,
@@ -65,18 +74,12 @@ async fn with_bucket(
     nodes: &mut Nodes,
     stops: &mut Stops,
 ) -> anyhow::Result<RunResult> {
-    let is_atomic = workload.mix.has(Kind::Cas) || workload.mix.has(Kind::Incr);
-    let implied = is_atomic && args.ask.bucket == "default" && nodes.admins().is_some();
-    let Some(mode) = args
-        .conflict
-        .as_deref()
-        .or(implied.then_some("linearizable"))
-    else {
+    let Some(mode) = temporary_mode(args, workload, nodes) else {
         return with_nodes(args, &args.ask, plan, workload, nodes, stops).await;
     };
     let buckets = Buckets::of_mode(nodes, mode).await?;
     let ask = AskArgs {
-        bucket: buckets.all[0].name.clone(),
+        bucket: Some(buckets.all[0].name.clone()),
         ..args.ask.clone()
     };
     let result = with_nodes(args, &ask, plan, workload, nodes, stops).await;
@@ -96,13 +99,18 @@ async fn with_nodes(
         (Some(_), Some(last)) => Some(last),
         (Some(_), None) => {
             return Err(Usage(
-                "--kill-after needs at least two nodes of --start or --demo".to_owned(),
+                "--kill-after needs --start or --demo with at least two nodes".to_owned(),
             )
             .into());
         }
     };
-    let target = target(&args.target, ask, &args.drive, || nodes.addresses())?;
-    target.probe(args.drive.allow_remote).await?;
+    let mut target = target(&args.target, ask, &args.drive, || nodes.addresses())?;
+    if args.target.addresses.is_empty() {
+        target.server = nodes.server(&args.nodes);
+    } else {
+        target.server.durability.clone_from(&args.nodes.durability);
+    }
+    probe(&mut target, workload, &args.drive).await?;
     let loaded = if args.workload.no_load {
         None
     } else {
@@ -134,7 +142,7 @@ pub(crate) fn target(
         spec.addresses = addresses();
     }
     let asking = Asking {
-        bucket: ask.bucket.clone(),
+        bucket: ask.bucket.as_deref().unwrap_or(DEFAULT_BUCKET).to_owned(),
         r: ask.r,
         w: ask.w,
         deadline: drive.deadline,
@@ -143,6 +151,20 @@ pub(crate) fn target(
         credentials: crate::connect::credentials(&spec.addresses)?,
         ..Target::new(&spec, asking, drive.allow_remote)?
     })
+}
+
+/// Checks that the target responds, and finds out how it can perform the workload's scans.
+pub(crate) async fn probe(
+    target: &mut Target,
+    workload: &Workload,
+    drive: &DriveArgs,
+) -> anyhow::Result<()> {
+    target.probe(drive.allow_remote).await?;
+    target.probe_server().await;
+    if workload.mix.has_scans() {
+        target.probe_scans().await?;
+    }
+    Ok(())
 }
 
 /// The load phase.
@@ -161,7 +183,7 @@ pub(crate) async fn load(
     let (loaded, stopped) = watch("load", end, stops, work).await?;
     let loaded = loaded?;
     if stopped {
-        anyhow::bail!("stopped before all records were written");
+        anyhow::bail!("interrupted during the load phase");
     }
     Ok(loaded)
 }
@@ -191,7 +213,7 @@ pub(crate) async fn with_trouble<T>(
     tokio::pin!(work);
     tokio::select! {
         done = &mut work => {
-            eprint_line("nobody was killed: the measurement ended before");
+            eprint_line("no node was killed: the measurement ended before --kill-after");
             return done;
         }
         () = tokio::time::sleep(kill_after) => {}
@@ -218,19 +240,26 @@ pub(crate) async fn with_trouble<T>(
 
 fn print(result: &RunResult) -> anyhow::Result<()> {
     output::line(output::table(&RUN_COLUMNS, run_rows(result)))?;
-    if let Some(line) = missing_line(result) {
+    for line in notes(result) {
         output::line(line)?;
     }
     output::line(format!("availability: {}", result.availability.sentence()))?;
-    for (reason, count) in &result.totals.reasons {
+    for (reason, count) in &result.totals.failures {
         output::line(format!("errors: {count} x {reason}"))?;
     }
+    if result.totals.errors > 0 {
+        output::line(format!(
+            "outcomes: {} refused, {} unknown; longest gap between successes {:.0} ms",
+            result.totals.refused, result.totals.unknown_outcomes, result.longest_gap_ms
+        ))?;
+    }
     output::line(format!(
-        "load generator: {:.1} us of processor time and {:.2} context switches for an operation",
+        "load generator: {:.1} us of CPU and {:.2} context switches per operation",
         result.instrument.cpu_us_per_operation, result.instrument.context_switches_per_operation
     ))?;
     if result.stopped {
-        output::line("stopped before its time")?;
+        output::line("the run was interrupted")?;
     }
+    output::line(format!("{}: {}", result.target.name(), result.server))?;
     Ok(())
 }

@@ -9,20 +9,19 @@ use torc_loadtest::address::Address;
 use torc_loadtest::drive::{self, Plan};
 use torc_loadtest::pace::Pace;
 use torc_loadtest::report::{
-    Combination, MODES_WORKLOAD, ModeResult, Outage, PhaseResult, RunResult, SWEEP_COLUMNS,
-    SweepResult, WorkloadView, modes_table,
+    Combination, Environment, MODES_WORKLOAD, ModeResult, Outage, PhaseResult, RunResult,
+    SWEEP_COLUMNS, SweepResult, WorkloadView, modes_table,
 };
 use torc_loadtest::staleness::{self, Staleness, StalenessPlan};
 use torc_loadtest::target::{Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Choice, Workload};
 
 use super::args::{AskArgs, SweepArgs};
-use super::buckets::{Buckets, CONFLICT_MODES};
+use super::buckets::{Buckets, CONFLICT_MODES, DEFAULT_BUCKET};
 use super::nodes::Nodes;
-use super::run::{load, measure, target, with_trouble};
+use super::run::{load, measure, probe, target, with_trouble};
 use super::watch::{End, eprint_line, watch};
-use super::{plan, workload, write_files};
-use crate::args::Output;
+use super::{plan, report, workload};
 use crate::demo::Stops;
 use crate::output;
 
@@ -40,7 +39,7 @@ struct Bed<'a> {
     probed: Option<Arc<[Address]>>,
 }
 
-pub(crate) async fn run(args: &SweepArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &SweepArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
     let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
     plan.check()?;
     let mut stops = Stops::new()?;
@@ -57,23 +56,8 @@ pub(crate) async fn run(args: &SweepArgs) -> anyhow::Result<ExitCode> {
     let closed = bed.nodes.close(&mut bed.stops).await;
     let result = result?;
     closed?;
-    write_files(&args.report, &result, || result.page())?;
-    match args.report.output {
-        Output::Json => output::json(&result)?,
-        Output::Text => {
-            output::line(output::table(&SWEEP_COLUMNS, result.rows()))?;
-            for line in result.verdict() {
-                output::line(line)?;
-            }
-            if !result.modes.is_empty() {
-                let (columns, rows) = modes_table(&result.modes);
-                output::line(format!(
-                    "\n{MODES_WORKLOAD}\n{}",
-                    output::table(&columns, rows)
-                ))?;
-            }
-        }
-    }
+    let page = || result.page(environment);
+    report(&args.report, environment, &result, page, || print(&result))?;
     let kept = result
         .combinations
         .iter()
@@ -85,11 +69,28 @@ pub(crate) async fn run(args: &SweepArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
+fn print(result: &SweepResult) -> anyhow::Result<()> {
+    output::line(output::table(&SWEEP_COLUMNS, result.rows()))?;
+    for line in result.verdict() {
+        output::line(line)?;
+    }
+    if !result.modes.is_empty() {
+        let (columns, rows) = modes_table(&result.modes);
+        output::line(format!(
+            "\n{MODES_WORKLOAD}\n{}",
+            output::table(&columns, rows)
+        ))?;
+    }
+    output::line(format!("torc: {}", result.server))?;
+    Ok(())
+}
+
 impl Bed<'_> {
     async fn sweep(&mut self) -> anyhow::Result<SweepResult> {
         // Checks the addresses before anything is sent to them.
-        self.target(&self.args.bucket, None)?;
-        let buckets = Buckets::open(&self.nodes, &self.args.bucket, &self.args.n).await?;
+        let given = self.args.bucket.as_deref();
+        self.target(given.unwrap_or(DEFAULT_BUCKET), None)?;
+        let buckets = Buckets::open(&self.nodes, given, &self.args.n).await?;
         let result = self.all(&buckets.all).await;
         let closed = buckets.close(&self.nodes).await;
         let mut result = result?;
@@ -142,6 +143,7 @@ impl Bed<'_> {
     async fn all(&mut self, buckets: &[RingBucket]) -> anyhow::Result<SweepResult> {
         let mut result = SweepResult {
             addresses: self.nodes.addresses(),
+            server: self.nodes.server(&self.args.nodes),
             workload: WorkloadView::of(&self.workload),
             connections: self.plan.connections,
             pace: self.plan.pace,
@@ -159,15 +161,18 @@ impl Bed<'_> {
                     .collect()
             };
             let (reads, writes) = (quorums(&self.args.r), quorums(&self.args.w));
-            let all = self.target(&bucket.name, None)?;
-            all.probe(self.args.drive.allow_remote).await?;
+            let mut all = self.target(&bucket.name, None)?;
+            probe(&mut all, &self.workload, &self.args.drive).await?;
             self.probed = self.probed_through(&all).await;
             if !self.args.workload.no_load {
                 load(&self.plan, &all, &self.workload, &mut self.stops).await?;
             }
             for r in &reads {
                 for w in &writes {
-                    let target = self.target(&bucket.name, Some((*r, *w)))?;
+                    let target = Target {
+                        scans: all.scans,
+                        ..self.target(&bucket.name, Some((*r, *w)))?
+                    };
                     let combination = self
                         .combination(&target, (u16::from(bucket.n), *r, *w))
                         .await?;
@@ -191,8 +196,8 @@ impl Bed<'_> {
             Ok(all) => Some(all.addresses),
             Err(error) => {
                 eprint_line(&format!(
-                    "staleness: left out, it takes several nodes, and those that the ring names cannot be used from here: \
-                     {error}. Name some with --node"
+                    "staleness: skipped: it needs at least two nodes, and the addresses in the ring are not usable: \
+                     {error}. List the nodes with --node"
                 ));
                 None
             }
@@ -202,7 +207,7 @@ impl Bed<'_> {
     fn target(&self, bucket: &str, quorums: Option<(u16, u16)>) -> anyhow::Result<Target> {
         let count = |count: u16| u8::try_from(count).map_or(Quorum::All, Quorum::Count);
         let ask = AskArgs {
-            bucket: bucket.to_owned(),
+            bucket: Some(bucket.to_owned()),
             r: quorums.map(|(r, _)| count(r)),
             w: quorums.map(|(_, w)| count(w)),
         };
@@ -238,6 +243,7 @@ impl Bed<'_> {
             r,
             w,
             overlaps: r + w > n,
+            scans: run.scans,
             run: PhaseResult::of(&measured),
             instrument: run.instrument,
             staleness,
@@ -287,7 +293,7 @@ impl Bed<'_> {
             _ => {
                 if !self.args.no_outage {
                     eprint_line(&format!(
-                        "{name}: left out, these nodes cannot be killed from here (--start or --demo)"
+                        "{name}: skipped: killing a node needs --start or --demo with at least two nodes"
                     ));
                 }
                 return Ok(Some(None));

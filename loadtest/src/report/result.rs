@@ -10,8 +10,8 @@ use super::availability::Availability;
 use crate::drive::{Measured, Plan};
 use crate::pace::Pace;
 use crate::record::Tally;
-use crate::target::{Asking, Target, TargetKind};
-use crate::workload::{Choice, KINDS, ValueSize, Workload};
+use crate::target::{Asking, Failure, ScanMethod, ServerInfo, Target, TargetKind};
+use crate::workload::{Choice, KINDS, Kind, ValueSize, Workload};
 
 /// Latencies in microseconds. Of an open loop they count from the time at which an operation was due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -55,6 +55,10 @@ pub struct Totals {
     pub operations: u64,
     /// Operations that failed.
     pub errors: u64,
+    /// Errors that certainly had no effect: the request was rejected or never sent.
+    pub refused: u64,
+    /// Errors of writes that may still have taken effect. The remaining errors are failed reads.
+    pub unknown_outcomes: u64,
     /// Reads of records that are not there; no errors.
     pub missing: u64,
     /// Length of the measurement in seconds: as planned, unless it was ended early.
@@ -66,17 +70,20 @@ pub struct Totals {
     /// Errors by reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub reasons: BTreeMap<String, u64>,
+    /// The same errors, for display.
+    #[serde(skip)]
+    pub failures: BTreeMap<Failure, u64>,
 }
 
 impl Totals {
-    fn of<'a>(tallies: impl Iterator<Item = &'a Tally>, lasted: Duration) -> Self {
+    fn of<'a>(tallies: impl Iterator<Item = (Kind, &'a Tally)>, lasted: Duration) -> Self {
         let (seconds, mut late) = (lasted.as_secs_f64(), 0);
         let mut totals = Self {
             seconds,
             ..Self::default()
         };
         let mut latency = crate::record::histogram::<u64>(3);
-        for tally in tallies {
+        for (kind, tally) in tallies {
             // All histograms have the same bounds.
             let added = latency.add(&tally.latency);
             debug_assert!(added.is_ok(), "{added:?}");
@@ -84,7 +91,13 @@ impl Totals {
             late += tally.late;
             for (reason, count) in &tally.errors {
                 totals.errors += count;
-                *totals.reasons.entry(reason.to_string()).or_default() += count;
+                if reason.is_refusal() {
+                    totals.refused += count;
+                } else if kind.writes() {
+                    totals.unknown_outcomes += count;
+                }
+                *totals.reasons.entry(reason.json_key()).or_default() += count;
+                *totals.failures.entry(*reason).or_default() += count;
             }
         }
         let answered = latency.len();
@@ -115,13 +128,13 @@ impl PhaseResult {
         let occurred = |tally: &&Tally| !tally.latency.is_empty() || !tally.errors.is_empty();
         let kinds = KINDS.into_iter().zip(tallies);
         Self {
-            totals: Totals::of(tallies.iter(), measured.lasted),
+            totals: Totals::of(kinds.clone(), measured.lasted),
             kinds: kinds
                 .filter(|(_, tally)| occurred(tally))
                 .map(|(kind, tally)| {
                     (
                         kind.name(),
-                        Totals::of(std::iter::once(tally), measured.lasted),
+                        Totals::of(std::iter::once((kind, tally)), measured.lasted),
                     )
                 })
                 .collect(),
@@ -177,6 +190,8 @@ pub struct WorkloadView {
     pub distribution: Choice,
     /// How many.
     pub records: u64,
+    /// Number of records that share a prefix.
+    pub keys_per_prefix: u64,
     /// Their values.
     pub value_size: ValueSize,
 }
@@ -190,6 +205,7 @@ impl WorkloadView {
             mix: workload.mix.to_string(),
             distribution: workload.choice,
             records: workload.records,
+            keys_per_prefix: workload.keys_per_prefix,
             value_size: workload.value_size.clone(),
         }
     }
@@ -202,10 +218,15 @@ pub struct RunResult {
     pub target: TargetKind,
     /// Its addresses.
     pub addresses: Vec<String>,
+    /// Its version and durability.
+    pub server: ServerInfo,
     /// How it was asked.
     pub asking: Asking,
     /// The workload.
     pub workload: WorkloadView,
+    /// How scans were performed, if the workload has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scans: Option<ScanMethod>,
     /// Connections.
     pub connections: usize,
     /// Closed or open loop.
@@ -219,6 +240,8 @@ pub struct RunResult {
     pub phases: BTreeMap<&'static str, PhaseResult>,
     /// How the measured phase went.
     pub availability: Availability,
+    /// Longest time in the measured phase without a successful operation, in milliseconds.
+    pub longest_gap_ms: f64,
     /// What the load generator used in it.
     pub instrument: Instrument,
     /// The measured phase from second to second.
@@ -251,14 +274,17 @@ impl RunResult {
                 .iter()
                 .map(|address| address.text.clone())
                 .collect(),
+            server: target.server.clone(),
             asking: target.asking.clone(),
             workload: WorkloadView::of(workload),
+            scans: workload.mix.has_scans().then_some(target.scans),
             connections: plan.connections,
             pace: plan.pace,
             seed: plan.seed,
             totals,
             phases,
             availability,
+            longest_gap_ms: run.longest_gap.as_micros() as f64 / 1_000.0,
             instrument: instrument(run, matches!(plan.pace, Pace::Open { .. })),
             series: series(run),
             stopped: run.stopped,
@@ -332,14 +358,17 @@ pub(crate) mod tests {
         RunResult {
             target: TargetKind::Torc,
             addresses: Vec::new(),
+            server: ServerInfo::default(),
             asking: Asking::default(),
             workload: WorkloadView::of(&workload),
+            scans: None,
             connections: 1,
             pace: Pace::Closed,
             seed: 1,
             totals,
             phases: BTreeMap::from([("run", phase)]),
             availability: Availability::of(&[], (operations, 0)),
+            longest_gap_ms: 0.0,
             instrument: Instrument::default(),
             series: Vec::new(),
             stopped: false,

@@ -69,6 +69,18 @@ pub(crate) struct Asked<'a> {
     pub(crate) body: &'a [u8],
 }
 
+impl<'a> Asked<'a> {
+    pub(crate) fn get(path: &'a [&'a str]) -> Self {
+        Self {
+            method: "GET",
+            path,
+            content_type: None,
+            header: None,
+            body: &[],
+        }
+    }
+}
+
 impl Http {
     /// To these addresses, beginning with number `first`.
     pub(crate) fn new(addresses: Arc<[Address]>, first: usize, deadline: Duration) -> Self {
@@ -96,6 +108,11 @@ impl Http {
     /// The bytes of a body.
     pub(crate) fn body(&self, range: &Range<usize>) -> &[u8] {
         &self.input[range.clone()]
+    }
+
+    /// Returns the failure that an error response stands for.
+    pub(crate) fn failure(&self, response: &Answered) -> Failure {
+        Failure::of_response(response.status, self.body(&response.body))
     }
 
     /// Returns the status of the last response and one of its headers.

@@ -2,8 +2,12 @@
 
 mod atomic;
 mod etcd;
+mod etcd_grpc;
+mod grpc;
 mod http;
 mod redis;
+mod scan;
+mod server;
 mod torc;
 
 use std::fmt;
@@ -14,8 +18,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::Serialize;
-use torc_client::{Credentials, Quorum};
+use torc_client::{Credentials, Outcome, Problem, Quorum};
 
+pub use self::scan::ScanMethod;
+pub use self::server::ServerInfo;
 use crate::address::Address;
 use crate::error::Error;
 
@@ -36,10 +42,12 @@ pub enum TargetKind {
     RedisCluster,
     /// etcd through its HTTP gateway (v3).
     Etcd,
+    /// etcd through its native gRPC API (v3).
+    EtcdGrpc,
 }
 
 /// Their names, for messages.
-pub const TARGET_NAMES: &str = "torc, torc-client, redis, redis-cluster, etcd";
+pub const TARGET_NAMES: &str = "torc, torc-client, redis, redis-cluster, etcd, etcd-grpc";
 
 impl TargetKind {
     /// Its name on the command line and in reports.
@@ -51,6 +59,7 @@ impl TargetKind {
             Self::Redis => "redis",
             Self::RedisCluster => "redis-cluster",
             Self::Etcd => "etcd",
+            Self::EtcdGrpc => "etcd-grpc",
         }
     }
 }
@@ -75,6 +84,7 @@ impl FromStr for TargetSpec {
             TargetKind::Redis,
             TargetKind::RedisCluster,
             TargetKind::Etcd,
+            TargetKind::EtcdGrpc,
         ];
         let kind = kinds.into_iter().find(|kind| kind.name() == name);
         let kind = kind.ok_or_else(|| Error::UnknownName {
@@ -138,6 +148,10 @@ pub struct Target {
     pub asking: Asking,
     /// The token and TLS settings for torc.
     pub credentials: Credentials,
+    /// How scans are performed; [`Target::probe_scans`] may change it.
+    pub scans: ScanMethod,
+    /// Version and durability of the servers; see [`Target::probe_server`].
+    pub server: ServerInfo,
 }
 
 impl Target {
@@ -159,7 +173,7 @@ impl Target {
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if asking.bucket.is_empty() || !asking.bucket.chars().all(plain) {
             return Err(Error::Unfit(
-                "the bucket's name may have letters, digits, `-`, `_` and `.`",
+                "a bucket name may contain only letters, digits, `-`, `_` and `.`",
             ));
         }
         Ok(Self {
@@ -167,6 +181,8 @@ impl Target {
             addresses: addresses.into(),
             asking,
             credentials: Credentials::default().for_addresses(&spec.addresses),
+            scans: ScanMethod::default_for(spec.kind),
+            server: ServerInfo::default(),
         })
     }
 
@@ -269,12 +285,14 @@ pub(crate) struct Connector {
 enum Shared {
     None,
     Client(torc_client::Client),
+    Grpc(grpc::Pool),
 }
 
 impl Connector {
     pub(crate) fn new(target: &Target) -> Result<Self, Error> {
         let shared = match target.kind {
             TargetKind::TorcClient => Shared::Client(torc::client(target)?),
+            TargetKind::EtcdGrpc => Shared::Grpc(grpc::Pool::new(&target.addresses)),
             _ => Shared::None,
         };
         Ok(Self {
@@ -290,7 +308,14 @@ impl Connector {
             (Shared::Client(client), _) => {
                 Wire::Client(torc::Routed::new(client.clone(), &target.asking))
             }
-            (_, TargetKind::Etcd) => Wire::Etcd(etcd::Etcd::new(target, first)),
+            (Shared::Grpc(pool), _) => Wire::EtcdGrpc(etcd_grpc::EtcdGrpc::new(
+                pool.clone(),
+                first,
+                &target.asking,
+            )),
+            (_, TargetKind::Etcd | TargetKind::EtcdGrpc) => {
+                Wire::Etcd(etcd::Etcd::new(target, first))
+            }
             (_, TargetKind::Redis | TargetKind::RedisCluster) => {
                 Wire::Redis(redis::Redis::new(target, first))
             }
@@ -320,6 +345,7 @@ enum Wire {
     Client(torc::Routed),
     Redis(redis::Redis),
     Etcd(etcd::Etcd),
+    EtcdGrpc(etcd_grpc::EtcdGrpc),
 }
 
 /// One operation.
@@ -335,16 +361,31 @@ pub(crate) enum Request<'a> {
     Delete {
         key: &'a str,
     },
-    /// These records, the first of which is named first.
+    /// Reads all records with the prefix or, without one, `keys.len()` records from the first key on. A target
+    /// without range scans reads `keys`.
     Scan {
         keys: &'a [String],
+        prefix: Option<&'a str>,
     },
+}
+
+impl Request<'_> {
+    /// Returns how many records a read must find not to count as missing.
+    fn records_min(self) -> usize {
+        match self {
+            Self::Scan {
+                keys,
+                prefix: Some(_),
+            } => keys.len(),
+            _ => 1,
+        }
+    }
 }
 
 /// What came of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Done<'a> {
-    /// A value that was read; of a scan, all that was read.
+    /// A value that was read; unspecified for a scan.
     Value(&'a [u8]),
     /// There is none.
     Missing,
@@ -356,9 +397,10 @@ impl Connection {
     pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
         let deadline = self.deadline;
         match &mut self.wire {
-            // Those two see to it themselves, and ask another address then.
+            // These enforce the deadline themselves, and then move on to the next address.
             Wire::Torc(wire) => wire.perform(request).await,
             Wire::Etcd(wire) => wire.perform(request).await,
+            Wire::EtcdGrpc(wire) => wire.perform(request).await,
             Wire::Client(wire) => within(deadline, wire.perform(request)).await,
             Wire::Redis(wire) => within(deadline, wire.perform(request)).await,
         }
@@ -376,8 +418,12 @@ async fn within<'a>(
 /// Why an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Failure {
-    /// Answered with this status.
+    /// An HTTP response with this status; a write may still take effect.
     Status(u16),
+    /// An HTTP response with this status, which rules out that the request had an effect.
+    Rejected(u16),
+    /// A gRPC call returned this status code.
+    GrpcStatus(u8),
     /// Nobody listens.
     ConnectionRefused,
     /// No connection came about for another reason.
@@ -394,17 +440,67 @@ pub enum Failure {
     NotSent,
 }
 
+impl Failure {
+    /// Classifies an HTTP error response as torc's client does: by its `outcome`, or else by its status.
+    fn of_response(status: u16, body: &[u8]) -> Self {
+        Self::of_problem(&Problem {
+            status,
+            ..serde_json::from_slice(body).unwrap_or_default()
+        })
+    }
+
+    fn of_problem(problem: &Problem) -> Self {
+        match problem.outcome() {
+            Outcome::NotWritten => Self::Rejected(problem.status),
+            Outcome::Unknown => Self::Status(problem.status),
+        }
+    }
+
+    /// Returns whether the request was rejected or never sent, and so certainly had no effect.
+    #[must_use]
+    pub fn is_refusal(self) -> bool {
+        match self {
+            Self::Rejected(_)
+            | Self::ConnectionRefused
+            | Self::NotConnected
+            | Self::Refused
+            | Self::NotSent => true,
+            // INVALID_ARGUMENT, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAUTHENTICATED
+            Self::GrpcStatus(code) => matches!(code, 3 | 7 | 8 | 12 | 16),
+            Self::Status(_) | Self::ConnectionLost | Self::Timeout | Self::Malformed => false,
+        }
+    }
+
+    /// Returns its key in the `reasons` of JSON reports. These keys are an interface; the displayed text is not.
+    pub(crate) fn json_key(self) -> String {
+        match self {
+            Self::Status(status) | Self::Rejected(status) => return format!("status {status}"),
+            Self::GrpcStatus(code) => return format!("grpc status {code}"),
+            Self::ConnectionRefused => "connection refused",
+            Self::NotConnected => "not connected",
+            Self::ConnectionLost => "connection lost",
+            Self::Timeout => "no answer in time",
+            Self::Malformed => "answer not understood",
+            Self::Refused => "refused",
+            Self::NotSent => "not sent before the end",
+        }
+        .to_owned()
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Status(status) => write!(f, "status {status}"),
+            Self::Status(status) => write!(f, "HTTP {status}"),
+            Self::Rejected(status) => write!(f, "HTTP {status} (refused)"),
+            Self::GrpcStatus(code) => write!(f, "gRPC status {code}"),
             Self::ConnectionRefused => f.write_str("connection refused"),
-            Self::NotConnected => f.write_str("not connected"),
+            Self::NotConnected => f.write_str("connection failed"),
             Self::ConnectionLost => f.write_str("connection lost"),
-            Self::Timeout => f.write_str("no answer in time"),
-            Self::Malformed => f.write_str("answer not understood"),
-            Self::Refused => f.write_str("refused"),
-            Self::NotSent => f.write_str("not sent before the end"),
+            Self::Timeout => f.write_str("timeout"),
+            Self::Malformed => f.write_str("malformed response"),
+            Self::Refused => f.write_str("request rejected"),
+            Self::NotSent => f.write_str("not sent before the run ended"),
         }
     }
 }

@@ -11,6 +11,7 @@ use torc_client::{
 };
 
 use super::http::{Asked, Http};
+use super::scan::{ScanMethod, Selection, scan};
 use super::{Asking, Done, Failure, Request, Target};
 use crate::error::Error;
 
@@ -24,7 +25,8 @@ pub(crate) struct Torc {
     write_query: String,
     /// Lines of a scan.
     lines: String,
-    r: Option<Quorum>,
+    asking: Asking,
+    scans: ScanMethod,
 }
 
 impl Torc {
@@ -41,7 +43,8 @@ impl Torc {
             read_query: query("r", asking.r),
             write_query: query("w", asking.w),
             lines: String::new(),
-            r: asking.r,
+            asking: asking.clone(),
+            scans: target.scans,
         }
     }
 
@@ -50,7 +53,14 @@ impl Torc {
             Request::Get { key } => ("GET", key, &self.read_query, &[][..]),
             Request::Put { key, value } => ("PUT", key, &self.write_query, &value[..]),
             Request::Delete { key } => ("DELETE", key, &self.write_query, &[][..]),
-            Request::Scan { keys } => return self.scan(keys).await,
+            Request::Scan { keys, .. } if self.scans == ScanMethod::BatchGet => {
+                return self.batch_get(keys).await;
+            }
+            Request::Scan { keys, prefix } => {
+                let start = Selection::From(keys.first().map_or("", String::as_str));
+                let selection = prefix.map_or(start, Selection::Prefix);
+                return scan(&mut self.http, &self.asking, selection, keys.len()).await;
+            }
         };
         let asked = Asked {
             header: None,
@@ -64,15 +74,15 @@ impl Torc {
             200 | 300 => Ok(Done::Value(self.http.body(&answer.body))),
             204 => Ok(Done::Written),
             404 if says(self.http.body(&answer.body), b"no-such-key") => Ok(Done::Missing),
-            status => Err(Failure::Status(status)),
+            _ => Err(self.http.failure(&answer)),
         }
     }
 
-    /// torc has no order of keys: the records of a scan are read by their names, in one batch.
-    async fn scan(&mut self, keys: &[String]) -> Result<Done<'_>, Failure> {
+    /// Stands in for a scan on a bucket without an ordered index.
+    async fn batch_get(&mut self, keys: &[String]) -> Result<Done<'_>, Failure> {
         self.lines.clear();
         for key in keys {
-            push_get(&mut self.lines, key, self.r);
+            push_get(&mut self.lines, key, self.asking.r);
             self.lines.push('\n');
         }
         let asked = Asked {
@@ -84,7 +94,7 @@ impl Torc {
         };
         let answer = self.http.exchange(asked).await?;
         if answer.status != 200 {
-            return Err(Failure::Status(answer.status));
+            return Err(self.http.failure(&answer));
         }
         self.check_lines(&answer.body, keys.len())?;
         Ok(Done::Value(self.http.body(&answer.body)))
@@ -136,10 +146,11 @@ impl Torc {
             header,
             body: value,
         };
-        match self.http.exchange(asked).await?.status {
+        let answer = self.http.exchange(asked).await?;
+        match answer.status {
             204 => Ok(true),
             412 => Ok(false),
-            status => Err(Failure::Status(status)),
+            _ => Err(self.http.failure(&answer)),
         }
     }
 
@@ -151,9 +162,10 @@ impl Torc {
             header: None,
             body: &[],
         };
-        match self.http.exchange(asked).await?.status {
+        let answer = self.http.exchange(asked).await?;
+        match answer.status {
             200 => Ok(()),
-            status => Err(Failure::Status(status)),
+            _ => Err(self.http.failure(&answer)),
         }
     }
 }
@@ -245,7 +257,7 @@ impl Routed {
                 deleted.map_err(|error| failure(&error))?;
                 Ok(Done::Written)
             }
-            Request::Scan { keys } => {
+            Request::Scan { keys, .. } => {
                 // The client's own operations of a batch know no `r`.
                 let line = |key: &String| {
                     let mut line = String::new();
@@ -297,7 +309,7 @@ fn failure(error: &ClientError) -> Failure {
         Cause::TooLarge { .. } | Cause::NotUnderstood { .. } => Failure::Malformed,
     };
     match error {
-        ClientError::Refused { problem, .. } => Failure::Status(problem.status),
+        ClientError::Refused { problem, .. } => Failure::of_problem(problem),
         ClientError::Unreachable { cause, .. } | ClientError::Unknown { cause, .. } => {
             of_cause(cause)
         }

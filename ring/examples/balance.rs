@@ -1,6 +1,6 @@
 //! Prints how evenly the ring spreads replicas, and how many move when a node joins or leaves.
 //!
-//! `cargo run --release -p torc-ring --example balance [SEEDS] [computed]` repeats the tables of
+//! `cargo run --release -p torc-ring --example balance [SEEDS] [computed]` prints the figures of
 //! `docs/ring-balance.md`: owners as a cluster writes them down, or with `computed` as placement computes
 //! them from the members alone. SEEDS (default 10) is the number of clusters with random node ids in each row
 //! (at most 10 in those with the greatest tables).

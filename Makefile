@@ -35,7 +35,7 @@ PHASE := $(ENV) scripts/phase.sh
 RELEASE = scripts/release.sh $(LOCKED) -p torc && scripts/large-pieces.sh "$$CARGO_TARGET_DIR/release/torc"
 PARTS := fmt-check length purity script-lint deny clippy doc-check
 
-.PHONY: help deps services build install demo up down check test test-long mutant-seeds lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean
+.PHONY: help deps services build install demo up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -78,6 +78,10 @@ test-long: deps services ## every test in its long form, with fresh seeds (hours
 
 mutant-seeds: deps ## rewrite the table of seeds that expose the simulator's mutants
 	@$(ENV) UPDATE_MUTANT_SEEDS=1 $(CARGO) test $(LOCKED) -p torc-sim --test sim every_deliberate_bug -- --nocapture
+
+# Selecting the CLI's tests makes cargo build the binary, with the same features as `make test`.
+reference: deps ## regenerate docs/reference from the code
+	@$(ENV) UPDATE_REFERENCE=1 $(CARGO) test $(LOCKED) --workspace --test ops --test cli manual::reference
 
 lint: deps $(PARTS) ## format, sizes, purity of the core, scripts, licences and advisories, clippy, docs
 

@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod history;
 pub mod http;
 pub mod linearize;
+pub mod manual;
 pub mod netns;
 pub mod node;
 mod operator;

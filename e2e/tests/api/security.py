@@ -1,4 +1,4 @@
-"""Tokens and TLS as a user meets them. security.rs supplies the binary, free ports and a broker."""
+"""Tokens and TLS as a user meets them. security.rs supplies the binary, the guide, ports and a broker."""
 
 import contextlib
 import json
@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import requests
 
-GUIDE = Path(__file__).parents[3] / "docs/security.md"
+GUIDE = os.environ["TORC_TEST_GUIDE"]
 PORTS = os.environ["TORC_TEST_PORTS"].split(",")
 SERVE = "torc serve --pki pki --http 127.0.0.1:8081 --admin 127.0.0.1:9081 --peer 127.0.0.1:7081"
 TLS = "--tls-cert pki/node-1.pem --tls-key pki/node-1.key"
@@ -119,8 +119,7 @@ def site(tmp_path):
 @pytest.fixture(scope="class")
 def cluster(tmp_path_factory):
     with new_site(tmp_path_factory.mktemp("guide")) as site:
-        commands = GUIDE.read_text().split("```sh\n")[1].split("```")[0]
-        assert site.start(commands.replace("&\n", "& echo $! >> pids\n")).wait(120) == 0
+        assert site.start(GUIDE.replace("&\n", "& echo $! >> pids\n")).wait(120) == 0
         yield site
 
 

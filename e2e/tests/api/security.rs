@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use torc_e2e::manual::Page;
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::{binary, lacks, ports, process, skip};
 
@@ -15,6 +16,7 @@ fn run(scenario: &str, broker: Option<&Rabbit>) {
 fn pytest(file: &str, scenario: &str, broker: Option<&Rabbit>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let ports: Vec<_> = (0..16).map(|_| ports::free().port().to_string()).collect();
+    let guide = Page::read("docs/security.md").section("A secured cluster");
     let status = process::bound(&root.join("../scripts/python.sh"))
         .args([
             "-B",
@@ -28,6 +30,7 @@ fn pytest(file: &str, scenario: &str, broker: Option<&Rabbit>) {
         ])
         .arg(root.join("tests/api").join(file))
         .env("TORC_BIN", binary::torc())
+        .env("TORC_TEST_GUIDE", guide.blocks("sh").concat())
         .env("TORC_TEST_PORTS", ports.join(","))
         .envs(broker.map(|rabbit| ("TORC_TEST_BROKER", rabbit.addresses()[0].port().to_string())))
         .status()

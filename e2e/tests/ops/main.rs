@@ -6,6 +6,6 @@ mod compose;
 mod data;
 mod demo;
 mod kubernetes;
+mod manual;
 mod packaging;
-mod setup_guide;
 mod shell;

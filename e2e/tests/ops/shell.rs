@@ -2,13 +2,10 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
-/// The root of the checkout.
-pub(crate) fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
+pub(crate) use torc_e2e::manual::root;
 
 /// A command that runs `script` in `directory`, with the checkout in `$ROOT`.
 pub(crate) fn sh(directory: &Path, script: &str) -> Command {

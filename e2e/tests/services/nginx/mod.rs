@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX};
 use torc_e2e::http::Request;
 use torc_e2e::linearize::check;
+use torc_e2e::manual::Page;
 use torc_e2e::services::nginx::{BOTH, Proxy};
 use torc_e2e::services::{docker, program};
 use torc_e2e::workload::{Load, Mix, seed};
@@ -329,13 +330,11 @@ fn the_longest_watch_is_not_taken_for_a_dead_node() {
 
 /// The commands of docs/SETUP.md that make a service's configuration of a container's, for this folder.
 fn documented_edits(folder: &str) -> String {
-    let text = fs::read_to_string(docker().join("../docs/SETUP.md")).expect("read");
-    let mut blocks = text.split("```sh\n").skip(1);
-    let edits = blocks.find(|block| block.starts_with("sudo sed"));
-    let (edits, _) = edits
-        .and_then(|rest| rest.split_once("```"))
-        .expect("edits");
-    let edits = edits
+    let page = Page::read("docs/SETUP.md");
+    let mut blocks = page.blocks("sh").into_iter();
+    let edits = blocks
+        .find(|block| block.starts_with("sudo sed"))
+        .expect("edits")
         .replace("sudo ", "")
         .replace("/run/nginx.pid", &format!("{folder}/nginx.pid"))
         .replace("/var/log/nginx", folder)

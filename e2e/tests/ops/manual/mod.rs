@@ -1,0 +1,6 @@
+//! The manual: its commands run, its references resolve, and its generated pages are current.
+
+mod guides;
+mod links;
+mod reference;
+mod setup;

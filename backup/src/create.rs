@@ -15,7 +15,7 @@ use torc_client::bulk::Fetched;
 use crate::base::{Base, fingerprint};
 use crate::manifest::{Bucket, Manifest, Segment};
 use crate::pace::{Pacer, now_ms};
-use crate::repository::{Listing, State};
+use crate::repository::{Listing, State, marker};
 use crate::settings::Settings;
 use crate::source::{Listed, Source};
 use crate::writer::SegmentWriter;
@@ -93,6 +93,9 @@ pub async fn create(
     backup.save(State::Complete).await?;
 
     let mut summary = backup.manifest.summary();
+    if let Err(error) = repository.write(marker(&summary.id), Vec::new()).await {
+        summary.warnings.push(error.to_string());
+    }
     for id in superseded.iter().chain([&backup.manifest.id]) {
         if let Err(error) = repository.delete(&State::Partial.path(id)).await {
             summary.warnings.push(error.to_string());

@@ -2,8 +2,9 @@
 //!
 //! A backup is a manifest that names immutable segment files and says which of their records it
 //! includes. An incremental backup reuses the segments of earlier ones, but never needs their manifests.
-//! Invariant: a manifest is written only after every file that it names. The format is specified in
-//! `docs/backup.md`.
+//! Invariants: a manifest is written only after every file that it names. Its marker is written after
+//! it and removed before it, so a marker without a manifest means loss, never an interruption. The
+//! format is specified in `docs/backup.md`.
 
 mod base;
 mod codec;

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::manifest::{Manifest, Segment, origin};
 use crate::pace::now_ms;
-use crate::repository::State;
+use crate::repository::{State, marker};
 use crate::{Error, Identities, Progress, Repository, Summary};
 
 /// Time without progress after which `prune` gives up an interrupted backup.
@@ -23,6 +23,8 @@ pub struct Report {
     pub incomplete: Vec<String>,
     /// For each damaged backup, what is wrong with which files.
     pub damaged: BTreeMap<String, Vec<String>>,
+    /// Problems that make no backup unusable.
+    pub warnings: Vec<String>,
 }
 
 /// What [`prune`] removed.
@@ -83,7 +85,10 @@ pub async fn verify(
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Report, Error> {
     let listing = repository.list().await?;
-    let mut report = Report::default();
+    let mut report = Report {
+        warnings: listing.missing_markers().collect(),
+        ..Report::default()
+    };
     let mut ids = &listing.complete[..];
     if let Some(wanted) = backup {
         ids = std::slice::from_ref(listing.find(wanted)?);
@@ -203,7 +208,15 @@ pub async fn prune(repository: &Repository, keep: NonZeroUsize) -> Result<Pruned
     // A rebuilt cluster on the same schedule must not displace the backups of the lost one.
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
     for id in listing.complete.iter().rev() {
-        let manifest = repository.load(State::Complete, id).await?;
+        let manifest = match repository.load(State::Complete, id).await {
+            Err(error @ Error::Damaged { .. }) => {
+                return Err(Error::Refused(format!(
+                    "{error}; put it back, or give that backup up: create a new one, then delete {} and the manifest",
+                    marker(id)
+                )));
+            }
+            other => other?,
+        };
         let series = (manifest.cluster.clone(), manifest.selection.clone());
         let count = counts.entry(series).or_default();
         *count += 1;
@@ -218,6 +231,7 @@ pub async fn prune(repository: &Repository, keep: NonZeroUsize) -> Result<Pruned
         pruned.kept.insert(0, id.clone());
     }
     for id in &pruned.removed {
+        repository.delete(&marker(id)).await?;
         repository.delete(&State::Complete.path(id)).await?;
     }
     let origins: BTreeSet<&str> = listing

@@ -1,6 +1,6 @@
 //! The destination of backups: a directory or a prefix in an S3 bucket.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,6 +17,12 @@ use crate::Error;
 use crate::manifest::{CHECKSUM_MISMATCH, File, Manifest, checksum, origin, rfc3339};
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
+const MARKERS: &str = "completed";
+
+/// Returns the path of a backup's marker: an empty file that shows that its manifest must exist.
+pub(crate) fn marker(id: &str) -> String {
+    format!("{MARKERS}/{id}")
+}
 
 /// A place that holds backups. Cheap to clone.
 #[derive(Clone)]
@@ -52,7 +58,10 @@ pub(crate) struct Listing {
     pub(crate) files: BTreeMap<String, u64>,
     /// Backup ids, oldest first.
     pub(crate) partial: Vec<String>,
+    /// Backups that have a manifest or a marker, oldest first.
     pub(crate) complete: Vec<String>,
+    manifests: BTreeSet<String>,
+    markers: BTreeSet<String>,
 }
 
 impl Repository {
@@ -103,17 +112,20 @@ impl Repository {
         Self::open(destination)
     }
 
-    /// Lists in the reverse of the order in which a backup publishes, so that every segment seen
-    /// has its partial or complete manifest seen too.
+    /// Lists in the reverse of the order in which a backup publishes, so that every segment or
+    /// marker seen has its partial or complete manifest seen too.
     pub(crate) async fn list(&self) -> Result<Listing, Error> {
+        let markers = self.ids(MARKERS, "").await?;
         let mut files = self.sizes("data").await?;
         files.retain(|path, _| sequence(origin(path)).is_some());
-        let partial = self.ids(State::Partial).await?;
-        let complete = self.ids(State::Complete).await?;
+        let partial = self.ids(State::Partial.directory(), ".json").await?;
+        let manifests = self.ids(State::Complete.directory(), ".json").await?;
         Ok(Listing {
             files,
-            partial,
-            complete,
+            partial: partial.into_iter().collect(),
+            complete: manifests.union(&markers).cloned().collect(),
+            manifests,
+            markers,
         })
     }
 
@@ -128,11 +140,11 @@ impl Repository {
             .map_err(|error| self.error("list", directory, error))
     }
 
-    async fn ids(&self, state: State) -> Result<Vec<String>, Error> {
-        let files = self.sizes(state.directory()).await?;
+    async fn ids(&self, directory: &str, suffix: &str) -> Result<BTreeSet<String>, Error> {
+        let files = self.sizes(directory).await?;
         let ids = files
             .keys()
-            .filter_map(|path| origin(path).strip_suffix(".json"));
+            .filter_map(|path| origin(path).strip_suffix(suffix));
         Ok(ids
             .filter(|id| sequence(id).is_some())
             .map(str::to_owned)
@@ -280,6 +292,24 @@ impl Listing {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns a message for each complete backup that lacks its manifest.
+    pub(crate) fn missing_manifests(&self) -> impl Iterator<Item = String> {
+        let ids = self.markers.difference(&self.manifests);
+        ids.map(|id| {
+            format!(
+                "{} is missing; that backup cannot be restored",
+                State::Complete.path(id)
+            )
+        })
+    }
+
+    /// Returns a message for each complete backup that lacks its marker, as a killed prune can leave it.
+    pub(crate) fn missing_markers(&self) -> impl Iterator<Item = String> {
+        let ids = self.manifests.difference(&self.markers);
+        ids.filter(|id| !self.partial.contains(id))
+            .map(|id| format!("{} is missing; the backup is usable without it", marker(id)))
     }
 
     /// Fails unless the file is there with the right size.

@@ -314,7 +314,9 @@ pub(crate) async fn choose(
     };
     let mut error = repository.no_backups();
     for (at, id) in ids.iter().enumerate().rev() {
-        let manifest = repository.load(State::Complete, id).await?;
+        let mut manifest = repository.load(State::Complete, id).await?;
+        let missing_files = listing.missing_manifests().chain(listing.missing_markers());
+        manifest.warnings.extend(missing_files);
         let is_missing =
             |name: &&String| !manifest.buckets.iter().any(|bucket| bucket.name == **name);
         match options.buckets.iter().find(is_missing) {

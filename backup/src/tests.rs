@@ -19,7 +19,7 @@ use torc_client::bulk::{Entry, Expiry, Fetched};
 use crate::base::{Base, fingerprint};
 use crate::manifest::{Bucket, Manifest, Segment};
 use crate::pace::now_ms;
-use crate::repository::State;
+use crate::repository::{State, marker};
 use crate::restore::{RestoreOptions, choose};
 use crate::writer::SegmentWriter;
 use crate::{Identities, Recipients, Repository, prune, records};
@@ -68,6 +68,14 @@ async fn back_up(repository: &Repository, model: &Model, previous: &[Segment]) -
     }
 }
 
+async fn complete(repository: &Repository, manifest: &Manifest) {
+    repository.save(State::Complete, manifest).await.unwrap();
+    repository
+        .write(marker(&manifest.id), Vec::new())
+        .await
+        .unwrap();
+}
+
 async fn contents(repository: &Repository, manifest: &Manifest) -> Model {
     let mut model = Model::new();
     for segment in manifest.segments() {
@@ -91,7 +99,7 @@ async fn a_long_pruned_series_holds_each_state_exactly_and_stays_small() {
             model.remove(&rng.random());
         }
         let manifest = back_up(&repository, &model, &previous).await;
-        repository.save(State::Complete, &manifest).await.unwrap();
+        complete(&repository, &manifest).await;
         prune(&repository, NonZeroUsize::MIN).await.unwrap();
         let manifest = repository
             .load(State::Complete, &manifest.id)
@@ -131,11 +139,11 @@ async fn empty_backups_of_a_rebuilt_cluster_do_not_replace_those_of_the_lost_one
     let (_directory, repository) = repository();
     let model = Model::from([(1, 1)]);
     let lost = back_up(&repository, &model, &[]).await;
-    repository.save(State::Complete, &lost).await.unwrap();
+    complete(&repository, &lost).await;
     for _ in 0..2 {
         let mut empty = back_up(&repository, &Model::new(), &[]).await;
         empty.cluster = "rebuilt".into();
-        repository.save(State::Complete, &empty).await.unwrap();
+        complete(&repository, &empty).await;
     }
     let pruned = prune(&repository, NonZeroUsize::MIN).await.unwrap();
     assert_eq!((pruned.removed.len(), &pruned.kept[0]), (1, &lost.id));
@@ -153,11 +161,11 @@ async fn restoring_everything_warns_if_the_newest_backup_lacks_buckets() {
     let (_directory, repository) = repository();
     let model = Model::from([(1, 1)]);
     let whole = back_up(&repository, &model, &[]).await;
-    repository.save(State::Complete, &whole).await.unwrap();
+    complete(&repository, &whole).await;
     let mut part = back_up(&repository, &model, &[]).await;
     part.buckets[0].name = "app".into();
     part.selection = vec!["app".into()];
-    repository.save(State::Complete, &part).await.unwrap();
+    complete(&repository, &part).await;
 
     let mut options = RestoreOptions::default();
     let chosen = choose(&repository, &options).await.unwrap();

@@ -192,6 +192,7 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
             let report =
                 torc_backup::verify(&repository, backup.as_deref(), &identities, &mut reporter())
                     .await?;
+            output::warnings(&report.warnings);
             let intact = report.backups.iter().map(|backup| {
                 let is_sealed = backup.encrypted && identity.is_none();
                 let note = if is_sealed {

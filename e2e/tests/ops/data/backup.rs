@@ -10,7 +10,7 @@ use torc_e2e::http::{self, Request};
 use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::{ports, process, wait};
 
-use super::{TIMEOUT, batch, export, fails, fill, ok, pipe, report, start, torc};
+use super::{TIMEOUT, batch, export, fails, fill, ok, pipe, report, start, torc, warns};
 
 /// A process that is killed when dropped.
 struct Running(Child);
@@ -148,7 +148,8 @@ fn a_flipped_bit_or_a_missing_file_is_reported_by_name() {
     let dest = cluster.folder().join("dest");
     fill(&cluster, "default", 20, 100);
     ok(&cluster, "backup create dest");
-    let all = files(&dest);
+    let mut all = files(&dest);
+    all.retain(|file| !file.starts_with(dest.join("completed")));
     assert_eq!(all.len(), 3, "data, index and manifest");
     for file in all {
         let name = file.strip_prefix(&dest).unwrap().display();
@@ -175,6 +176,50 @@ fn a_flipped_bit_or_a_missing_file_is_reported_by_name() {
     fs::remove_file(&files(&dest.join("data"))[0]).unwrap();
     assert_eq!(report(&cluster, "backup create dest")["new_keys"], 20);
     ok(&cluster, "backup verify dest --backup 2");
+}
+
+#[test]
+fn a_missing_manifest_is_reported_even_if_its_backup_wrote_no_segment() {
+    let cluster = start(1);
+    let dest = cluster.folder().join("dest");
+    fill(&cluster, "default", 20, 100);
+    let [old, new] = ["key-0", "key-1"].map(|key| {
+        ok(&cluster, &format!("delete {key}"));
+        let backup = report(&cluster, "backup create dest");
+        backup["id"].as_str().unwrap().to_owned()
+    });
+    let without = |name: String, check: &dyn Fn(&str)| {
+        let intact = fs::read(dest.join(&name)).unwrap();
+        fs::remove_file(dest.join(&name)).unwrap();
+        check(&format!("{name} is missing"));
+        fs::write(dest.join(&name), intact).unwrap();
+    };
+    without(format!("manifests/{new}.json"), &|missing| {
+        fails(&cluster, "backup verify dest", missing);
+        fails(&cluster, "backup list dest", missing);
+        fails(&cluster, "backup prune dest --keep 1", missing);
+        fails(&cluster, "restore dest --yes --into copy", missing);
+        ok(&cluster, "restore dest --yes --into first --backup 1");
+    });
+    without(format!("manifests/{old}.json"), &|missing| {
+        fails(&cluster, "backup verify dest", missing);
+        fails(&cluster, "restore dest --yes --backup 1", missing);
+        warns(&cluster, "restore dest --yes --into second", missing);
+    });
+    // A prune that is killed after its first deletion leaves this state.
+    without(format!("completed/{old}"), &|missing| {
+        warns(&cluster, "backup verify dest", missing);
+        warns(
+            &cluster,
+            "restore dest --yes --into third --backup 1",
+            missing,
+        );
+    });
+    ok(&cluster, "backup prune dest --keep 1");
+    assert_eq!(
+        report(&cluster, "backup verify dest")["warnings"],
+        json!([])
+    );
 }
 
 #[test]
@@ -337,7 +382,7 @@ fn backups_work_on_an_s3_server() {
             .text()
             .matches("<Key>torc/daily/")
             .count(),
-        3
+        4
     );
     assert!(s3("backup verify").contains("OK, 49 keys"));
     s3("restore --yes --into copy");

@@ -92,6 +92,16 @@ fn fails(cluster: &Cluster, arguments: &str, cause: &str) {
     );
 }
 
+#[track_caller]
+fn warns(cluster: &Cluster, arguments: &str, warning: &str) {
+    let output = torc(cluster, arguments).output().expect("run");
+    assert!(output.status.success(), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains(warning),
+        "no `{warning}` in {output:?}"
+    );
+}
+
 /// Returns the sorted lines of an export.
 #[track_caller]
 fn export(cluster: &Cluster, bucket: &str) -> Vec<String> {

@@ -178,12 +178,67 @@ impl<'a> Verifier<'a> {
     }
 }
 
+/// The backups of one cluster and selection of buckets, during a prune.
+#[derive(Default)]
+struct Series {
+    /// Ids of the retained backups, oldest first.
+    kept: Vec<String>,
+    /// The data files that all removed backups have in common; `None` if no backup is removed.
+    shared: Option<BTreeSet<String>>,
+}
+
+impl Series {
+    fn remove(&mut self, manifest: &Manifest) {
+        let paths = manifest.segments().map(|segment| segment.data.path.clone());
+        let is_shared = |path: &String| self.shared.as_ref().is_none_or(|all| all.contains(path));
+        self.shared = Some(paths.filter(is_shared).collect());
+    }
+
+    /// Fails unless a retained backup is restorable whenever a removed one is.
+    ///
+    /// Damage in a shared segment has already ruined every removed backup, so only the others are
+    /// read. The oldest retained backup is tried first: it usually differs by one increment.
+    async fn check(
+        &self,
+        repository: &Repository,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<(), Error> {
+        let Some(shared) = &self.shared else {
+            return Ok(());
+        };
+        let identities = Identities::default();
+        let mut verifier = Verifier::new(repository, &identities);
+        let mut problem = String::new();
+        for id in &self.kept {
+            let mut manifest = repository.load(State::Complete, id).await?;
+            for bucket in &mut manifest.buckets {
+                bucket
+                    .segments
+                    .retain(|segment| !shared.contains(&segment.data.path));
+            }
+            match verifier.check(&manifest, progress).await?.pop() {
+                Some(found) => problem = found,
+                None => return Ok(()),
+            }
+        }
+        Err(Error::Refused(format!(
+            "nothing was removed, because only damaged backups would remain: {problem}; run `torc backup create --full` first"
+        )))
+    }
+}
+
 /// Keeps the newest `keep` backups of each cluster and selection of buckets, and every file that they or a
 /// running backup need. Removes the rest, manifests first, so it can be interrupted at any point.
+/// If a removed backup was restorable, so is a retained one of the same cluster and selection.
 ///
 /// # Errors
-/// When a manifest is unreadable or a retained backup lacks a file; nothing is removed then.
-pub async fn prune(repository: &Repository, keep: NonZeroUsize) -> Result<Pruned, Error> {
+/// When a manifest is unreadable, a retained backup lacks a file, or the retained backups have damage
+/// that a removed one does not share; nothing is removed then.
+pub async fn prune(
+    repository: &Repository,
+    keep: NonZeroUsize,
+    progress: &mut dyn FnMut(Progress<'_>),
+) -> Result<Pruned, Error> {
     let listing = repository.list().await?;
     listing.check_newest_manifest()?;
     let mut needed = BTreeSet::new();
@@ -206,7 +261,7 @@ pub async fn prune(repository: &Repository, keep: NonZeroUsize) -> Result<Pruned
     }
     let mut pruned = Pruned::default();
     // A rebuilt cluster on the same schedule must not displace the backups of the lost one.
-    let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+    let mut all_series: BTreeMap<_, Series> = BTreeMap::new();
     for id in listing.complete.iter().rev() {
         let manifest = match repository.load(State::Complete, id).await {
             Err(error @ Error::Damaged { .. }) => {
@@ -217,10 +272,10 @@ pub async fn prune(repository: &Repository, keep: NonZeroUsize) -> Result<Pruned
             }
             other => other?,
         };
-        let series = (manifest.cluster.clone(), manifest.selection.clone());
-        let count = counts.entry(series).or_default();
-        *count += 1;
-        if *count > keep.get() {
+        let name = (manifest.cluster.clone(), manifest.selection.clone());
+        let series = all_series.entry(name).or_default();
+        if series.kept.len() == keep.get() {
+            series.remove(&manifest);
             pruned.removed.insert(0, id.clone());
             continue;
         }
@@ -228,7 +283,11 @@ pub async fn prune(repository: &Repository, keep: NonZeroUsize) -> Result<Pruned
             listing.check(file)?;
             needed.insert(file.path.clone());
         }
+        series.kept.insert(0, id.clone());
         pruned.kept.insert(0, id.clone());
+    }
+    for series in all_series.values() {
+        series.check(repository, progress).await?;
     }
     for id in &pruned.removed {
         repository.delete(&marker(id)).await?;

@@ -100,7 +100,9 @@ async fn a_long_pruned_series_holds_each_state_exactly_and_stays_small() {
         }
         let manifest = back_up(&repository, &model, &previous).await;
         complete(&repository, &manifest).await;
-        prune(&repository, NonZeroUsize::MIN).await.unwrap();
+        prune(&repository, NonZeroUsize::MIN, &mut |_| {})
+            .await
+            .unwrap();
         let manifest = repository
             .load(State::Complete, &manifest.id)
             .await
@@ -120,6 +122,56 @@ async fn a_long_pruned_series_holds_each_state_exactly_and_stays_small() {
     assert!(written < 1_000, "{written} records for 436 versions");
 }
 
+/// Flips a bit in a backup's first data file, and returns the file's name.
+fn corrupt(directory: &TempDir, manifest: &Manifest) -> String {
+    let name = &manifest.buckets[0].segments[0].data.path;
+    let path = directory.path().join(name);
+    let mut content = std::fs::read(&path).unwrap();
+    content[0] ^= 1;
+    std::fs::write(path, content).unwrap();
+    name.clone()
+}
+
+#[tokio::test]
+async fn prune_never_removes_the_last_restorable_backup() {
+    let (directory, repository) = repository();
+    let model = Model::from([(1, 1)]);
+    let intact = back_up(&repository, &model, &[]).await;
+    complete(&repository, &intact).await;
+    let damaged = back_up(&repository, &model, &[]).await;
+    complete(&repository, &damaged).await;
+    let file = corrupt(&directory, &damaged);
+    let incremental = back_up(&repository, &model, &damaged.buckets[0].segments).await;
+    complete(&repository, &incremental).await;
+    let two = NonZeroUsize::new(2).unwrap();
+    for keep in [NonZeroUsize::MIN, two] {
+        let error = prune(&repository, keep, &mut |_| {}).await.unwrap_err();
+        assert!(error.to_string().contains(&file), "{error}");
+        assert_eq!(repository.list().await.unwrap().complete.len(), 3);
+    }
+
+    let full = back_up(&repository, &model, &[]).await;
+    complete(&repository, &full).await;
+    let pruned = prune(&repository, two, &mut |_| {}).await.unwrap();
+    assert_eq!(pruned.kept, [incremental.id, full.id]);
+}
+
+#[tokio::test]
+async fn prune_reads_only_the_increment() {
+    let (_directory, repository) = repository();
+    let mut model: Model = (0..=255).map(|key| (key, 0)).collect();
+    let full = back_up(&repository, &model, &[]).await;
+    complete(&repository, &full).await;
+    model.insert(7, 1);
+    let incremental = back_up(&repository, &model, &full.buckets[0].segments).await;
+    complete(&repository, &incremental).await;
+    let mut keys = 0;
+    prune(&repository, NonZeroUsize::MIN, &mut |step| keys = step.keys)
+        .await
+        .unwrap();
+    assert_eq!(keys, 1);
+}
+
 #[tokio::test]
 async fn prune_spares_a_running_backup_and_removes_an_abandoned_one() {
     let (_directory, repository) = repository();
@@ -129,7 +181,9 @@ async fn prune_spares_a_running_backup_and_removes_an_abandoned_one() {
     for (written_ms, files) in [(now_ms(), 2), (0, 0)] {
         running.written_ms = written_ms;
         repository.save(State::Partial, &running).await.unwrap();
-        prune(&repository, NonZeroUsize::MIN).await.unwrap();
+        prune(&repository, NonZeroUsize::MIN, &mut |_| {})
+            .await
+            .unwrap();
         assert_eq!(repository.list().await.unwrap().files.len(), files);
     }
 }
@@ -145,7 +199,9 @@ async fn empty_backups_of_a_rebuilt_cluster_do_not_replace_those_of_the_lost_one
         empty.cluster = "rebuilt".into();
         complete(&repository, &empty).await;
     }
-    let pruned = prune(&repository, NonZeroUsize::MIN).await.unwrap();
+    let pruned = prune(&repository, NonZeroUsize::MIN, &mut |_| {})
+        .await
+        .unwrap();
     assert_eq!((pruned.removed.len(), &pruned.kept[0]), (1, &lost.id));
 
     let mut options = RestoreOptions::default();

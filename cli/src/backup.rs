@@ -48,6 +48,9 @@ pub(crate) enum BackupCommand {
         identity: Option<PathBuf>,
     },
     /// Remove old backups, and the files that no other backup needs
+    ///
+    /// First verifies the files that a retained backup does not share with the removed ones, so that
+    /// the last restorable backup is never removed.
     Prune {
         #[command(flatten)]
         offline: OfflineArgs,
@@ -214,9 +217,10 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
             fail_if_damaged(&report).and(printed)
         }
         BackupCommand::Prune { offline, keep } => {
-            let pruned = torc_backup::prune(&Repository::open(&offline.dest)?, keep)
-                .await
-                .context("cannot prune")?;
+            let pruned =
+                torc_backup::prune(&Repository::open(&offline.dest)?, keep, &mut reporter())
+                    .await
+                    .context("cannot prune")?;
             let text = format!(
                 "removed {}, kept {}, freed {}",
                 plural(pruned.removed.len(), "backup"),

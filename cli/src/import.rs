@@ -201,8 +201,11 @@ fn preview(export: &Checked) -> anyhow::Result<String> {
             .map(|table| format!("table     {}", table.escape_debug())),
     );
     lines.push(format!(
-        "records   {}\nkeys      {}\nchecksum  {} (export)",
-        contents.records, contents.keys, contents.checksum_export
+        "records   {}\nkeys      {}\n{}checksum  {} (export)",
+        contents.records,
+        contents.keys,
+        expired_line(contents.expired),
+        contents.checksum_export
     ));
     let show = |bytes: &[u8]| {
         let start = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]);
@@ -239,6 +242,13 @@ fn by_name(export: &Path) -> anyhow::Result<Format> {
     })
 }
 
+fn expired_line(keys: u64) -> String {
+    match keys {
+        0 => String::new(),
+        _ => format!("expired   {keys}\n"),
+    }
+}
+
 fn text(summary: &Summary) -> String {
     let Summary {
         records,
@@ -249,7 +259,12 @@ fn text(summary: &Summary) -> String {
         ..
     } = summary;
     let verdict = if summary.is_equal() {
-        "EQUAL: the cluster holds every key of the export with its value".to_owned()
+        let unexpired = if summary.expired > 0 {
+            "unexpired "
+        } else {
+            ""
+        };
+        format!("EQUAL: the cluster holds every {unexpired}key of the export with its value")
     } else {
         format!(
             "NOT EQUAL: {} missing, {different} with a different value; first examples: {}",
@@ -258,8 +273,10 @@ fn text(summary: &Summary) -> String {
         )
     };
     format!(
-        "records   {records}\nkeys      {keys}\nequal     {equal}\nchecksum  {} (export)\n          {} (cluster)\n{verdict}",
-        summary.checksum_export, summary.checksum_cluster
+        "records   {records}\nkeys      {keys}\nequal     {equal}\n{}checksum  {} (export)\n          {} (cluster)\n{verdict}",
+        expired_line(summary.expired),
+        summary.checksum_export,
+        summary.checksum_cluster
     )
 }
 

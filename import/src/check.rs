@@ -20,8 +20,9 @@ use crate::{Columns, Error, Format, Import, Options, Reader, sql};
 const KEY_BYTES_MAX: usize = 1_024;
 const VALUE_BYTES_MAX: usize = 64 << 20;
 const NO_RECORDS: &str = "the export holds no records";
+const EXPIRY_UNIT: &str = "`expires_ms` is in milliseconds since 1970, not seconds";
 
-/// An export in which every record is valid, and which has at least one.
+/// An export in which every record is valid, and at least one key has not expired.
 pub struct Checked {
     pub(crate) import: Import,
     input: Input,
@@ -40,6 +41,7 @@ pub struct Checked {
 
 struct LastRecord {
     number: u64,
+    /// Of the values that have not expired; 0 if there are none.
     checksum: u64,
 }
 
@@ -55,6 +57,8 @@ pub struct Contents {
     pub records: u64,
     /// Number of distinct keys.
     pub keys: u64,
+    /// Keys among them whose last record has already expired.
+    pub expired: u64,
     /// Checksum of the keys and their last values, whatever their order.
     pub checksum_export: String,
     /// Anything that is left out or may be misread.
@@ -65,7 +69,7 @@ impl Checked {
     /// Reads the whole export. Needs no cluster.
     ///
     /// # Errors
-    /// When it is unreadable, empty, malformed, truncated or ambiguous.
+    /// When it is unreadable, empty, wholly expired, malformed, truncated or ambiguous.
     pub fn new(import: &Import, options: &Options) -> Result<Self, Error> {
         let mut import = import.clone();
         let path = import.export.clone();
@@ -165,7 +169,10 @@ impl Checked {
     fn scan(&mut self) -> Result<(), Error> {
         let mut reader = self.reader()?;
         let now = SystemTime::now();
-        let (mut number, mut expired) = (0, 0);
+        let is_live = |value: &&EntryValue| {
+            !(matches!(value.expiry, Expiry::At(_)) && may_have_expired(value.expiry, now))
+        };
+        let mut number = 0;
         while let Some(entry) = reader.next_entry()? {
             number += 1;
             if entry.key.len() > KEY_BYTES_MAX {
@@ -191,8 +198,7 @@ impl Checked {
             if !content_type.is_empty() || *expiry != Expiry::BucketDefault {
                 self.first_with_metadata.get_or_insert(number);
             }
-            expired += u64::from(matches!(expiry, Expiry::At(_)) && may_have_expired(*expiry, now));
-            let checksum = checksum(&entry);
+            let checksum = checksum(&entry.key, entry.values.iter().filter(is_live));
             self.last_records
                 .insert(xxh3_128(&entry.key), LastRecord { number, checksum });
             if number == 1 || largest_value(&entry) > largest_value(&self.largest) {
@@ -209,11 +215,21 @@ impl Checked {
         contents.records = number;
         contents.keys = self.last_records.len() as u64;
         let checksums = self.last_records.values().map(|last| last.checksum);
+        contents.expired = checksums.clone().filter(|&sum| sum == 0).count() as u64;
+        if contents.expired == contents.keys {
+            return Err(malformed(
+                0,
+                &format!("every key of the export has already expired ({EXPIRY_UNIT})"),
+            ));
+        }
         contents.checksum_export = text(checksums.fold(0, u64::wrapping_add));
         contents.warnings.append(&mut reader.warnings.0);
         for (count, what) in [
             (reader.nulls, "skipped because of a NULL value"),
-            (expired, "already expired (`expires_ms` is in milliseconds)"),
+            (
+                contents.expired,
+                &format!("already expired ({EXPIRY_UNIT})"),
+            ),
             (
                 number - contents.keys,
                 "replaced by a later record with the same key",

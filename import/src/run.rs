@@ -56,8 +56,10 @@ pub struct Summary {
     pub records: u64,
     /// Different keys among them; of several records of a key the last one counts.
     pub keys: u64,
-    /// Keys that the cluster holds with the value of the export, or that have expired as it says.
+    /// Keys that the cluster holds with the value of the export.
     pub equal: u64,
+    /// Keys that it does not hold because they have expired as the export says.
+    pub expired: u64,
     /// Keys that it does not hold.
     pub missing: u64,
     /// Keys that it holds with another value.
@@ -74,7 +76,7 @@ impl Summary {
     /// Whether both sides hold the same.
     #[must_use]
     pub fn is_equal(&self) -> bool {
-        self.equal == self.keys && self.checksum_export == self.checksum_cluster
+        self.equal + self.expired == self.keys && self.checksum_export == self.checksum_cluster
     }
 }
 
@@ -82,7 +84,7 @@ impl Summary {
 ///
 /// # Errors
 /// When export or checkpoint cannot be read or do not fit each other, when the cluster refuses a record, or
-/// does not take them for `patience`.
+/// does not take them for `patience`, or when every key has expired.
 pub async fn run(
     import: &Import,
     store: &impl Store,
@@ -246,8 +248,12 @@ async fn verify(
             expected
                 .values
                 .retain(|value| is_found(value) || !may_have_expired(value.expiry, written));
-            export_sum = export_sum.wrapping_add(checksum(&expected));
-            cluster_sum = cluster_sum.wrapping_add(checksum(&found));
+            export_sum = export_sum.wrapping_add(checksum(&expected.key, &expected.values));
+            cluster_sum = cluster_sum.wrapping_add(checksum(&found.key, &found.values));
+            if expected.values.is_empty() && found.values.is_empty() {
+                summary.expired += 1;
+                continue;
+            }
             if expected.values.len() == found.values.len() && expected.values.iter().all(is_found) {
                 summary.equal += 1;
                 continue;
@@ -259,8 +265,14 @@ async fn verify(
             }
             example(&mut summary, &expected.key);
         }
-        let read = summary.equal + summary.missing + summary.different;
+        let read = summary.equal + summary.expired + summary.missing + summary.different;
         progress(Progress::Verified(read, summary.keys));
+    }
+    if summary.expired == summary.keys {
+        return Err(malformed(
+            0,
+            &"the cluster holds no key of the export: all have expired by their `ttl` or `expires_ms`",
+        ));
     }
     summary.checksum_export = text(export_sum);
     summary.checksum_cluster = text(cluster_sum);
@@ -297,11 +309,10 @@ fn example(summary: &mut Summary, key: &[u8]) {
 }
 
 /// Returns the checksum of a key and its values, whatever their order.
-pub(crate) fn checksum(entry: &Entry) -> u64 {
-    let key = xxh3_128(&entry.key);
-    let pairs = entry
-        .values
-        .iter()
+pub(crate) fn checksum<'a>(key: &[u8], values: impl IntoIterator<Item = &'a EntryValue>) -> u64 {
+    let key = xxh3_128(key);
+    let pairs = values
+        .into_iter()
         .map(|value| pair(key, digest(&value.bytes)));
     pairs.fold(0, u64::wrapping_add)
 }

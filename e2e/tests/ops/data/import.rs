@@ -47,6 +47,33 @@ fn an_export_is_imported_exactly_through_a_pipe() {
 }
 
 #[test]
+fn expired_keys_are_counted_apart_and_an_export_of_nothing_else_is_an_error() {
+    let cluster = start(1);
+    let write = |name: &str, records: &[&str]| {
+        fs::write(cluster.folder().join(name), records.join("\n")).unwrap();
+    };
+    let live = r#"{"key":"a","value":"1"}"#;
+    let in_seconds = r#"{"key":"a","value":"2","expires_ms":4102444800}"#;
+    write("replaced", &[live, in_seconds]);
+    fails(&cluster, "import replaced", "not seconds");
+    fails(&cluster, "import replaced --dry-run", "not seconds");
+    // These keys are live when the export is checked.
+    write("brief", &[r#"{"key":"a","value":"3","ttl":"1ms"}"#]);
+    fails(&cluster, "import brief --verify-only", "all have expired");
+
+    write("mixed", &[in_seconds, r#"{"key":"b","value":"4"}"#]);
+    let (preview, summary) = (
+        report(&cluster, "import mixed --dry-run"),
+        report(&cluster, "import mixed"),
+    );
+    assert_eq!(
+        [&preview["expired"], &summary["expired"], &summary["equal"]],
+        [1, 1, 1]
+    );
+    assert_eq!(preview["checksum_export"], summary["checksum_cluster"]);
+}
+
+#[test]
 fn a_rehearsal_does_not_make_the_real_import_skip_records() {
     let (rehearsal, real) = (start(1), start(1));
     let file = real.folder().join("rows");

@@ -164,9 +164,11 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     config.retry_unknown = true;
     let client = crate::connect::client(config)?;
     let mut said = output::Progress::new();
+    let mut skipped = 0;
     let summary = torc_import::run_checked(&export, &client, &mut |step| {
         said.say(&match step {
             Progress::Resumed(records) => {
+                skipped = records;
                 format!(
                     "resuming: an earlier run stored {}",
                     plural(records, "record")
@@ -184,10 +186,16 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         Output::Text => output::line(text(&summary))?,
     }
     if summary.is_equal() {
-        Ok(ExitCode::SUCCESS)
-    } else {
-        Ok(ExitCode::from(REFUSED))
+        return Ok(ExitCode::SUCCESS);
     }
+    if skipped > 0 {
+        output::warnings(&[format!(
+            "skipped {} that an earlier run stored; to store every record again, remove the checkpoint {} and repeat the command",
+            plural(skipped, "record"),
+            import.checkpoint.display()
+        )]);
+    }
+    Ok(ExitCode::from(REFUSED))
 }
 
 /// Describes an export and shows the start of its first records.

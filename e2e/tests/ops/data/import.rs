@@ -87,6 +87,21 @@ fn a_rehearsal_does_not_make_the_real_import_skip_records() {
 }
 
 #[test]
+fn a_repeated_import_that_finds_a_difference_names_its_checkpoint() {
+    let cluster = start(1);
+    fs::write(cluster.folder().join("rows"), "key,value\nk,v\n").unwrap();
+    ok(&cluster, "import rows");
+    ok(&cluster, "delete k");
+    fails(
+        &cluster,
+        "import rows",
+        "remove the checkpoint rows.checkpoint",
+    );
+    fs::remove_file(cluster.folder().join("rows.checkpoint")).unwrap();
+    ok(&cluster, "import rows");
+}
+
+#[test]
 fn a_dry_run_and_a_value_over_the_nodes_limit_store_nothing() {
     let cluster = start(1);
     let rows = format!("key,value\nsmall,1\nlarge,{}\n", "x".repeat(5 << 20));

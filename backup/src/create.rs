@@ -5,7 +5,6 @@
 //! before the second start.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
@@ -312,12 +311,7 @@ impl Backup<'_> {
         }
         bucket.segments.splice(..inherited, base.into_segments()?);
         debug_assert_eq!(bucket.keys(), keys);
-        if source.fell_back.load(Ordering::Relaxed) {
-            self.manifest.warnings.push(format!(
-                "bucket `{}` was read from a majority only: a write acknowledged by unreachable replicas alone is missing",
-                bucket.name
-            ));
-        }
+        self.manifest.warnings.extend(source.warnings());
         Ok(())
     }
 

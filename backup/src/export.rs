@@ -32,7 +32,17 @@ pub struct ExportOptions {
     pub rate: Option<u64>,
 }
 
-/// Writes a line for each key, and returns their number.
+/// The result of an export.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Exported {
+    /// Keys written.
+    pub keys: u64,
+    /// Anything that was not exported exactly.
+    pub warnings: Vec<String>,
+}
+
+/// Writes a line for each key.
 ///
 /// # Errors
 /// When the cluster stays unavailable or `out` fails. The output is then incomplete.
@@ -41,7 +51,7 @@ pub async fn export(
     options: &ExportOptions,
     out: &mut dyn Write,
     progress: &mut dyn FnMut(Progress<'_>),
-) -> Result<u64, Error> {
+) -> Result<Exported, Error> {
     // The listing reports a missing bucket.
     let conflict = client
         .bucket_identity(&options.bucket)
@@ -71,7 +81,10 @@ pub async fn export(
             });
         }
     }
-    Ok(keys)
+    Ok(Exported {
+        keys,
+        warnings: source.warnings(),
+    })
 }
 
 /// A record, or one of its siblings.
@@ -111,7 +124,8 @@ fn write_line<'a>(out: &mut impl Write, entry: &'a Entry) -> io::Result<()> {
         content_type: &value.content_type,
         expires_ms: match value.expiry {
             Expiry::At(at) => Some(at),
-            _ => None,
+            // Without it, an import would apply the bucket's TTL.
+            _ => Some(0),
         },
         ..Line::default()
     };

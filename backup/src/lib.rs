@@ -25,7 +25,7 @@ mod writer;
 
 pub use codec::{Identities, Recipients};
 pub use create::{CreateOptions, create};
-pub use export::{ExportOptions, export};
+pub use export::{ExportOptions, Exported, export};
 pub use maintain::{Pruned, Report, list, prune, verify};
 pub use manifest::Summary;
 pub use repository::Repository;

@@ -1,13 +1,13 @@
 //! Reads a bucket: lists its keys and fetches their values, with retries.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use torc_client::bulk::{Fetched, PageRequest};
-use torc_client::{Cause, Client, Error as ClientError, Page, Quorum};
+use torc_client::{Cause, Client, Error as ClientError, Page, Quorum, plural};
 
 use crate::Error;
 use crate::pace::{Backoff, Pacer, Task, concurrency, key_error};
@@ -15,6 +15,8 @@ use crate::pace::{Backoff, Pacer, Task, concurrency, key_error};
 const PAGE_KEYS: usize = 10_000;
 /// Failures of one request after which a read of more than a majority settles for a majority.
 const FAILURES_BEFORE_FALLBACK: u32 = 2;
+/// The longest content type that a node accepts, in bytes.
+const CONTENT_TYPE_MAX: usize = 256;
 
 /// A listed key.
 pub(crate) struct Listed {
@@ -32,7 +34,9 @@ pub(crate) struct Source {
     pub(crate) is_lww: bool,
     /// Whether a majority is acceptable when `request.r` cannot be reached.
     pub(crate) may_fall_back: bool,
-    pub(crate) fell_back: AtomicBool,
+    fell_back: AtomicBool,
+    /// Values whose content type did not survive the conversion to JSON.
+    altered_types: AtomicU64,
 }
 
 /// The pages of a listing. The next page is requested while the caller works on the current one.
@@ -76,6 +80,38 @@ impl Source {
             is_lww: conflict == "lww",
             may_fall_back: false,
             fell_back: AtomicBool::new(false),
+            altered_types: AtomicU64::new(0),
+        }
+    }
+
+    /// Describes where the keys read so far may differ from the bucket.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let (bucket, mut warnings) = (&self.bucket, Vec::new());
+        if self.fell_back.load(Ordering::Relaxed) {
+            warnings.push(format!(
+                "bucket `{bucket}` was read from a majority only: a write acknowledged by unreachable replicas alone is missing"
+            ));
+        }
+        let altered = self.altered_types.load(Ordering::Relaxed);
+        if altered > 0 {
+            warnings.push(format!(
+                "bucket `{bucket}` has {} whose content type is not UTF-8; its invalid bytes were replaced by U+FFFD",
+                plural(altered, "value")
+            ));
+        }
+        warnings
+    }
+
+    /// Counts the content types in which the node replaced invalid bytes, and keeps them short enough to store.
+    fn check_content_types(&self, read: &mut Fetched) {
+        for value in &mut read.entry.values {
+            let text = &mut value.content_type;
+            if text.contains(char::REPLACEMENT_CHARACTER) {
+                self.altered_types.fetch_add(1, Ordering::Relaxed);
+                while text.len() > CONTENT_TYPE_MAX {
+                    text.pop();
+                }
+            }
         }
     }
 
@@ -157,7 +193,10 @@ impl Source {
                     for (at, reply) in pending.into_iter().zip(replies) {
                         match reply {
                             Ok(read) if from_one_replica && read.etag != listed[at].etag => {}
-                            Ok(read) => fetched[at] = Some(read),
+                            Ok(mut read) => {
+                                self.check_content_types(&mut read);
+                                fetched[at] = Some(read);
+                            }
                             Err(problem) => failure = Some(key_error(&listed[at].key, problem)),
                         }
                     }

@@ -320,7 +320,7 @@ pub(crate) async fn export(args: ExportArgs) -> anyhow::Result<()> {
             .await
             .context("the export is incomplete")
     };
-    let keys = match args.file.filter(|path| path != Path::new("-")) {
+    let exported = match args.file.filter(|path| path != Path::new("-")) {
         None => write(&mut io::stdout()).await?,
         Some(path) => {
             let failed = || format!("cannot write {}", path.display());
@@ -333,14 +333,19 @@ pub(crate) async fn export(args: ExportArgs) -> anyhow::Result<()> {
             } else {
                 let mut file = tempfile::NamedTempFile::new_in(path.with_file_name("."))
                     .with_context(failed)?;
-                let keys = write(&mut file).await?;
+                let exported = write(&mut file).await?;
                 file.as_file().sync_all().with_context(failed)?;
                 file.persist(&path).with_context(failed)?;
-                keys
+                exported
             }
         }
     };
-    Ok(writeln!(io::stderr(), "exported {}", plural(keys, "key"))?)
+    output::warnings(&exported.warnings);
+    Ok(writeln!(
+        io::stderr(),
+        "exported {}",
+        plural(exported.keys, "key")
+    )?)
 }
 
 fn client(nodes: &[String], deadline: Option<Duration>) -> anyhow::Result<Client> {

@@ -278,7 +278,7 @@ fn a_full_destination_spares_earlier_backups() {
     ok(&cluster, &format!("restore {dest} --yes --into copy"));
     assert_eq!(
         export(&cluster, "copy"),
-        [r#"{"key":"old","value":"value"}"#]
+        [r#"{"key":"old","value":"value","expires_ms":0}"#]
     );
 }
 

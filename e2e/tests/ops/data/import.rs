@@ -1,11 +1,13 @@
 //! `torc import`, `torc export` and `torc batch`.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 
 use serde_json::json;
 use torc_e2e::http::Request;
 
-use super::{export, fails, ok, pipe, report, start, torc};
+use super::{export, fails, ok, pipe, report, start, torc, warns};
 
 #[test]
 fn an_export_is_imported_exactly_through_a_pipe() {
@@ -15,7 +17,7 @@ fn an_export_is_imported_exactly_through_a_pipe() {
         {"key":"empty","value":""}
         {"key":"gone","value":"x","expires_ms":1000}"#;
     assert!(pipe(torc(&cluster, "import -"), records).contains("\nEQUAL"));
-    ok(&cluster, "bucket create copy");
+    ok(&cluster, "bucket create copy --ttl 1h");
     ok(&cluster, "export --file all.jsonl");
     let exported = fs::read_to_string(cluster.folder().join("all.jsonl")).unwrap();
     assert_eq!(exported.lines().count(), 3);
@@ -37,7 +39,7 @@ fn an_export_is_imported_exactly_through_a_pipe() {
     );
     assert_eq!(
         ok(&cluster, "export --prefix em"),
-        "{\"key\":\"empty\",\"value\":\"\"}\n"
+        "{\"key\":\"empty\",\"value\":\"\",\"expires_ms\":0}\n"
     );
     fails(&cluster, "export -b absent --file all.jsonl", "absent");
     assert_eq!(
@@ -151,4 +153,25 @@ fn siblings_survive_an_export_and_importing_twice_adds_none() {
         pipe(torc(&cluster, "import - -b carts"), &exported[0]);
         assert_eq!(export(&cluster, "carts"), exported);
     }
+}
+
+#[test]
+fn a_content_type_that_is_not_utf_8_gets_a_warning_and_can_be_restored() {
+    let cluster = start(1);
+    ok(&cluster, "bucket create carts --conflict siblings");
+    ok(&cluster, "put -b carts k first");
+    let head = b"PUT /kv/carts/k HTTP/1.0\r\nContent-Length: 1\r\nContent-Type: text/";
+    let mut stream = TcpStream::connect(cluster.nodes[0].http).unwrap();
+    stream
+        .write_all(&[&head[..], &[0xe9; 200], b"\r\n\r\nv"].concat())
+        .unwrap();
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).unwrap();
+    assert!(status.ends_with(b"204"), "{}", status.escape_ascii());
+
+    let warning = "1 value whose content type is not UTF-8";
+    warns(&cluster, "export -b carts", warning);
+    warns(&cluster, "backup create dest -b carts", warning);
+    ok(&cluster, "restore dest --yes --into copy");
+    assert_eq!(export(&cluster, "copy"), export(&cluster, "carts"));
 }

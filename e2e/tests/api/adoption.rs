@@ -22,12 +22,15 @@ fn the_legacy_api_responds_as_the_legacy_service_did() {
     let node = &cluster.nodes[0];
     let queued = json!({"detail": "queued"});
     for (value, text) in [
-        (json!(""), ""),
-        (json!(42), "42"),
-        (json!(false), "false"),
-        (json!({"a": [1]}), r#"{"a":[1]}"#),
+        (r#""""#, ""),
+        (r#""a\u00e9""#, "aé"),
+        ("42", "42"),
+        ("false", "false"),
+        ("449.49106478873813", "449.49106478873813"),
+        ("12345678901234567890123", "12345678901234567890123"),
+        (r#"{"b": 1.0, "a":[1e999]}"#, r#"{"b": 1.0, "a":[1e999]}"#),
     ] {
-        let body = json!({"data": {"key": "k", "value": value}}).to_string();
+        let body = format!(r#"{{"data": {{"key": "k", "value": {value} }}}}"#);
         assert_eq!(
             expect(node, &Request::put("/kv/?x=1", body), 202).json(),
             queued
@@ -46,6 +49,8 @@ fn the_legacy_api_responds_as_the_legacy_service_did() {
         ("{", 422),
         ("[]", 422),
         (r#"{"data":1}"#, 422),
+        (r#"{"data":{"key":"k","value":"\ud800"}}"#, 422),
+        (r#"{"data":{"key":"k","value":null}}"#, 400),
         (r#"{"data":{"key":"k"}}"#, 400),
         (r#"{"data":{"value":"v"}}"#, 400),
     ] {

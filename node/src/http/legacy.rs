@@ -1,7 +1,10 @@
 //! What `--legacy-api` changes on the data listener, to match the service that torc replaces.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use http::StatusCode;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use torc_client::api::{CacheStats, Health, HealthStatus};
 
@@ -32,20 +35,27 @@ pub(super) fn key(query: &str) -> Result<Bytes, Refused> {
     }
 }
 
-/// Returns the key and value of a `PUT /kv` body. What is not a string becomes JSON text.
+/// Returns the key and value of a `PUT /kv` body. What is not a string keeps its JSON text, byte for byte.
 pub(super) fn pair(body: &[u8]) -> Result<(String, String), Refused> {
-    let mut body: Value = serde_json::from_slice(body).unwrap_or_default();
-    let Some(data) = body.get_mut("data").and_then(Value::as_object_mut) else {
-        return unprocessable(r#"expected JSON such as {"data":{"key":"k","value":"v"}}"#);
+    const EXPECTED: &str = r#"expected JSON such as {"data":{"key":"k","value":"v"}}"#;
+    let data = members(body).and_then(|body| members(body.get("data")?.get().as_bytes()));
+    let Some(data) = data else {
+        return unprocessable(EXPECTED);
     };
-    let mut take = |name: &str| match data.remove(name)? {
-        Value::Null => None,
-        Value::String(text) => Some(text),
-        other => Some(other.to_string()),
+    let text = |name: &str| match data.get(name).map(|raw| raw.get()) {
+        None | Some("null") => Ok(None),
+        Some(json) if json.starts_with('"') => {
+            serde_json::from_str(json).or_else(|_| unprocessable(EXPECTED))
+        }
+        Some(json) => Ok(Some(json.to_owned())),
     };
-    let key = take("key").filter(|key| !key.is_empty());
-    key.zip(take("value"))
+    let key = text("key")?.filter(|key| !key.is_empty());
+    key.zip(text("value")?)
         .ok_or_else(|| Problem::bad_json("key & value required"))
+}
+
+fn members(object: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
+    serde_json::from_slice(object).ok()
 }
 
 fn unprocessable<T>(detail: &'static str) -> Result<T, Refused> {

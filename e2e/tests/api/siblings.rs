@@ -171,3 +171,23 @@ async fn batches_the_cli_and_the_client_resolve_siblings() {
     resolved.await.expect("a write");
     assert_eq!(get("text"), (Some(0), "ww".to_owned()));
 }
+
+#[test]
+fn an_idempotency_key_is_refused_with_siblings_and_ignored_with_lww() {
+    let cluster = start(1);
+    let node = &cluster.nodes[0];
+    let keyed = |request: Request| request.header("idempotency-key", "once");
+    for write in [Request::put("/kv/b/k", "v"), Request::delete("/kv/b/k")] {
+        let refusal = expect(node, &keyed(write), 400).text();
+        assert!(refusal.contains("`Idempotency-Key`"), "{refusal}");
+    }
+    expect(node, &keyed(Request::get("/kv/b/k")), 404);
+    expect(node, &keyed(Request::put("/kv/default/k", "v")), 204);
+    expect(node, &keyed(Request::delete("/kv/default/k")), 204);
+
+    node.assert_command("bucket delete default --yes", 0, "deleted");
+    cluster.create_bucket_in_mode("default", "siblings");
+    let pair = r#"{"data":{"key":"k","value":"v"}}"#;
+    let refusal = expect(node, &keyed(Request::put("/kv", pair)), 400).text();
+    assert!(refusal.contains("`Idempotency-Key`"), "{refusal}");
+}

@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 
 use super::Call;
 use super::body::{self, Body};
-use super::keys::Target;
+use super::keys::{self, Target};
 use super::legacy;
 use super::problem::{Access, Problem, Refused};
 use super::query;
@@ -222,6 +222,7 @@ async fn write(
     done: &'static str,
 ) -> Result<Response<Body>, Refused> {
     let target = target(call, key)?;
+    keys::refuse_idempotency_key(call, &target)?;
     if let Some(queue) = &call.handle().side().queue {
         let (at, time) = ((target.bucket, target.key), call.deadline(None)?);
         writes::accept(call, queue, at, (value, None, None), time).await?;

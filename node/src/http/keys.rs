@@ -536,6 +536,7 @@ fn refuse_conditions(call: &Call<'_>, target: &Target) -> Result<(), Refused> {
     if target.has_registers() {
         return Ok(());
     }
+    refuse_idempotency_key(call, target)?;
     let heads = &call.heads;
     let given = [
         ("If-Match", heads.if_match),
@@ -547,4 +548,14 @@ fn refuse_conditions(call: &Call<'_>, target: &Target) -> Result<(), Refused> {
         Some((name, _)) => Err(Problem::condition_refused(name, target.conflict)),
         None => Ok(()),
     }
+}
+
+/// Refuses `Idempotency-Key` in a `siblings` bucket. Clients of `lww` buckets have always been able to send it.
+pub(super) fn refuse_idempotency_key(call: &Call<'_>, target: &Target) -> Result<(), Refused> {
+    if target.conflict == ConflictMode::Siblings
+        && call.parts.headers.contains_key(registers::IDEMPOTENCY_KEY)
+    {
+        return Err(Problem::siblings_not_idempotent());
+    }
+    Ok(())
 }

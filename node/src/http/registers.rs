@@ -18,7 +18,7 @@ use super::response::Reply;
 use super::{Call, writes};
 
 pub(super) const REVISION: HeaderName = HeaderName::from_static("x-torc-revision");
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENCY_KEY_LEN_MAX: usize = 255;
 /// Maximum number of entity tags in one condition.
 const TAGS_MAX: usize = 64;

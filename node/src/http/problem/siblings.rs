@@ -22,6 +22,12 @@ impl Problem {
     }
 
     #[allow(clippy::unnecessary_box_returns)] // see `Refused`
+    pub(in crate::http) fn siblings_not_idempotent() -> Refused {
+        let detail = "`Idempotency-Key` is not allowed in a `siblings` bucket, where a repeated write adds another sibling; it needs a bucket with conflict mode `linearizable`";
+        Self::bad("conflict-mode", "Conflict mode not supported", detail).boxed()
+    }
+
+    #[allow(clippy::unnecessary_box_returns)] // see `Refused`
     pub(in crate::http) fn siblings_not_queued() -> Refused {
         let detail = "`Prefer: respond-async` is not allowed in a `siblings` bucket: a redelivered write would bring back a replaced value";
         Self::bad("conflict-mode", "Conflict mode not supported", detail).boxed()

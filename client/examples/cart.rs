@@ -23,6 +23,10 @@ fn items(carts: &[Value]) -> BTreeSet<&str> {
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     let node = std::env::args().nth(1).unwrap_or("127.0.0.1:8081".into());
+    run(&node).await
+}
+
+pub(crate) async fn run(node: &str) -> Result<(), Error> {
     let client = Client::new(ClientConfig::new([node]))?;
     let (reading, writing) = (ReadOptions::default(), WriteOptions::default());
     let add = |item: &'static str| {

@@ -11,6 +11,10 @@ use torc_client::{Client, ClientConfig};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let node = std::env::args().nth(1).unwrap_or("127.0.0.1:8081".into());
+    run(&node).await
+}
+
+pub(crate) async fn run(node: &str) -> Result<(), Box<dyn Error>> {
     let client = Client::new(ClientConfig::new([node]))?;
     tokio::try_join!(work(&client, 1), work(&client, 2), work(&client, 3))?;
     Ok(())

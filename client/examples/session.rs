@@ -13,6 +13,10 @@ const KEY: &[u8] = b"sessions/42";
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     let node = std::env::args().nth(1).unwrap_or("127.0.0.1:8081".into());
+    run(&node).await
+}
+
+pub(crate) async fn run(node: &str) -> Result<(), Error> {
     let client = Client::new(ClientConfig::new([node]))?;
     let plain = WriteOptions::default();
     let expiring = WriteOptions {

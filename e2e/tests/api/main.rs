@@ -5,6 +5,7 @@ mod bad_input;
 mod cas;
 mod console;
 mod console_tasks;
+mod examples;
 mod logs;
 mod older_clients;
 mod peers;

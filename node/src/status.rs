@@ -1,7 +1,7 @@
 //! Plain data that describes a node, shared by gossip, metrics and health checks.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use torc_client::api::Finding;
@@ -59,6 +59,15 @@ pub struct TransferProgress {
     pub bytes: u64,
 }
 
+/// The certificate that the HTTP listeners serve.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpsCertificate {
+    /// When it expires.
+    pub expires: SystemTime,
+    /// Why its files cannot be used at present.
+    pub reload_error: Option<String>,
+}
+
 /// The node's state as health checks and status pages show it.
 #[derive(Clone, Debug, Default)]
 pub struct State {
@@ -86,6 +95,8 @@ pub struct State {
     pub cache: Condition,
     /// The queue of writes. Everything but asynchronous writes goes on without it.
     pub queue: Condition,
+    /// `None` without `--tls-cert`.
+    pub https_certificate: Option<HttpsCertificate>,
     /// This node's findings.
     pub findings: Vec<Finding>,
     /// The findings of the other live members.

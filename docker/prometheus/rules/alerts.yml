@@ -115,12 +115,12 @@ groups:
           runbook: "docs/runbook.md#torcclockuntrusted"
 
       - alert: TorcCertificateExpires
-        expr: torc_certificate_seconds_left < 14 * 86400
+        expr: torc_certificate_seconds_left < 14 * 86400 or torc_https_certificate_seconds_left < 14 * 86400
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Peers refuse an expired certificate. Renew it with `torc pki issue`; no restart is needed."
+          description: "`torc status` tells whether it is the peer certificate (renew it with `torc pki issue NAME`) or the HTTPS certificate (replace the files of --tls-cert and --tls-key). No restart is needed."
           runbook: "docs/runbook.md#torccertificateexpires"
 
       - alert: TorcClockAhead
@@ -172,8 +172,8 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} has an expired or invalid peer certificate"
-          description: "Renew it with `torc pki issue NAME`; no restart is needed."
+          summary: "{{ $labels.instance }} has an expired or invalid certificate"
+          description: "`torc status` tells whether it is the peer certificate (renew it with `torc pki issue NAME`) or the HTTPS certificate (replace the files of --tls-cert and --tls-key). No restart is needed."
           runbook: "docs/runbook.md#torccertificateunusable"
 
       - alert: TorcPeerRefused

@@ -212,7 +212,21 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
               summary: "the certificate of node-1:9081 expires in 13d 23h 49m 0s"
-              description: "Peers refuse an expired certificate. Renew it with `torc pki issue`; no restart is needed."
+              description: "`torc status` tells whether it is the peer certificate (renew it with `torc pki issue NAME`) or the HTTPS certificate (replace the files of --tls-cert and --tls-key). No restart is needed."
+              runbook: "docs/runbook.md#torccertificateexpires"
+  - name: only the HTTPS certificate ends
+    interval: 1m
+    input_series:
+      - {series: 'torc_certificate_seconds_left{job="torc", instance="node-1:9081"}', values: '60000000-60x30'}
+      - {series: 'torc_https_certificate_seconds_left{job="torc", instance="node-1:9081"}', values: '1209660-60x30'}
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: TorcCertificateExpires
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
+            exp_annotations:
+              summary: "the certificate of node-1:9081 expires in 13d 23h 49m 0s"
+              description: "`torc status` tells whether it is the peer certificate (renew it with `torc pki issue NAME`) or the HTTPS certificate (replace the files of --tls-cert and --tls-key). No restart is needed."
               runbook: "docs/runbook.md#torccertificateexpires"
   - name: a node reports clock-ahead
     interval: 1m
@@ -295,8 +309,8 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, kind: certificate-expired, severity: page}
             exp_annotations:
-              summary: "node-1:9081 has an expired or invalid peer certificate"
-              description: "Renew it with `torc pki issue NAME`; no restart is needed."
+              summary: "node-1:9081 has an expired or invalid certificate"
+              description: "`torc status` tells whether it is the peer certificate (renew it with `torc pki issue NAME`) or the HTTPS certificate (replace the files of --tls-cert and --tls-key). No restart is needed."
               runbook: "docs/runbook.md#torccertificateunusable"
   - name: a node reports peer-refused
     interval: 1m

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
@@ -106,4 +107,54 @@ fn expiring_expired_and_invalid_certificates_are_reported_until_renewed() {
     issue(pki, "node-2");
     observer.assert_command("status --until healthy", 0, "healthy");
     node.wait_metric("torc_certificate_seconds_left", &[], |left| left > 1e7);
+}
+
+#[test]
+fn an_expiring_expired_or_invalid_https_certificate_is_reported_until_renewed() {
+    let mut cluster = small_cluster(2);
+    let [cert_file, key_file] = ["https.pem", "https.key"].map(|name| cluster.folder().join(name));
+    let key = KeyPair::generate().unwrap();
+    fs::write(&key_file, key.serialize_pem()).unwrap();
+    let expire_in = |seconds| {
+        let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+        params.not_after = (SystemTime::now() + Duration::from_secs(seconds)).into();
+        fs::write(&cert_file, params.self_signed(&key).unwrap().pem()).unwrap();
+    };
+    expire_in(86_400);
+    let join = Formation::Join(vec![cluster.nodes[0].peer]);
+    let node = cluster.add();
+    node.options.arguments.extend([
+        format!("--tls-cert={}", cert_file.display()),
+        format!("--tls-key={}", key_file.display()),
+    ]);
+    node.launch(&join);
+    let metrics_url = format!("https://{}/metrics", node.admin);
+    let metrics = || {
+        let output = Command::new("curl")
+            .args(["-sk", "--noproxy", "*", &metrics_url])
+            .output();
+        String::from_utf8(output.expect("run curl").stdout).unwrap()
+    };
+    let observer = &cluster.nodes[0];
+    observer.wait_command(
+        "status --until healthy",
+        "Note: The HTTPS certificate of node-3 expires",
+    );
+    assert!(metrics().contains("\ntorc_https_certificate_seconds_left 8"));
+
+    fs::write(&cert_file, "truncated").unwrap();
+    observer.wait_command("status", "node-3 keeps its previous HTTPS certificate");
+
+    expire_in(6);
+    let status = observer.wait_command("status", "HTTPS certificate of node-3 expired");
+    assert!(
+        status.starts_with("degraded") && !status.contains("keeps its previous"),
+        "{status}"
+    );
+    assert!(metrics().contains(r#"torc_finding{kind="certificate-expired"} 1"#));
+
+    expire_in(90 * 86_400);
+    observer.assert_command("status --until healthy", 0, "healthy");
+    let status = observer.assert_command("status", 0, "healthy");
+    assert!(!status.contains("certificate"), "{status}");
 }

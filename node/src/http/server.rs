@@ -94,7 +94,7 @@ impl Listeners {
     pub fn serve(self, handle: Handle, stop: watch::Receiver<bool>) -> Servers {
         let Self { data, admin, tls } = self;
         let acceptor = tls.as_ref().map(Tls::acceptor);
-        let reload = tls.map(|tls| tokio::spawn(tls.reload()));
+        let reload = tls.map(|tls| tokio::spawn(tls.reload(handle.clone())));
         let addresses = BoundAddresses {
             http: data.1,
             admin: admin.1,

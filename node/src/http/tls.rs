@@ -13,6 +13,8 @@ use tracing::{info, warn};
 
 use crate::config::TlsFiles;
 use crate::pki::{self, PkiError};
+use crate::service::Handle;
+use crate::status::HttpsCertificate;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// A warning that still applies is repeated this often.
@@ -31,12 +33,14 @@ impl ResolvesServerCert for Current {
 pub(super) struct Tls {
     files: TlsFiles,
     current: Arc<Current>,
+    /// When the current certificate expires.
+    expires: SystemTime,
     config: Arc<ServerConfig>,
 }
 
 impl Tls {
     pub(super) fn load(files: TlsFiles) -> Result<Self, PkiError> {
-        let (key, _) = pki::read_server_key(&files)?;
+        let (key, expires) = pki::read_server_key(&files)?;
         let current = Arc::new(Current(RwLock::new(Arc::new(key))));
         let mut config = ServerConfig::builder_with_provider(pki::provider())
             .with_safe_default_protocol_versions()?
@@ -47,6 +51,7 @@ impl Tls {
         Ok(Self {
             files,
             current,
+            expires,
             config: Arc::new(config),
         })
     }
@@ -55,12 +60,19 @@ impl Tls {
         Arc::clone(&self.config).into()
     }
 
-    /// Rereads the files until it is cancelled. Open connections are not affected, and unusable files are ignored.
-    pub(super) async fn reload(self) {
+    /// Rereads the files until it is cancelled, and keeps the node's state up to date. Open connections
+    /// are not affected, and unusable files are ignored.
+    pub(super) async fn reload(mut self, handle: Handle) {
         // Renewal hooks commonly send SIGHUP, which would otherwise end the process.
         let _hangup = signal(SignalKind::hangup());
         let mut warned: Option<(String, Instant)> = None;
+        let mut reload_error = None;
         loop {
+            let certificate = HttpsCertificate {
+                expires: self.expires,
+                reload_error: reload_error.take(),
+            };
+            handle.update_state(|state| state.https_certificate = Some(certificate));
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let files = self.files.clone();
             let warning =
@@ -69,6 +81,7 @@ impl Tls {
                         let expires_at = humantime::format_rfc3339_seconds(expires);
                         if key.cert != self.current.0.read().cert {
                             *self.current.0.write() = Arc::new(key);
+                            self.expires = expires;
                             info!(%expires_at, "reloaded the TLS certificate");
                         }
                         if expires > SystemTime::now() + pki::RENEW_BEFORE {
@@ -77,7 +90,13 @@ impl Tls {
                         }
                         format!("the TLS certificate expires at {expires_at}; renew it")
                     }
-                    Ok(Err(error)) => format!("keeping the previous TLS certificate: {error}"),
+                    Ok(Err(error)) => {
+                        // The expiry of the certificate in use has its own finding.
+                        let is_expiry = matches!(error, PkiError::Expired { .. })
+                            && self.expires <= SystemTime::now();
+                        reload_error = (!is_expiry).then(|| error.to_string());
+                        format!("keeping the previous TLS certificate: {error}")
+                    }
                     Err(_) => return,
                 };
             if warned

@@ -299,6 +299,14 @@ impl Scrape {
                 left.as_secs_f64(),
             )?;
         }
+        if let Some(https) = &self.state.https_certificate {
+            let left = https.expires.duration_since(SystemTime::now());
+            out.gauge(
+                "torc_https_certificate_seconds_left",
+                "Time until the certificate of the HTTP listeners expires, after which clients refuse it",
+                left.unwrap_or_default().as_secs_f64(),
+            )?;
+        }
         let Some(view) = &self.view else {
             return Ok(());
         };

@@ -95,7 +95,7 @@ pub(super) fn local(
         found.problem("memory-exhausted", format!("{node} refuses large values because slow or numerous clients fill `limits.bodies`: restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."));
     }
     writes(&mut found, &state, config);
-    certificates(&mut found, transport);
+    certificates(&mut found, &state, transport);
     identities(&mut found, transport);
     found.all
 }
@@ -125,11 +125,30 @@ fn writes(found: &mut Findings<'_>, state: &State, config: &Config) {
     }
 }
 
-fn certificates(found: &mut Findings<'_>, transport: &Transport) {
-    let (node, end) = (found.node, transport.certificate_end());
+fn certificates(found: &mut Findings<'_>, state: &State, transport: &Transport) {
+    let node = found.node;
+    let remedy = format!("renew it with `torc pki issue {node}`");
+    expiry(found, "peer", transport.certificate_end(), &remedy);
+    if let Some(error) = transport.certificate_reload_error() {
+        found.problem("certificate-invalid", format!("{node} keeps its previous peer certificates, because the files are unusable: {error}."));
+    }
+    let Some(https) = &state.https_certificate else {
+        return;
+    };
+    let remedy = format!(
+        "replace the files of --tls-cert and --tls-key (`torc pki issue {node}` if they are the node's own)"
+    );
+    expiry(found, "HTTPS", https.expires, &remedy);
+    if let Some(error) = &https.reload_error {
+        found.problem("certificate-invalid", format!("{node} keeps its previous HTTPS certificate, because the files are unusable: {error}."));
+    }
+}
+
+fn expiry(found: &mut Findings<'_>, purpose: &str, end: SystemTime, remedy: &str) {
+    let node = found.node;
     let message = |verb| {
         format!(
-            "The peer certificate of {node} {verb} at {}: renew it with `torc pki issue {node}`; no restart is needed.",
+            "The {purpose} certificate of {node} {verb} at {}: {remedy}; no restart is needed.",
             humantime::format_rfc3339_seconds(end)
         )
     };
@@ -139,9 +158,6 @@ fn certificates(found: &mut Findings<'_>, transport: &Transport) {
             found.notice("certificate-expiring", message("expires"));
         }
         Ok(_) => {}
-    }
-    if let Some(error) = transport.certificate_reload_error() {
-        found.problem("certificate-invalid", format!("{node} keeps its previous peer certificates, because the files are unusable: {error}."));
     }
 }
 

@@ -105,6 +105,8 @@ fn expected(rules: &[Value]) -> Vec<Query> {
             }));
         }
     }
+    // Only a node with --tls-cert exports it; `cluster/certificates.rs` checks that.
+    all.retain(|query| query.expression != "torc_https_certificate_seconds_left");
     all
 }
 

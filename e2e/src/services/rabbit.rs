@@ -14,6 +14,12 @@ use crate::{ports, wait};
 /// The scripts of the Debian package; the ones in `sbin` insist on the system's own user and folders.
 const SCRIPTS: &str = "/usr/lib/rabbitmq/bin";
 
+/// Returns a script of the Debian package, or of the installation in `RABBITMQ_SCRIPTS`.
+fn script(name: &str) -> Command {
+    let directory = std::env::var_os("RABBITMQ_SCRIPTS").unwrap_or_else(|| SCRIPTS.into());
+    Command::new(Path::new(&directory).join(name))
+}
+
 /// Brokers and the name server that they know each other by.
 #[derive(Debug)]
 pub struct Rabbit {
@@ -111,7 +117,7 @@ impl Rabbit {
             .brokers
             .iter()
             .position(|broker| broker.service.is_some())?;
-        let mut command = Command::new(Path::new(SCRIPTS).join("rabbitmqctl"));
+        let mut command = script("rabbitmqctl");
         self.environment(&mut command, at);
         let output = command.args(arguments).output().ok()?;
         output
@@ -122,7 +128,7 @@ impl Rabbit {
 
     fn launch(&mut self, at: usize) {
         let config = self.config(at);
-        let mut command = Command::new(Path::new(SCRIPTS).join("rabbitmq-server"));
+        let mut command = script("rabbitmq-server");
         self.environment(&mut command, at);
         // Then the script becomes the broker instead of starting it: one process to be ended.
         command.env("RUNNING_UNDER_SYSTEMD", "true");

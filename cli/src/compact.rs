@@ -14,6 +14,10 @@ use crate::output;
 const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Compaction does not free expired values until they have been collected. Each partition is \
+    checked about every floor.interval (30m by default), or every 10 s while a member's disk is full."
+)]
 #[command(mut_arg("admin", |arg| arg.help("Admin addresses of the nodes to compact, one at a time, separated by commas")))]
 pub(crate) struct CompactArgs {
     /// Compact only this bucket

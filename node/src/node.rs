@@ -551,10 +551,18 @@ fn follow_cuts(transport: &Transport, cuts: Option<Cuts>) {
 
 /// Follows the disk's state: full or not, and what RocksDB says of itself.
 async fn watch_disk(handle: Handle, store: Store) {
+    /// Replaces `floor.interval` while a disk is full.
+    const FLOOR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+    let mut floors_checked = std::time::Instant::now();
     let mut beat = tokio::time::interval(Duration::from_millis(500));
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         beat.tick().await;
+        // A partition's first owner leads its collection, and that need not be the node that is full.
+        if floors_checked.elapsed() >= FLOOR_CHECK_INTERVAL && handle.is_any_disk_full() {
+            floors_checked = std::time::Instant::now();
+            handle.check_floors();
+        }
         let full = store.is_disk_full();
         let corrupt = store.is_corrupt();
         let before = handle.state();

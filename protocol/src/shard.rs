@@ -189,6 +189,7 @@ impl Shard {
             Input::Config(view) => self.on_config(now, view),
             Input::Applied(ring) => self.topo.applied = self.topo.applied.max(ring),
             Input::Repair => self.repair.on_wish(local!(self)),
+            Input::CheckFloors => self.gc.make_all_due(now.mono),
             Input::Save => {
                 self.topo.closing = true;
                 self.repair.save();

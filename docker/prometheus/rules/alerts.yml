@@ -84,7 +84,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} refuses writes: its disk is full"
-          description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Writes resume automatically once free space exceeds storage.reserve."
+          description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed only once they are collected, which takes a few minutes (plus queue.lifetime with a queue) and needs every member. Writes resume automatically once free space exceeds storage.reserve."
           runbook: "docs/runbook.md#torcdiskfull"
 
       - alert: TorcDiskFilling

@@ -154,7 +154,7 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
               summary: "node-1:9081 refuses writes: its disk is full"
-              description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Writes resume automatically once free space exceeds storage.reserve."
+              description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed only once they are collected, which takes a few minutes (plus queue.lifetime with a queue) and needs every member. Writes resume automatically once free space exceeds storage.reserve."
               runbook: "docs/runbook.md#torcdiskfull"
   - name: the disk loses a gigabyte an hour
     interval: 15s

@@ -204,3 +204,36 @@ fn dropping_a_bucket_frees_a_full_disk() {
 fn deleting_keys_frees_a_full_disk() {
     recovers_from_a_full_disk(|cluster, written| delete(&cluster.nodes[0], 0..written));
 }
+
+#[test]
+fn a_full_disk_brings_the_collection_of_expired_values_forward() {
+    let Some(disk) = Tmpfs::mount_or_skip(96) else {
+        return;
+    };
+    // A short margin, but the default `floor.interval` of 30 minutes.
+    let config = Some(format!(
+        "deadline_max = \"5s\"\n{CONFIG}[clock]\ndrift_max = \"2s\"\n"
+    ));
+    let mut cluster = Cluster::start(
+        1,
+        Options {
+            config,
+            ..Options::default()
+        },
+    );
+    let seed = Formation::Join(vec![cluster.nodes[0].peer]);
+    cluster
+        .add_in("node-2", &disk.path().join("data"))
+        .launch(&seed);
+    cluster.wait_members(2);
+    cli(&cluster, "bucket create big -n 2 -w all --ttl 1s");
+    // The other node leads half of the partitions.
+    let full = &cluster.nodes[1];
+    assert_eq!(load(&cluster.nodes[0], 100), 100);
+    assert!(sst_bytes(full) > 50 * VALUE_BYTES);
+    wait::until("the expired values to be freed", TIMEOUT, || {
+        disk.squeeze(15 << 20, || Ok(()));
+        let bytes = sst_bytes(full);
+        (bytes < 10 * VALUE_BYTES).then_some(()).ok_or(bytes)
+    });
+}

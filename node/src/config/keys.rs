@@ -434,8 +434,9 @@ pub(super) static KEYS: &[Key] = &[
         "\"30m\"",
         "Approximate interval between collections of a partition's tombstones and expired values. \
          They are collected once older than `deadline_max` plus twice `clock.drift_max` (plus \
-         `queue.lifetime` if there is a queue), and only while all members are alive. 0s disables \
-         collection. All of these settings must match on every node.",
+         `queue.lifetime` if there is a queue), and only while all members are alive. While a \
+         member's disk is full, the interval is at most 10s. 0s disables collection. All of these \
+         settings must match on every node.",
     ),
     key(
         "gossip.interval",

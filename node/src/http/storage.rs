@@ -60,6 +60,8 @@ pub(super) fn compaction(call: &Call<'_>) -> Reply {
 }
 
 /// Compact this node's store
+///
+/// Frees deleted and overwritten values. Expired values stay until they are collected (`floor.interval`).
 #[utoipa::path(post, path = "/compact", tag = "cluster",
     params(("bucket" = Option<String>, Query, description = "Compact only this bucket")),
     responses(

@@ -129,6 +129,14 @@ impl RuntimeHandle {
         let _ = self.0.inlets.set(inlets);
     }
 
+    /// Has the shards check now whether they can collect tombstones and expired values.
+    pub(crate) fn check_floors(&self) {
+        for inlet in self.0.inlets.get().into_iter().flatten() {
+            // A shard ends only when the node stops.
+            let _ = inlet.send(Mail::Control(Input::CheckFloors));
+        }
+    }
+
     /// Has all copies of this node's partitions compared with their other owners', before anything else.
     pub fn repair(&self) {
         for inlet in self.0.inlets.get().into_iter().flatten() {

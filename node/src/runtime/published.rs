@@ -168,6 +168,14 @@ impl RuntimeHandle {
         self.published().loads.read().get(&node).copied()
     }
 
+    /// Whether a member, this one included, last reported a full disk.
+    pub(crate) fn is_any_disk_full(&self) -> bool {
+        let is_full =
+            |member: &torc_ring::Member| self.load(member.id).is_some_and(|load| load.disk_full);
+        self.view()
+            .is_some_and(|view| view.config.all_members().any(is_full))
+    }
+
     /// Config and ring that are applied; `None` before the node has joined.
     #[must_use]
     pub fn view(&self) -> Option<Arc<View>> {

@@ -86,6 +86,9 @@ pub enum Input {
     Applied(torc_ring::RingVersion),
     /// Compare all partitions of this shard with all their owners, before anything else.
     Repair,
+    /// Disk space is short: check now, instead of at their next interval, whether the floors that this
+    /// shard leads can be raised.
+    CheckFloors,
     /// Nothing comes any more: write the hash trees down for the next start.
     /// [`crate::shard::Shard::is_idle`] says when they are.
     Save,

@@ -71,6 +71,15 @@ impl Keeper {
         self.due.insert((at, tree));
     }
 
+    /// Brings every partition's next check forward. Overdue ones keep their place, so none starves.
+    pub(crate) fn make_all_due(&mut self, now: Mono) {
+        self.due = self
+            .due
+            .iter()
+            .map(|&(at, tree)| (at.min(now), tree))
+            .collect();
+    }
+
     /// Begins the raises that are due and worth it.
     pub(super) fn begin_raises(&mut self, cx: &mut LocalCx<'_>) {
         let now = cx.now.mono;

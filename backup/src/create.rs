@@ -5,7 +5,6 @@
 //! before the second start.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
@@ -15,7 +14,7 @@ use torc_client::bulk::Fetched;
 use crate::base::{Base, fingerprint};
 use crate::manifest::{Bucket, Manifest, Segment};
 use crate::pace::{Pacer, now_ms};
-use crate::repository::{Listing, State};
+use crate::repository::{Listing, State, marker};
 use crate::settings::Settings;
 use crate::source::{Listed, Source};
 use crate::writer::SegmentWriter;
@@ -93,6 +92,9 @@ pub async fn create(
     backup.save(State::Complete).await?;
 
     let mut summary = backup.manifest.summary();
+    if let Err(error) = repository.write(marker(&summary.id), Vec::new()).await {
+        summary.warnings.push(error.to_string());
+    }
     for id in superseded.iter().chain([&backup.manifest.id]) {
         if let Err(error) = repository.delete(&State::Partial.path(id)).await {
             summary.warnings.push(error.to_string());
@@ -309,12 +311,7 @@ impl Backup<'_> {
         }
         bucket.segments.splice(..inherited, base.into_segments()?);
         debug_assert_eq!(bucket.keys(), keys);
-        if source.fell_back.load(Ordering::Relaxed) {
-            self.manifest.warnings.push(format!(
-                "bucket `{}` was read from a majority only: a write acknowledged by unreachable replicas alone is missing",
-                bucket.name
-            ));
-        }
+        self.manifest.warnings.extend(source.warnings());
         Ok(())
     }
 

@@ -2,8 +2,9 @@
 //!
 //! A backup is a manifest that names immutable segment files and says which of their records it
 //! includes. An incremental backup reuses the segments of earlier ones, but never needs their manifests.
-//! Invariant: a manifest is written only after every file that it names. The format is specified in
-//! `docs/backup.md`.
+//! Invariants: a manifest is written only after every file that it names. Its marker is written after
+//! it and removed before it, so a marker without a manifest means loss, never an interruption. The
+//! format is specified in `docs/backup.md`.
 
 mod base;
 mod codec;
@@ -24,7 +25,7 @@ mod writer;
 
 pub use codec::{Identities, Recipients};
 pub use create::{CreateOptions, create};
-pub use export::{ExportOptions, export};
+pub use export::{ExportOptions, Exported, export};
 pub use maintain::{Pruned, Report, list, prune, verify};
 pub use manifest::Summary;
 pub use repository::Repository;

@@ -48,6 +48,9 @@ pub(crate) enum BackupCommand {
         identity: Option<PathBuf>,
     },
     /// Remove old backups, and the files that no other backup needs
+    ///
+    /// First verifies the files that a retained backup does not share with the removed ones, so that
+    /// the last restorable backup is never removed.
     Prune {
         #[command(flatten)]
         offline: OfflineArgs,
@@ -192,6 +195,7 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
             let report =
                 torc_backup::verify(&repository, backup.as_deref(), &identities, &mut reporter())
                     .await?;
+            output::warnings(&report.warnings);
             let intact = report.backups.iter().map(|backup| {
                 let is_sealed = backup.encrypted && identity.is_none();
                 let note = if is_sealed {
@@ -213,9 +217,10 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
             fail_if_damaged(&report).and(printed)
         }
         BackupCommand::Prune { offline, keep } => {
-            let pruned = torc_backup::prune(&Repository::open(&offline.dest)?, keep)
-                .await
-                .context("cannot prune")?;
+            let pruned =
+                torc_backup::prune(&Repository::open(&offline.dest)?, keep, &mut reporter())
+                    .await
+                    .context("cannot prune")?;
             let text = format!(
                 "removed {}, kept {}, freed {}",
                 plural(pruned.removed.len(), "backup"),
@@ -315,7 +320,7 @@ pub(crate) async fn export(args: ExportArgs) -> anyhow::Result<()> {
             .await
             .context("the export is incomplete")
     };
-    let keys = match args.file.filter(|path| path != Path::new("-")) {
+    let exported = match args.file.filter(|path| path != Path::new("-")) {
         None => write(&mut io::stdout()).await?,
         Some(path) => {
             let failed = || format!("cannot write {}", path.display());
@@ -328,14 +333,19 @@ pub(crate) async fn export(args: ExportArgs) -> anyhow::Result<()> {
             } else {
                 let mut file = tempfile::NamedTempFile::new_in(path.with_file_name("."))
                     .with_context(failed)?;
-                let keys = write(&mut file).await?;
+                let exported = write(&mut file).await?;
                 file.as_file().sync_all().with_context(failed)?;
                 file.persist(&path).with_context(failed)?;
-                keys
+                exported
             }
         }
     };
-    Ok(writeln!(io::stderr(), "exported {}", plural(keys, "key"))?)
+    output::warnings(&exported.warnings);
+    Ok(writeln!(
+        io::stderr(),
+        "exported {}",
+        plural(exported.keys, "key")
+    )?)
 }
 
 fn client(nodes: &[String], deadline: Option<Duration>) -> anyhow::Result<Client> {

@@ -164,9 +164,11 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     config.retry_unknown = true;
     let client = crate::connect::client(config)?;
     let mut said = output::Progress::new();
+    let mut skipped = 0;
     let summary = torc_import::run_checked(&export, &client, &mut |step| {
         said.say(&match step {
             Progress::Resumed(records) => {
+                skipped = records;
                 format!(
                     "resuming: an earlier run stored {}",
                     plural(records, "record")
@@ -184,10 +186,16 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         Output::Text => output::line(text(&summary))?,
     }
     if summary.is_equal() {
-        Ok(ExitCode::SUCCESS)
-    } else {
-        Ok(ExitCode::from(REFUSED))
+        return Ok(ExitCode::SUCCESS);
     }
+    if skipped > 0 {
+        output::warnings(&[format!(
+            "skipped {} that an earlier run stored; to store every record again, remove the checkpoint {} and repeat the command",
+            plural(skipped, "record"),
+            import.checkpoint.display()
+        )]);
+    }
+    Ok(ExitCode::from(REFUSED))
 }
 
 /// Describes an export and shows the start of its first records.
@@ -201,8 +209,11 @@ fn preview(export: &Checked) -> anyhow::Result<String> {
             .map(|table| format!("table     {}", table.escape_debug())),
     );
     lines.push(format!(
-        "records   {}\nkeys      {}\nchecksum  {} (export)",
-        contents.records, contents.keys, contents.checksum_export
+        "records   {}\nkeys      {}\n{}checksum  {} (export)",
+        contents.records,
+        contents.keys,
+        expired_line(contents.expired),
+        contents.checksum_export
     ));
     let show = |bytes: &[u8]| {
         let start = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]);
@@ -239,6 +250,13 @@ fn by_name(export: &Path) -> anyhow::Result<Format> {
     })
 }
 
+fn expired_line(keys: u64) -> String {
+    match keys {
+        0 => String::new(),
+        _ => format!("expired   {keys}\n"),
+    }
+}
+
 fn text(summary: &Summary) -> String {
     let Summary {
         records,
@@ -249,7 +267,12 @@ fn text(summary: &Summary) -> String {
         ..
     } = summary;
     let verdict = if summary.is_equal() {
-        "EQUAL: the cluster holds every key of the export with its value".to_owned()
+        let unexpired = if summary.expired > 0 {
+            "unexpired "
+        } else {
+            ""
+        };
+        format!("EQUAL: the cluster holds every {unexpired}key of the export with its value")
     } else {
         format!(
             "NOT EQUAL: {} missing, {different} with a different value; first examples: {}",
@@ -258,8 +281,10 @@ fn text(summary: &Summary) -> String {
         )
     };
     format!(
-        "records   {records}\nkeys      {keys}\nequal     {equal}\nchecksum  {} (export)\n          {} (cluster)\n{verdict}",
-        summary.checksum_export, summary.checksum_cluster
+        "records   {records}\nkeys      {keys}\nequal     {equal}\n{}checksum  {} (export)\n          {} (cluster)\n{verdict}",
+        expired_line(summary.expired),
+        summary.checksum_export,
+        summary.checksum_cluster
     )
 }
 

@@ -16,7 +16,7 @@ LAYERS = {
     "protocol/src": "mutant types conflict paxos wire io shard cluster self fixture",
     "protocol/src/shard": (
         "settings topology effects foreground budget clock local"
-        " replica handoff repair gc coordinator self peer"
+        " replica handoff repair gc indexer coordinator self peer"
     ),
 }
 

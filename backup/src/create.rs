@@ -73,6 +73,7 @@ pub async fn create(
         options,
         manifest,
         token_seed: ring.token_seed,
+        partition_bits: ring.partition_bits,
         started: Instant::now(),
         saved: Instant::now(),
         has_unsaved_segments: false,
@@ -203,6 +204,7 @@ struct Backup<'a> {
     options: &'a CreateOptions,
     manifest: Manifest,
     token_seed: u64,
+    partition_bits: u8,
     started: Instant,
     saved: Instant,
     has_unsaved_segments: bool,
@@ -244,7 +246,7 @@ impl Backup<'_> {
             at + 1,
             self.manifest.buckets.len()
         );
-        let token = bucket.settings.tokens(self.token_seed);
+        let token = bucket.settings.tokens(self.token_seed, self.partition_bits);
         let of_listed =
             |listed: &Listed| fingerprint(token(&listed.key), &listed.key, &listed.etag);
         let of_fetched =

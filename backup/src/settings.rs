@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use torc_client::{Admin, Quorum};
+use torc_ring::layout::KeyLayout;
 use torc_ring::{BucketId, Token};
 
 use crate::Error;
@@ -62,8 +63,12 @@ impl Settings {
     }
 
     /// Returns the function by which the bucket's keys are ordered.
-    pub(crate) fn tokens(&self, seed: u64) -> impl Fn(&[u8]) -> u64 + use<> {
+    pub(crate) fn tokens(&self, seed: u64, partition_bits: u8) -> impl Fn(&[u8]) -> u64 + use<> {
         let id = BucketId(self.number("id") as u32);
-        move |key| Token::of(seed, id, key).0
+        let layout = KeyLayout {
+            index: None,
+            colocate: self.number("colocate") as u8,
+        };
+        move |key| Token::placed(seed, id, layout, partition_bits, key).0
     }
 }

@@ -37,6 +37,8 @@ pub(crate) async fn apply_settings(
     let mut wanted = saved.0.clone();
     wanted.retain(|setting, _| !matches!(setting.as_str(), "name" | "id" | "config_version"));
     if let Some(existing) = existing {
+        // It is fixed at creation, and decides only where keys are stored.
+        wanted.remove("colocate");
         if wanted
             .iter()
             .all(|(setting, value)| existing.0.get(setting) == Some(value))

@@ -54,8 +54,10 @@ pub(crate) enum Command {
     Incr(crate::atomic::IncrArgs),
     /// Run a command while holding a lock
     Lock(crate::lock::LockArgs),
-    /// List keys
-    Ls(ListArgs),
+    /// List keys; an ordered bucket lists them sorted
+    Ls(crate::scan::ListArgs),
+    /// Print a key, or the keys with a prefix, and then each change
+    Watch(crate::scan::WatchArgs),
     /// Run a batch of operations (JSON Lines or a JSON array) from a file or standard input
     Batch(BatchArgs),
     /// Show cluster health, current problems and failure tolerance
@@ -211,25 +213,16 @@ pub(crate) struct DeleteArgs {
     /// Keys (arbitrary bytes)
     #[arg(required = true)]
     pub(crate) keys: Vec<OsString>,
+    /// Delete all keys that begin with each KEY, in an ordered bucket
+    #[arg(long)]
+    pub(crate) prefix: bool,
+    /// Do not ask for confirmation of --prefix
+    #[arg(long, short, requires = "prefix")]
+    pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) write: WriteArgs,
     #[command(flatten)]
     pub(crate) atomic: crate::atomic::AtomicArgs,
-    #[command(flatten)]
-    pub(crate) data: DataArgs,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct ListArgs {
-    /// List only keys with this prefix
-    #[arg(default_value = "")]
-    pub(crate) prefix: String,
-    /// Maximum number of keys
-    #[arg(long, short = 'n', value_name = "COUNT")]
-    pub(crate) limit: Option<usize>,
-    /// Output format
-    #[arg(long, value_enum, default_value_t)]
-    pub(crate) output: Output,
     #[command(flatten)]
     pub(crate) data: DataArgs,
 }
@@ -443,6 +436,15 @@ pub(crate) struct BucketSettings {
     /// [default for a new bucket: false]
     #[arg(long, value_name = "BOOL")]
     pub(crate) sloppy: Option<bool>,
+    /// Keep an index for sorted scans; an existing bucket's is built online [default for a new bucket]
+    #[arg(long)]
+    pub(crate) ordered: bool,
+    /// Keep no index, which makes writes slightly cheaper
+    #[arg(long, conflicts_with = "ordered")]
+    pub(crate) no_ordered: bool,
+    /// Store the keys that share their first N /-separated segments in one partition; fixed at creation
+    #[arg(long, value_name = "N")]
+    pub(crate) colocate: Option<u8>,
 }
 
 #[derive(Debug, Args)]

@@ -1,13 +1,18 @@
 //! `torc bucket list`, `create`, `update`, `delete`.
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
-use torc_client::api::BucketUsage;
-use torc_client::{Admin, BucketView, BucketWish, Change};
+use torc_client::api::{Bucket, BucketRequest, BucketUsage, QuorumSetting};
+use torc_client::{Admin, Change, Quorum};
 
 use crate::args::{BucketCommand, BucketSettings, Output};
 use crate::change::{self, agree, confirm, connect};
+use crate::exit::Unreachable;
 use crate::output;
+
+/// The wait for an index ends after this long without progress.
+const INDEX_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
     match command {
@@ -45,8 +50,12 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
                 let change = Change::Replicas { bucket, n };
                 agree(&connection, &[change], how.yes, output).await?;
             }
+            let builds_index = settings.ordered;
             let bucket = put(&connection, &name, settings).await?;
-            if let Some(joint) = bucket.config_version
+            if builds_index && !how.no_wait {
+                wait_for_index(&connection, &name).await?;
+            }
+            if let Some(joint) = bucket.settings.config_version
                 && moves.is_some()
                 && !how.no_wait
             {
@@ -69,14 +78,16 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
 }
 
 async fn list(admin: &Admin, output: Output) -> anyhow::Result<()> {
-    let buckets = admin.buckets().await?;
+    let buckets = admin.bucket_details().await?;
     // Older nodes have no estimates, and the list is useful without them.
     let usage = admin.usage().await.unwrap_or_default().buckets;
     if output == Output::Text {
         return output::line(table(&buckets, &usage));
     }
     let rows = buckets.iter().map(|bucket| {
-        let usage = usage.iter().find(|usage| usage.name == bucket.name);
+        let usage = usage
+            .iter()
+            .find(|usage| usage.name == bucket.settings.name);
         let mut row = serde_json::json!(bucket);
         row["keys"] = usage.map(|usage| usage.keys).into();
         row["bytes"] = usage.map(|usage| usage.bytes).into();
@@ -85,29 +96,65 @@ async fn list(admin: &Admin, output: Output) -> anyhow::Result<()> {
     output::json(&serde_json::json!({ "buckets": rows.collect::<Vec<_>>() }))
 }
 
-async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Result<BucketView> {
-    let ttl = settings.ttl.map(|ttl| (ttl != "none").then_some(ttl));
-    let wish = BucketWish {
+async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Result<Bucket> {
+    let quorum = |quorum: Quorum| QuorumSetting::Word(quorum.to_string());
+    let request = BucketRequest {
         n: settings.n,
-        r: settings.r.map(|r| r.to_string()),
-        w: settings.w.map(|w| w.to_string()),
-        conflict: settings.conflict,
-        ttl,
-        read_repair: settings.read_repair,
+        r: settings.r.map(quorum),
+        w: settings.w.map(quorum),
+        conflict: settings
+            .conflict
+            .map(|mode| word("--conflict", mode))
+            .transpose()?,
+        ttl: settings.ttl.map(|ttl| (ttl != "none").then_some(ttl)),
+        read_repair: settings
+            .read_repair
+            .map(|mode| word("--read-repair", mode))
+            .transpose()?,
         sloppy: settings.sloppy,
+        ordered: (settings.ordered || settings.no_ordered).then_some(settings.ordered),
+        colocate: settings.colocate,
+        ..BucketRequest::default()
     };
-    Ok(admin.put_bucket(name, &wish).await?)
+    Ok(admin.set_bucket(name, &request).await?)
 }
 
-fn show(bucket: &BucketView, output: Output) -> anyhow::Result<()> {
+/// Parses the name of an enum variant.
+fn word<T: serde::de::DeserializeOwned>(flag: &str, text: String) -> anyhow::Result<T> {
+    serde_json::from_value(text.into()).map_err(|error| anyhow::anyhow!("{flag}: {error}"))
+}
+
+/// Shows the progress of a bucket's index until the live replicas have built it.
+async fn wait_for_index(admin: &Admin, name: &str) -> anyhow::Result<()> {
+    let (mut progress, mut done, mut since) = (output::Progress::new(), 0, Instant::now());
+    progress.say(&format!(
+        "building the index of `{name}`; this continues if the command is interrupted"
+    ));
+    while done < 100 {
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        let percent = admin.bucket(name).await?.index_percent.unwrap_or(0);
+        if percent > done {
+            (done, since) = (percent, Instant::now());
+            progress.at(done.into(), 100);
+            progress.say(&format!("{done} % indexed"));
+        } else if since.elapsed() > INDEX_STALL_TIMEOUT {
+            let said = format!("the index of `{name}` has stalled at {done} %; see `torc status`");
+            return Err(Unreachable(said).into());
+        }
+    }
+    Ok(())
+}
+
+fn show(bucket: &Bucket, output: Output) -> anyhow::Result<()> {
     match output {
         Output::Json => output::json(bucket),
         Output::Text => output::line(table(std::slice::from_ref(bucket), &[])),
     }
 }
 
-fn table(buckets: &[BucketView], usage: &[BucketUsage]) -> String {
-    let rows = buckets.iter().map(|bucket| {
+fn table(buckets: &[Bucket], usage: &[BucketUsage]) -> String {
+    let rows = buckets.iter().map(|details| {
+        let bucket = &details.settings;
         let usage = usage.iter().find(|usage| usage.name == bucket.name);
         vec![
             bucket.name.clone(),
@@ -118,6 +165,8 @@ fn table(buckets: &[BucketView], usage: &[BucketUsage]) -> String {
             bucket.ttl.clone().unwrap_or_else(|| "-".to_owned()),
             bucket.read_repair.clone(),
             if bucket.sloppy { "yes" } else { "no" }.to_owned(),
+            if details.ordered { "yes" } else { "no" }.to_owned(),
+            details.colocate.to_string(),
             usage.map_or_else(|| "-".to_owned(), |usage| format!("~{}", usage.keys)),
             usage.map_or_else(|| "-".to_owned(), |usage| output::size(usage.bytes)),
         ]
@@ -132,6 +181,8 @@ fn table(buckets: &[BucketView], usage: &[BucketUsage]) -> String {
             "TTL",
             "READ REPAIR",
             "SLOPPY",
+            "ORDERED",
+            "COLOCATE",
             "KEYS",
             "SIZE",
         ],

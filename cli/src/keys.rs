@@ -1,4 +1,4 @@
-//! `torc get`, `put`, `delete`, `ls`, `batch`.
+//! `torc get`, `put`, `delete`, `batch`.
 
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Read as _, Write as _};
@@ -10,12 +10,12 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use serde_json::json;
 use torc_client::{
-    BATCH_OPERATIONS_MAX, BatchReply, Client, ClientConfig, ListOptions, ReadOptions, Routing,
-    Text, WriteOptions, Written, plural,
+    BATCH_OPERATIONS_MAX, BatchReply, Client, ClientConfig, ReadOptions, Routing, Text,
+    WriteOptions, Written, plural,
 };
 
-use crate::args::{BatchArgs, DataArgs, DeleteArgs, GetArgs, ListArgs, Output, PutArgs, WriteArgs};
-use crate::exit::{REFUSED, UNREACHABLE, Unreachable, is_read_enough, refusal_code};
+use crate::args::{BatchArgs, DataArgs, DeleteArgs, GetArgs, Output, PutArgs, WriteArgs};
+use crate::exit::{REFUSED, UNREACHABLE, Unreachable, Usage, is_read_enough, refusal_code};
 use crate::output;
 
 /// Greatest value that is read from a file or standard input: the greatest that a node can be set to.
@@ -24,8 +24,6 @@ const VALUE_BYTES_MAX: u64 = 64 << 20;
 const LINE_BYTES_MAX: u64 = 90 << 20;
 /// Bytes of lines after which a batch is sent, though it could hold more of them.
 const BATCH_BYTES: usize = 512 << 10;
-/// Keys asked for at a time.
-const PAGE: usize = 1_000;
 
 pub(crate) async fn get(args: GetArgs) -> anyhow::Result<ExitCode> {
     let client = client(&args.data)?;
@@ -134,7 +132,19 @@ pub(crate) async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
 pub(crate) async fn delete(args: DeleteArgs) -> anyhow::Result<ExitCode> {
     let client = client(&args.data)?;
     let options = write_options(args.write, &args.data);
+    if args.prefix
+        && (args.atomic.is_set()
+            || options.context.is_some()
+            || options.sloppy.is_some()
+            || options.fsync)
+    {
+        return Err(Usage("of the write options, --prefix supports only -w".into()).into());
+    }
     for key in &args.keys {
+        if args.prefix {
+            crate::scan::delete_prefix(&args.data, key.as_bytes(), args.yes, &options).await?;
+            continue;
+        }
         let failed = || format!("cannot delete `{}`", key.to_string_lossy());
         if args.atomic.is_set() {
             client
@@ -153,51 +163,6 @@ pub(crate) async fn delete(args: DeleteArgs) -> anyhow::Result<ExitCode> {
             .with_context(failed)?;
         warn_superseded(&written, key);
     }
-    Ok(ExitCode::SUCCESS)
-}
-
-pub(crate) async fn list(args: ListArgs) -> anyhow::Result<ExitCode> {
-    let client = client(&args.data)?;
-    let mut left = args.limit.unwrap_or(usize::MAX);
-    let options = ListOptions {
-        prefix: args.prefix,
-        page: Some(left.clamp(1, PAGE)),
-        cursor: None,
-        deadline: args.data.deadline,
-    };
-    let mut pages = client.list(&args.data.bucket, options);
-    let mut out = io::BufWriter::new(io::stdout().lock());
-    let mut is_first = true;
-    if args.output == Output::Json {
-        write!(out, "{{\"keys\":[")?;
-    }
-    while left > 0
-        && let Some(page) = pages.next_page().await?
-    {
-        for key in page.keys.into_iter().take(left) {
-            left -= 1;
-            match args.output {
-                Output::Json => {
-                    let separator = if is_first { "" } else { "," };
-                    write!(out, "{separator}\n{}", serde_json::to_string(&key)?)?;
-                }
-                Output::Text => {
-                    let bytes = key
-                        .key()
-                        .bytes()
-                        .context("a listed key is not valid base64")?;
-                    out.write_all(&bytes)?;
-                    writeln!(out)?;
-                }
-            }
-            is_first = false;
-        }
-        out.flush()?;
-    }
-    if args.output == Output::Json {
-        writeln!(out, "]}}")?;
-    }
-    out.flush()?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -26,6 +26,7 @@ mod pki;
 mod recover;
 mod repair;
 mod ring;
+mod scan;
 mod serve;
 mod siblings;
 mod status;
@@ -73,7 +74,8 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Delete(args) => block_on(keys::delete(args)),
         Command::Incr(args) => block_on(atomic::incr(args)),
         Command::Lock(args) => block_on(lock::run(args)),
-        Command::Ls(args) => block_on(keys::list(args)),
+        Command::Ls(args) => block_on(scan::list(args)),
+        Command::Watch(args) => block_on(scan::watch(args)),
         Command::Batch(args) => block_on(keys::batch(args)),
         Command::Status(args) => block_on(status::run(args)),
         Command::Ring(args) => block_on(ring::run(args.command)),

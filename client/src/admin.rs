@@ -226,6 +226,38 @@ impl Admin {
         answer.json("a bucket")
     }
 
+    /// Returns all buckets, with the settings that [`BucketView`] lacks.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn bucket_details(&self) -> Result<Vec<crate::api::Bucket>, Error> {
+        let answer = self.get("/buckets".to_owned()).await?;
+        Ok(answer.json::<Buckets>("the buckets")?.buckets)
+    }
+
+    /// Returns one bucket, with the progress of its index.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn bucket(&self, name: &str) -> Result<crate::api::Bucket, Error> {
+        self.get(bucket(name)).await?.json("a bucket")
+    }
+
+    /// Creates or changes a bucket, with the settings that [`BucketWish`] lacks.
+    ///
+    /// # Errors
+    /// Like [`Admin::commit`].
+    pub async fn set_bucket(
+        &self,
+        name: &str,
+        settings: &crate::api::BucketRequest,
+    ) -> Result<crate::api::Bucket, Error> {
+        let body = serde_json::to_vec(settings).unwrap_or_default();
+        self.send(Method::PUT, bucket(name), body)
+            .await?
+            .json("a bucket")
+    }
+
     /// Returns all buckets with every setting, including those that this version does not know.
     ///
     /// # Errors

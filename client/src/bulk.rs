@@ -243,7 +243,7 @@ impl Client {
         Ok(bucket.map(|bucket| BucketIdentity { cluster, ..bucket }))
     }
 
-    /// Lists one page of keys. The request is never hedged, since a large page is slow on any node.
+    /// Lists one page of keys in token order. The request is never hedged, since a large page is slow on any node.
     ///
     /// # Errors
     /// When no node responds, or the request is refused.
@@ -259,6 +259,7 @@ impl Client {
         query.push_some("cursor", request.cursor.as_ref());
         query.push_some("limit", request.limit);
         query.push_some("r", request.r);
+        query.push("order", "token".to_owned());
         found(self.run(&operation, None).await?)?.json("a list of keys")
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use http::header::RETRY_AFTER;
+use http::header::{IF_NONE_MATCH, RETRY_AFTER};
 use http::{HeaderName, HeaderValue, StatusCode};
 
 use crate::error::{Cause, Error, Outcome};
@@ -65,6 +65,16 @@ enum Verdict {
 type Attempt = (Arc<Node>, Result<Answer, SendError>);
 
 impl Operation {
+    /// Turns a read into a long poll for a state other than `etag`.
+    pub(crate) fn wait_for_change(&mut self, etag: &str, wait: Duration) -> Result<(), Error> {
+        let etag = HeaderValue::from_str(etag).map_err(|error| Error::BadRequest(error.into()))?;
+        self.call.headers.insert(IF_NONE_MATCH, etag);
+        self.query.push("wait", millis(wait));
+        self.patience = wait;
+        self.hedge_after = None;
+        Ok(())
+    }
+
     /// Runs it on `candidates`, best first; there is at least one.
     pub(crate) async fn run(
         &self,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH, LAST_MODIFIED};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 
@@ -13,7 +13,7 @@ use crate::call::{Operation, Repeat};
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::nodes::Nodes;
-use crate::options::{ClientConfig, Query, ReadOptions, Routing, WriteOptions, millis};
+use crate::options::{ClientConfig, Query, ReadOptions, Routing, WriteOptions};
 use crate::problem::Problem;
 use crate::ring::{RingView, Routes};
 use crate::text::encode;
@@ -189,13 +189,7 @@ impl Client {
     ) -> Result<Watched, Error> {
         let (etag, wait) = known;
         let mut operation = self.read_operation(Method::GET, bucket, key, options);
-        operation.query.push("wait", millis(wait));
-        operation.patience = wait;
-        operation.hedge_after = None;
-        operation
-            .call
-            .headers
-            .insert(IF_NONE_MATCH, header_value(etag)?);
+        operation.wait_for_change(etag, wait)?;
         let answer = self.run(&operation, Some((bucket, key))).await?;
         if answer.status == StatusCode::NOT_MODIFIED {
             return Ok(Watched::Unchanged);
@@ -370,10 +364,26 @@ impl Client {
     /// Bounded by the operation's deadline; errors leave the present tables in place, and the next request
     /// after a pause tries again.
     async fn refresh_routes(&self) {
-        let fetched = self.ring().await;
+        #[derive(serde::Deserialize)]
+        struct Layouts {
+            buckets: Vec<Layout>,
+        }
+        #[derive(serde::Deserialize)]
+        struct Layout {
+            id: u32,
+            #[serde(default)]
+            colocate: u8,
+        }
+        let operation = self.operation(Call::get("/ring".to_owned()), Repeat::Freely);
+        let fetched = self.run(&operation, None).await.and_then(|answer| {
+            Ok((
+                answer.json::<RingView>("the ring")?,
+                answer.json::<Layouts>("the ring")?,
+            ))
+        });
         let mut state = self.inner.routes.lock();
         state.is_fetching = false;
-        let Ok(view) = fetched else {
+        let Ok((view, layouts)) = fetched else {
             state.is_doubtful = true;
             return;
         };
@@ -385,7 +395,8 @@ impl Client {
         if view.config_version > present
             && let Ok(routes) = Routes::compute(&view)
         {
-            state.routes = Some(Arc::new(routes));
+            let layouts = layouts.buckets.iter().map(|it| (it.id, it.colocate));
+            state.routes = Some(Arc::new(routes.colocated(layouts)));
         }
     }
 }

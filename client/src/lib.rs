@@ -39,6 +39,7 @@ mod options;
 mod problem;
 mod register;
 mod ring;
+mod scan;
 mod siblings;
 mod status;
 mod text;
@@ -62,6 +63,7 @@ pub use register::{AtomicOptions, Committed, Condition};
 pub use ring::{
     CopyView, Owner, OwnersView, RingBucket, RingMember, RingTable, RingView, VerifyView,
 };
+pub use scan::{ScanOptions, Scanned, ScannedKey};
 pub use siblings::Siblings;
 pub use status::{ChangeStatus, NodeStatus, Status, Verdict};
 pub use text::{Text, plural};

@@ -95,17 +95,24 @@ pub struct WriteOptions {
 /// The query of a request. The deadline goes into a header, which each attempt sets anew.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query {
-    pairs: Vec<(&'static str, String)>,
+    pairs: Vec<(&'static str, Vec<u8>)>,
 }
 
 impl Query {
     pub(crate) fn push(&mut self, name: &'static str, value: String) {
-        self.pairs.push((name, value));
+        self.pairs.push((name, value.into_bytes()));
+    }
+
+    /// Adds a parameter unless it is empty.
+    pub(crate) fn push_bytes(&mut self, name: &'static str, value: &[u8]) {
+        if !value.is_empty() {
+            self.pairs.push((name, value.to_vec()));
+        }
     }
 
     pub(crate) fn push_some<T: ToString>(&mut self, name: &'static str, value: Option<T>) {
         if let Some(value) = value {
-            self.pairs.push((name, value.to_string()));
+            self.push(name, value.to_string());
         }
     }
 
@@ -115,7 +122,7 @@ impl Query {
             text.push(if text.is_empty() { '?' } else { '&' });
             text.push_str(name);
             text.push('=');
-            text.push_str(&crate::text::encode(value.as_bytes()));
+            text.push_str(&crate::text::encode(value));
         }
         text
     }

@@ -276,6 +276,19 @@ impl Routes {
         Ok(Self { config, ring })
     }
 
+    /// Applies each bucket's `colocate` setting, by bucket id.
+    pub(crate) fn colocated(mut self, buckets: impl Iterator<Item = (u32, u8)>) -> Self {
+        let before = self.config.extensions.clone();
+        for (id, colocate) in buckets {
+            self.config
+                .set_initial_layout(BucketId(id), Some(false), colocate);
+        }
+        if self.config.extensions != before {
+            self.ring = Ring::compute(&self.config);
+        }
+        self
+    }
+
     pub(crate) fn config(&self) -> &Config {
         &self.config
     }

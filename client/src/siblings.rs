@@ -1,10 +1,13 @@
 //! Reading and resolving concurrent values, for buckets with `conflict: siblings`.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::header::{ACCEPT, ETAG};
 use http::{HeaderValue, Method, StatusCode};
 
 use crate::api;
+use crate::call::Operation;
 use crate::client::{Client, Meta, Value, Written, read};
 use crate::error::Error;
 use crate::options::{ReadOptions, WriteOptions};
@@ -41,28 +44,38 @@ impl Client {
         key: &[u8],
         options: &ReadOptions,
     ) -> Result<Siblings, Error> {
+        let operation = self.siblings_operation(bucket, key, options);
+        siblings(self.run(&operation, Some((bucket, key))).await?)
+    }
+
+    /// Waits until the key's ETag differs from `etag` and returns all its values, or `None` after `wait`.
+    /// Without an ETag it waits until the key exists. It works in every conflict mode.
+    ///
+    /// # Errors
+    /// Like [`Client::get`].
+    pub async fn watch_siblings(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        etag: Option<&str>,
+        wait: Duration,
+        options: &ReadOptions,
+    ) -> Result<Option<Siblings>, Error> {
+        let mut operation = self.siblings_operation(bucket, key, options);
+        operation.wait_for_change(etag.unwrap_or("\"none\""), wait)?;
+        let answer = self.run(&operation, Some((bucket, key))).await?;
+        let is_unchanged = answer.status == StatusCode::NOT_MODIFIED;
+        (!is_unchanged).then(|| siblings(answer)).transpose()
+    }
+
+    fn siblings_operation(&self, bucket: &str, key: &[u8], options: &ReadOptions) -> Operation {
         let mut operation = self.read_operation(Method::GET, bucket, key, options);
         operation.call.headers.insert(
             ACCEPT,
             HeaderValue::from_static("application/json, */*;q=0.5"),
         );
         operation.takes_siblings = true;
-        let answer = self.run(&operation, Some((bucket, key))).await?;
-        if answer.status != StatusCode::MULTIPLE_CHOICES {
-            return read(answer).map(|read| Siblings {
-                values: read.value.into_iter().collect(),
-                context: read.context,
-            });
-        }
-        let document: api::Siblings = answer.json("a list of siblings")?;
-        let values = document
-            .siblings
-            .into_iter()
-            .map(|sibling| decode(&answer, sibling));
-        Ok(Siblings {
-            values: values.collect::<Result<_, _>>()?,
-            context: Some(document.context),
-        })
+        operation
     }
 
     /// Reads a key's values and replaces them with the one that `merge` returns. Values that others
@@ -90,6 +103,24 @@ impl Client {
         )
         .await
     }
+}
+
+fn siblings(answer: Answer) -> Result<Siblings, Error> {
+    if answer.status != StatusCode::MULTIPLE_CHOICES {
+        return read(answer).map(|read| Siblings {
+            values: read.value.into_iter().collect(),
+            context: read.context,
+        });
+    }
+    let document: api::Siblings = answer.json("a list of siblings")?;
+    let values = document
+        .siblings
+        .into_iter()
+        .map(|sibling| decode(&answer, sibling));
+    Ok(Siblings {
+        values: values.collect::<Result<_, _>>()?,
+        context: Some(document.context),
+    })
 }
 
 fn decode(answer: &Answer, sibling: api::Sibling) -> Result<Value, Error> {

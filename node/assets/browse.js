@@ -1,4 +1,4 @@
-// The key list. Listings are unordered, so folders and sorting cover only the keys loaded so far.
+// The key list. In a bucket without an index, folders and sorting cover only the keys loaded so far.
 
 import { $, base64, button, decoded, describe, json, make, named, onSubmit, readable, size, unbase64, utf8 } from "./common.js";
 import { openKey } from "./key.js";
@@ -11,7 +11,7 @@ let listing = null;
 
 function list(prefix) {
   $("prefix").value = prefix;
-  listing = { bucket: $("bucket").value, prefix, keys: new Map(), cursor: null };
+  listing = { bucket: $("bucket").value, prefix, keys: new Map(), folders: new Set(), cursor: null, delimited: $("folders").checked };
   render();
   loadPage();
 }
@@ -25,14 +25,30 @@ function note(text, mood = "") {
   Object.assign($("list-note"), { textContent: text, className: `hint ${mood}` });
 }
 
-async function loadPage() {
-  const own = listing;
+async function fetchPage(own) {
   const query = new URLSearchParams({ prefix: own.prefix, limit: PAGE_KEYS, deadline: "10s" });
   if (own.cursor) query.set("cursor", own.cursor);
+  if (own.delimited) query.set("delimiter", "/");
+  try {
+    return await json(`/kv/${encodeURIComponent(own.bucket)}?${query}`);
+  } catch (error) {
+    if (!own.delimited || own.loaded) throw error;
+    // The bucket may have no index. Any other error will repeat.
+    own.delimited = false;
+    return fetchPage(own);
+  }
+}
+
+async function loadPage() {
+  const own = listing;
   $("more").disabled = true;
   note("Loading…");
   try {
-    const page = await json(`/kv/${encodeURIComponent(own.bucket)}?${query}`);
+    const page = await fetchPage(own);
+    for (const prefix of page.prefixes ?? []) {
+      const name = readable(decoded({ prefix, encoding: page.prefixes_encoding }, "prefix"));
+      if (name) own.folders.add(name);
+    }
     for (const entry of page.keys) {
       const key = decoded(entry, "key");
       own.keys.set(base64(key), { key, size: entry.size });
@@ -46,33 +62,33 @@ async function loadPage() {
   }
 }
 
-const counted = (count) => `${count.toLocaleString()} ${count === 1 ? "key" : "keys"}`;
+const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 const parentOf = (name) => name.slice(0, name.lastIndexOf("/") + 1);
 
 function render() {
   const { bucket, prefix, keys, cursor } = listing;
   const grouped = $("folders").checked;
   const parent = parentOf(prefix);
-  const folders = new Map();
+  const folders = new Set([...listing.folders].map((name) => name.slice(parent.length)));
   const files = [];
-  let bytes = 0;
   for (const entry of keys.values()) {
-    bytes += entry.size;
     const rest = grouped ? readable(entry.key)?.slice(parent.length) : "";
     const folder = rest?.slice(0, rest.indexOf("/") + 1);
-    if (folder) folders.set(folder, (folders.get(folder) ?? 0) + 1);
+    if (folder) folders.add(folder);
     else files.push([rest || named(entry.key), entry]);
   }
   const sorted = (entries) => [...entries].sort(([a], [b]) => compare(a, b));
   const row = (control, detail) => make("li", {}, control, make("span", {}, detail));
   $("keys").replaceChildren(
-    ...sorted(folders).map(([name, count]) => row(button(name, () => navigate(parent + name), "folder"), `${cursor ? "≥ " : ""}${counted(count)}`)),
+    ...[...folders].sort(compare).map((name) => row(button(name, () => navigate(parent + name), "folder"), "")),
     ...sorted(files).map(([name, entry]) => row(button(name, () => openKey(entry.key), "file"), size(entry.size))));
   const steps = parent.match(/[^/]*\//g) ?? [];
   $("crumbs").replaceChildren(...[bucket, ...steps].map((name, depth) => button(name, () => navigate(steps.slice(0, depth).join("")))));
   $("more").hidden = !cursor || keys.size >= KEYS_MAX;
-  if (cursor) note(`Incomplete: ${counted(keys.size)} loaded. Keys and folders may be missing anywhere in this list; a longer prefix narrows it.`, "warn");
-  else note(keys.size ? `${counted(keys.size)}, ${size(bytes)}.` : "No matching keys.");
+  const bytes = files.reduce((sum, [, entry]) => sum + entry.size, 0);
+  const total = `${folders.size ? `${counted(folders.size, "folder")}, ` : ""}${counted(files.length, "key")}, ${size(bytes)}`;
+  if (cursor) note(`Incomplete: ${total} loaded. Load more, or use a longer prefix.`, "warn");
+  else note(folders.size + files.length ? `${total}.` : "No matching keys.");
 }
 
 /** Shows what the address names, or else the token's scope. */
@@ -90,7 +106,7 @@ export function followAddress(token) {
   else if (address.has("base64")) openKey(unbase64(address.get("base64")));
 }
 
-// A new listing would read the whole bucket again.
+// Without an index, a new listing would read the whole bucket again.
 document.addEventListener("written", ({ detail }) => {
   if (!listing?.loaded || listing.bucket !== detail.bucket || !utf8(listing.prefix).every((byte, at) => detail.key[at] === byte)) return;
   if (detail.size === undefined) listing.keys.delete(base64(detail.key));
@@ -99,5 +115,5 @@ document.addEventListener("written", ({ detail }) => {
 });
 onSubmit("list-form", () => navigate($("prefix").value));
 $("bucket").addEventListener("change", () => navigate(""));
-$("folders").addEventListener("change", () => { if (listing?.loaded) render(); });
+$("folders").addEventListener("change", () => { if (listing) list(listing.prefix); });
 $("more").addEventListener("click", loadPage);

@@ -132,6 +132,7 @@ pub async fn run(
         committer: committer.clone(),
         transport: transport.clone(),
         mail: inlets[index].mail.clone(),
+        shards: inlets.clone(),
         news: news.clone(),
         outbox: handle.side().outbox.clone(),
     };

@@ -14,6 +14,7 @@
 mod address;
 mod admin;
 pub mod agree;
+mod buckets;
 mod change;
 pub mod clocks;
 mod configs;
@@ -210,6 +211,7 @@ impl Cluster {
                 let mut config =
                     Config::bootstrap(cluster, (seed, secret), partition_bits, self.member.clone());
                 config.cluster_version = self.settings.bootstrap_version;
+                config.set_initial_layout(config.buckets[0].id, None, 0);
                 config.extensions.auth = self.settings.bootstrap_auth.clone();
                 self.bootstrap(config);
             }

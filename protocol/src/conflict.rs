@@ -43,7 +43,40 @@ pub(crate) fn supersedes(stored: Digest, record: &Record) -> bool {
     greatest_wins(record) && stored >= record.digest()
 }
 
+/// What a listing shows of a live key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct Summary {
+    /// The digest that the key's ETag is made of.
+    pub digest: Digest,
+    /// The length of the value, or of all live siblings, in bytes.
+    pub value_len: u64,
+    /// When the last value expires, in microseconds since 1970.
+    pub expiry: Option<u64>,
+}
+
 impl Record {
+    /// Returns what a listing shows at `micros` since 1970, or `None` if the key is deleted or expired.
+    #[must_use]
+    pub fn summary(&self, micros: u64) -> Option<Summary> {
+        let (value_len, expiry) = match self.kind() {
+            Kind::Register => return self.client_view()?.summary(micros),
+            Kind::Siblings => {
+                let values = self.sibling_values(micros);
+                let expiries = values.iter().map(Self::expiry);
+                let last = expiries.max_by_key(|at| at.unwrap_or(u64::MAX))?;
+                let lengths = values.iter().map(|it| value_range(it.as_bytes()).len());
+                (lengths.sum(), last)
+            }
+            _ if self.is_visible(micros) => (value_range(self.as_bytes()).len(), self.expiry()),
+            _ => return None,
+        };
+        Some(Summary {
+            digest: self.digest(),
+            value_len: value_len as u64,
+            expiry,
+        })
+    }
+
     /// Least upper bound of two states of one key: commutative, associative, idempotent.
     ///
     /// # Errors

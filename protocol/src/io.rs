@@ -5,6 +5,8 @@ pub mod changes;
 pub mod client;
 pub mod cluster;
 pub mod gc;
+pub mod index;
+pub mod index_state;
 pub mod memory_store;
 pub mod refusals;
 pub mod shard;

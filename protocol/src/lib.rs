@@ -20,7 +20,9 @@ pub use self::io::{
     admin as cluster_admin, changes, client, cluster as cluster_io, shard as shard_io, store,
 };
 pub use self::shard::gc as floor;
-pub use self::types::{context, hlc, merkle, queued, quorum, rng, siblings, time, version};
+pub use self::types::{
+    context, hlc, key_range, merkle, queued, quorum, rng, siblings, time, version,
+};
 pub use self::wire::{
     cluster as cluster_message, floor as floor_message, message, sync as sync_message,
 };
@@ -28,7 +30,7 @@ pub use self::wire::{
 /// Records, and the conflict rules that storage applies to their encoded bytes.
 pub mod record {
     pub use crate::conflict::lww::merge_picks_first;
-    pub use crate::conflict::{check_outline, dead_at, last_expiry};
+    pub use crate::conflict::{Summary, check_outline, dead_at, last_expiry};
     pub use crate::types::record::*;
 }
 

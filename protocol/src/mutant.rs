@@ -171,4 +171,16 @@ mutants! {
     OffsetNotRaised = 91,
     /// Floors collect values whose expiry has passed in ordering time.
     CollectedByOrderingTime = 92,
+    /// A scan takes the quorum of one partition for that of all.
+    ScanCoversOnePartition = 100,
+    /// A page of a scan ends where the longest response ends.
+    ScanOverreaches = 101,
+    /// A scan returns the newest reported record without a quorum for it.
+    ScanTrustsNewest = 102,
+    /// A scan omits a folder because the first key that a replica reported in it is deleted.
+    FolderEndsAtDeletedKey = 103,
+    /// A replica serves scans while it still builds the index.
+    ScanBeforeIndexBuilt = 104,
+    /// Records from anti-entropy and transfers get no index entry.
+    RepairSkipsIndex = 105,
 }

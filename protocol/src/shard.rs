@@ -18,6 +18,7 @@ use crate::shard::coordinator::{Coordinator, Latencies, Proposer};
 use crate::shard::effects::{Effects, Notice, Owner, Timer};
 use crate::shard::gc::Keeper;
 use crate::shard::handoff::Hints;
+use crate::shard::indexer::Indexer;
 use crate::shard::local::floors::{Floors, Mark};
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
@@ -70,6 +71,7 @@ pub(crate) mod effects;
 mod foreground;
 pub mod gc;
 mod handoff;
+mod indexer;
 pub(crate) mod local;
 mod peer;
 mod repair;
@@ -102,6 +104,7 @@ pub struct Shard {
     hints: Hints,
     repair: Repair,
     gc: Keeper,
+    indexer: Indexer,
     coordinator: Coordinator,
     proposer: Proposer,
     /// Ring version for which [`Output::Drained`] is still owed.
@@ -129,6 +132,7 @@ impl Shard {
             hints: Hints::new(settings, totals),
             repair: Repair::new(settings, now),
             gc: Keeper::new(settings, now),
+            indexer: Indexer::new(settings),
             coordinator: Coordinator::new(settings.lingering_max),
             proposer: Proposer::new(settings),
             drain: None,
@@ -228,11 +232,11 @@ impl Shard {
             self.route_notices();
         }
         while let Some(message) = self.fx.next_loopback() {
-            self.on_peer(self.topo.node(), message);
+            self.on_loopback(message);
         }
         self.announce();
         while let Some(message) = self.fx.next_loopback() {
-            self.on_peer(self.topo.node(), message);
+            self.on_loopback(message);
         }
     }
 
@@ -279,6 +283,8 @@ impl Shard {
             Some(Owner::Gc) => self.gc.on_read(local!(self), id, result),
             Some(Owner::Minter) => self.replica.minter.on_read(local!(self), id, result),
             Some(Owner::Acceptor) => self.replica.acceptor.on_read(local!(self), id, result),
+            Some(Owner::Scanner) => self.replica.scanner.on_read(local!(self), id, result),
+            Some(Owner::Indexer) => self.indexer.on_read(local!(self), result),
             Some(Owner::Clock | Owner::Coordinator | Owner::Proposer) | None => {}
         }
     }
@@ -312,7 +318,8 @@ impl Shard {
                     self.replica.fire(local!(self), &key, digest);
                 }
             }
-            Some(Owner::Coordinator | Owner::Proposer) | None => {}
+            Some(Owner::Indexer) => self.indexer.on_committed(local!(self), ok),
+            Some(Owner::Coordinator | Owner::Proposer | Owner::Scanner) | None => {}
         }
     }
 
@@ -324,10 +331,17 @@ impl Shard {
             Timer::Op(id, Owner::Proposer) => self.proposer.on_timer(op!(self), id),
             Timer::Op(
                 _,
-                Owner::Clock | Owner::Acceptor | Owner::Minter | Owner::Replica | Owner::Gc,
+                Owner::Clock
+                | Owner::Acceptor
+                | Owner::Minter
+                | Owner::Replica
+                | Owner::Gc
+                | Owner::Scanner
+                | Owner::Indexer,
             ) => {}
             Timer::Housekeeping => self.housekeeping(),
             Timer::Trees => self.repair.on_pump(local!(self)),
+            Timer::Index => self.indexer.advance(local!(self)),
             Timer::Hints => self.hints.housekeeping(cx!(self)),
         }
     }
@@ -358,6 +372,7 @@ impl Shard {
         self.hints.housekeeping(cx!(self));
         self.repair.housekeeping(local!(self));
         self.gc.housekeeping(local!(self));
+        self.indexer.advance(local!(self));
         self.coordinator.housekeeping();
         self.unpark();
     }

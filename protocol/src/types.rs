@@ -2,6 +2,7 @@
 
 pub mod context;
 pub mod hlc;
+pub mod key_range;
 pub mod merkle;
 pub mod queued;
 pub mod quorum;

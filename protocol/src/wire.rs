@@ -19,6 +19,7 @@ pub mod cluster;
 pub mod floor;
 pub mod message;
 pub mod register;
+pub mod scan;
 pub mod sync;
 
 /// Version of this format; a peer that speaks another one is refused.

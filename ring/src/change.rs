@@ -417,6 +417,11 @@ pub fn follows(decided: &Config, next: &Config) -> bool {
         return false;
     }
     let shifts_time = decided.extensions.clock != next.extensions.clock;
+    let changes_index = |bucket: &Bucket| {
+        next.bucket_by_id(bucket.id).is_some()
+            && decided.layout(bucket.id) != next.layout(bucket.id)
+    };
+    let changes_index = decided.buckets.iter().any(changes_index);
     // Other extensions may change along with any step.
     let decided = Config {
         extensions: next.extensions.clone(),
@@ -424,6 +429,15 @@ pub fn follows(decided: &Config, next: &Config) -> bool {
     };
     if shifts_time {
         return decided.reissued() == *next;
+    }
+    if changes_index {
+        let unraised = Config {
+            ring_version: decided.ring_version,
+            ..next.clone()
+        };
+        return decided.target.is_none()
+            && next.ring_version.0 == next.version.0
+            && is_plain(&decided, &unraised);
     }
     let allowed = [
         is_plain,

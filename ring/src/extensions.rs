@@ -127,6 +127,7 @@ sections! {
     auth: crate::auth::Auth,
     revision_floors: crate::revisions::RevisionFloors,
     clock: crate::clock::ClockOffset,
+    layouts: crate::layout::KeyLayouts,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

@@ -9,6 +9,7 @@ pub mod clock;
 pub mod config;
 pub mod extensions;
 mod fair;
+pub mod layout;
 mod next_tables;
 pub mod owner_table;
 pub mod placement;

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use crate::assign::{Assignment, assign, assigned};
 use crate::config::{Bucket, BucketId, Config, Member, NodeId, REPLICAS_MAX};
 use crate::fair::{Fair, ONE};
+use crate::layout::KeyLayouts;
 use crate::owner_table::OwnerTable;
 use crate::token::{PartitionId, Token};
 
@@ -26,6 +27,7 @@ pub struct Ring {
     target: Option<Tables>,
     /// Of the buckets that will have another n.
     target_n: BTreeMap<BucketId, u8>,
+    layouts: KeyLayouts,
 }
 
 /// The owners of one partition of one bucket.
@@ -89,6 +91,7 @@ impl Ring {
             current: Tables::compute((&config.current, &config.tables), &counts, bits),
             target: config.target.as_deref().map(target),
             target_n: config.target_n.iter().copied().collect(),
+            layouts: config.extensions.layouts.clone(),
         }
     }
 
@@ -109,7 +112,15 @@ impl Ring {
     /// Token of `key` in `bucket`, with the cluster's seed.
     #[must_use]
     pub fn token(&self, bucket: BucketId, key: &[u8]) -> Token {
-        Token::of(self.seed, bucket, key)
+        let layout = self.layouts.of(bucket);
+        Token::placed(self.seed, bucket, layout, self.partition_bits, key)
+    }
+
+    /// Returns the partition that holds every key with this prefix, if the bucket colocates them.
+    #[must_use]
+    pub fn partition_of_prefix(&self, bucket: BucketId, prefix: &[u8]) -> Option<PartitionId> {
+        let partition_key = self.layouts.of(bucket).partition_key(prefix)?;
+        Some(self.partition(self.token(bucket, partition_key)))
     }
 
     /// Partition that `token` falls into.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::config::BucketId;
+use crate::layout::KeyLayout;
 
 /// Position on the ring: the whole of `u64`, ordered clockwise, wrapping at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -37,6 +38,18 @@ impl Token {
                 Self(xxh3_64_with_seed(&buf, seed))
             }
         }
+    }
+
+    /// Returns the token of `key` in a bucket with this layout and `2^bits` partitions. The partition key
+    /// chooses the partition and the whole key the remaining bits, so that Merkle leaves stay balanced.
+    #[must_use]
+    pub fn placed(seed: u64, bucket: BucketId, layout: KeyLayout, bits: u8, key: &[u8]) -> Self {
+        let whole = Self::of(seed, bucket, key);
+        let Some(partition_key) = layout.partition_key(key) else {
+            return whole;
+        };
+        let within = u64::MAX >> bits;
+        Self((Self::of(seed, bucket, partition_key).0 & !within) | (whole.0 & within))
     }
 
     /// Partition of this token where there are `2^bits` of them; `bits` is 0..=16.

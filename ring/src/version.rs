@@ -68,6 +68,8 @@ features! {
     Linearizable => "the `linearizable` conflict mode",
     ClockOffset => "recovering from clocks that were ahead",
     Siblings => "the `siblings` conflict mode",
+    OrderedKeys => "the bucket settings `ordered` and `colocate`",
+    BlobFiles => "storing large values in blob files",
 }
 
 impl Feature {

@@ -21,6 +21,7 @@ use crate::world::{BUCKET, Ev, Place, Slot, World, bucket_of, number_in, number_
 
 mod answers;
 mod registers;
+mod scans;
 mod siblings;
 mod writes;
 
@@ -59,6 +60,7 @@ pub(crate) struct Clients {
     mortal: BTreeSet<u64>,
     registers: registers::Registers,
     siblings: siblings::Siblings,
+    newest: scans::Newest,
 }
 
 /// A request that has no answer yet.
@@ -98,6 +100,7 @@ enum What {
         r: Option<Quorum>,
     },
     List(Listing),
+    Scan(scans::Scanning),
     Register(registers::Attempt),
 }
 
@@ -191,6 +194,9 @@ impl World {
             return;
         }
         self.clients.issued += 1;
+        if self.plan.scans() && self.rng.chance(200) {
+            return self.scan_turn(client, node);
+        }
         if self.has_registers() {
             return self.register_turn(client, node);
         }
@@ -435,6 +441,12 @@ impl World {
                 let listed = listed.map(|(key, floor)| (*key, Arc::clone(floor)));
                 (*partition, BUCKET, listed.collect())
             }
+            What::Scan(scan) => {
+                let keys = self.keys_in(&scan.op.range).into_iter();
+                let floors = keys.map(|key| (key, self.clients.floor(key))).collect();
+                // Any shard coordinates a scan.
+                (id.0 as u16, BUCKET, floors)
+            }
         };
         self.note(format_args!("client asks n{node} {id:?}: {op:?}"));
         let watched = matches!(op, ClientOp::Watch { .. }).then(|| self.ring_at(node, partition));
@@ -516,6 +528,8 @@ impl World {
             (What::Register(_), false) => "op: register failed",
             (What::List(_), true) => "op: list ok",
             (What::List(_), false) => "op: list failed",
+            (What::Scan(_), true) => "op: scan ok",
+            (What::Scan(_), false) => "op: scan failed",
         };
         self.count(outcome);
         if let ClientReply::Failed(error) = reply {
@@ -548,6 +562,11 @@ impl World {
             }
             (What::List(listing), ClientReply::Listed { keys, next }) => {
                 if self.on_listed((at, &op), listing.clone(), keys, next.as_ref()) {
+                    return;
+                }
+            }
+            (What::Scan(scan), ClientReply::Scanned { items, next }) => {
+                if self.on_scanned(at, &op, scan, items, next.as_ref()) {
                     return;
                 }
             }
@@ -629,6 +648,7 @@ impl World {
         if record.dead_at().is_some() {
             self.clients.mortal.insert(number_of_bytes(&key.key));
         }
+        self.clients.newest.saw(number_of_bytes(&key.key), record);
         self.deleted.saw(record);
     }
 }
@@ -654,6 +674,8 @@ fn refusal(error: ClientError) -> &'static str {
         ClientError::Unavailable { .. } => "refused: too few alive",
         ClientError::QuorumTooLarge { .. } => "refused: quorum too large",
         ClientError::TooManySiblings => "op: too many siblings",
+        ClientError::NotOrdered => "op: not ordered",
+        ClientError::Indexing { .. } => "op: index not built",
         ClientError::Mode => "refused: mode",
         ClientError::NoBucket => "refused: no bucket",
         ClientError::DiskFull { .. } => "refused: disk full",

@@ -215,7 +215,8 @@ impl Disk {
                 let mut keys = self.visible.records.keys();
                 keys.any(|key| (*first..=*last).contains(&key.token) && bad(key.token))
             }
-            Query::Hints { .. } => false,
+            Query::Scan(_) => self.visible.records.keys().any(|key| bad(key.token)),
+            Query::Hints { .. } | Query::IndexKeys { .. } | Query::State(_) => false,
         }
     }
 
@@ -234,10 +235,11 @@ impl Disk {
         let keeps = self.mutant == Some(Mutant::LostFileKeepsFloor);
         for store in [&mut self.visible, &mut self.durable] {
             for (key, record) in store.graves.clone() {
-                store.records.entry(key).or_insert_with(|| {
+                if !store.records.contains_key(&key) {
                     back += 1;
-                    record
-                });
+                    store.index.insert((key.bucket, key.key.clone()), key.token);
+                    store.records.insert(key, record);
+                }
             }
             for (key, value) in &mut store.states {
                 if let (StateKey::Floor(..), Some(mark), false) = (key, Mark::decode(value), keeps)

@@ -10,7 +10,7 @@ use torc_protocol::version::Version;
 use torc_ring::{BucketId, Feature, NodeId, Quorum};
 
 use crate::check::{Invariant, Violation, books, converge};
-use crate::world::{EPOCH, Ev, Fate, Node, Stopping, World};
+use crate::world::{BUCKET, EPOCH, Ev, Fate, Node, Stopping, World};
 
 /// Virtual time until hints must have gone, in microseconds.
 const DRAIN_MAX: u64 = 120 * SECOND;
@@ -64,6 +64,7 @@ impl World {
         } else {
             Quorum::Quorum
         };
+        self.check_indexes(quorum);
         self.read_all(quorum);
         // Until its upgrade is finalized, a cluster cannot recover from a clock that was far ahead.
         let can_recover = self
@@ -96,6 +97,29 @@ impl World {
             self.check_clock_recovery();
         }
         self.stop_all();
+    }
+
+    /// Indexes are complete, serve scans, and keep no entries of dropped partitions.
+    fn check_indexes(&mut self, quorum: Quorum) {
+        let end = self.now + FORM_MAX;
+        while self.goes_on()
+            && self.plan.scans()
+            && self.plan.antientropy
+            && let Some(what) = self.unswept_entry()
+        {
+            if self.now > end {
+                return self.fail(Violation::new(Invariant::Cleaned, what));
+            }
+            self.pass(SECOND);
+        }
+        for node in 0..self.nodes.len() {
+            self.check_indexed(node);
+        }
+        let is_ordered = self.agreed.latest().is_some_and(|it| it.is_ordered(BUCKET));
+        if self.goes_on() && self.plan.scans() && is_ordered {
+            let node = self.any_serving();
+            self.succeed("scanned", node, |world, node| world.scan_at(node, quorum));
+        }
     }
 
     fn read_all(&mut self, quorum: Quorum) {
@@ -481,10 +505,15 @@ impl World {
     /// A request must succeed now, at least when it is repeated.
     fn succeed(&mut self, what: &str, node: usize, ask: impl Fn(&mut Self, usize) -> RequestId) {
         let oks = |world: &Self| {
-            ["op: read ok", "op: write ok", "op: register ok"]
-                .iter()
-                .map(|name| world.counts.of(name))
-                .sum::<u64>()
+            [
+                "op: read ok",
+                "op: write ok",
+                "op: register ok",
+                "op: scan ok",
+            ]
+            .iter()
+            .map(|name| world.counts.of(name))
+            .sum::<u64>()
         };
         for _ in 0..TRIES {
             let before = oks(self);

@@ -104,6 +104,12 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::OffsetNotRaised => &[I::Progress],
         Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],
         Mutant::FloorOfNoAnswer => &[I::Order, I::Readable],
+        Mutant::ScanCoversOnePartition
+        | Mutant::ScanOverreaches
+        | Mutant::FolderEndsAtDeletedKey
+        | Mutant::ScanBeforeIndexBuilt
+        | Mutant::ScanTrustsNewest => &[I::Order, I::Causal, I::Deleted],
+        Mutant::RepairSkipsIndex => &[I::Indexed, I::Order, I::Causal],
     }
 }
 
@@ -124,6 +130,12 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::BoundBeforeClockCheck
         | Mutant::OffsetNotRaised
         | Mutant::CollectedByOrderingTime => crate::plan::CLOCK_SEEDS.start,
+        Mutant::ScanCoversOnePartition
+        | Mutant::ScanOverreaches
+        | Mutant::ScanTrustsNewest
+        | Mutant::FolderEndsAtDeletedKey
+        | Mutant::ScanBeforeIndexBuilt
+        | Mutant::RepairSkipsIndex => crate::plan::SCAN_SEEDS.start,
         _ => 0,
     }
 }

@@ -25,7 +25,17 @@ impl World {
         let Some(first) = latest.bucket_by_id(BUCKET) else {
             return;
         };
-        let change = if self.rng.chance(300) {
+        let change = if self.plan.toggles_index() && self.rng.chance(700) {
+            self.count("fault: index added or removed");
+            BucketChange::Put {
+                name: first.name.clone(),
+                settings: BucketSettings {
+                    ordered: Some(!latest.is_ordered(BUCKET)),
+                    ..BucketSettings::of(first)
+                },
+                version: None,
+            }
+        } else if self.rng.chance(300) {
             self.count("fault: other settings");
             self.other_settings(first)
         } else {

@@ -12,10 +12,12 @@ use torc_ring::{ConflictMode, Quorum, ReadRepair};
 use crate::rng::Rng;
 
 mod registers;
+mod scans;
 mod siblings;
 mod themes;
 
 pub use self::registers::LINEARIZABLE_SEEDS;
+pub use self::scans::SCAN_SEEDS;
 pub use self::siblings::SIBLINGS_SEEDS;
 
 /// The seeds that draw long clock jumps. Every third has a `linearizable` bucket.
@@ -279,6 +281,9 @@ impl Plan {
         }
         if SIBLINGS_SEEDS.contains(&seed) {
             plan.draw_siblings();
+        }
+        if plan.scans() {
+            plan.draw_scans();
         }
         plan
     }

@@ -38,6 +38,7 @@ mod clocks;
 mod cluster;
 mod disaster;
 mod disks;
+mod index;
 mod network;
 mod node;
 mod shards;

@@ -21,7 +21,7 @@ use rocksdb::{DB, properties};
 use crate::error::StorageError;
 use crate::options::Options;
 use crate::place::Place;
-use crate::{mark, tune};
+use crate::{blobs, mark, tune};
 
 /// Fails unless recovery will find every write that `prior`, the last run's mark, calls durable.
 pub(crate) fn check(
@@ -78,11 +78,12 @@ impl View {
         Ok(Self { db, families })
     }
 
-    /// RocksDB opens only some SST files at startup, and would miss the others at their first read.
+    /// RocksDB opens only some SST files and no blob files at startup, and would miss the others at their first read.
     fn check_files(&self) -> Result<(), StorageError> {
-        let files = self.db.live_files();
-        for file in files.map_err(StorageError::rocks("list SST files", self.db.path()))? {
-            let path = self.db.path().join(file.name.trim_start_matches('/'));
+        let failed = || StorageError::rocks("list the database's files", self.db.path());
+        let ssts = self.db.live_files().map_err(failed())?.into_iter();
+        let ssts = ssts.map(|file| self.db.path().join(file.name.trim_start_matches('/')));
+        for path in ssts.chain(blobs::files(&self.db).map_err(failed())?) {
             if !path.try_exists().map_err(StorageError::io("find", &path))? {
                 return Err(StorageError::Damaged { path });
             }

@@ -99,6 +99,13 @@ impl Inner {
         let Some(ranges) = ranges.filter(|ranges| !ranges.is_empty()) else {
             return;
         };
+        // Deleting an SST file hides from RocksDB which blobs became garbage. A compaction counts them.
+        let sizes = ranges
+            .iter()
+            .map(|[first, last]| self.sst_bytes(RECORDS, first, last));
+        if sizes.sum::<u64>() < self.blob_bytes().total {
+            return;
+        }
         let (records, mut tombstones) = (self.family(RECORDS), WriteBatch::default());
         for [first, last] in &ranges {
             tombstones.delete_range_cf(records, first, last);

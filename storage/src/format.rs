@@ -3,7 +3,7 @@
 //! Invariant: the format mark is durable before anything of that format is written, so an older binary
 //! refuses the directory instead of misreading it.
 
-use torc_ring::ClusterVersion;
+use torc_ring::{ClusterVersion, Feature};
 
 use crate::error::StorageError;
 use crate::rocks::Store;
@@ -20,6 +20,11 @@ impl Store {
     /// # Errors
     /// When the mark cannot be written. Nothing of the new format may be stored then.
     pub fn raise_format(&self, format: ClusterVersion) -> Result<(), StorageError> {
-        self.inner().place.raise_format(format)
+        let before = self.format();
+        self.inner().place.raise_format(format)?;
+        if before < Feature::BlobFiles.version() && format >= Feature::BlobFiles.version() {
+            self.inner().enable_blobs();
+        }
+        Ok(())
     }
 }

@@ -10,21 +10,22 @@ use torc_protocol::store::{StateKey, Write};
 use torc_ring::{BucketId, Token};
 
 use crate::rocks::Inner;
-use crate::schema::{self, CHANGES, HINTS, RECORDS};
+use crate::schema::{self, CHANGES, HINTS, INDEX, RECORDS};
 
 /// A burst of deletes has ended after this long without one.
 const QUIET: Duration = Duration::from_secs(2);
 /// Deletes that never pause are assessed this often.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Deleting one in this many entries justifies rewriting the others. Bounds the added write amplification.
-const DELETED_ONE_IN: u64 = 4;
+pub(crate) const DELETED_ONE_IN: u64 = 4;
 /// Less garbage than this is left to RocksDB's own compactions.
-const BYTES_MIN: u64 = 1 << 20;
+pub(crate) const BYTES_MIN: u64 = 1 << 20;
 
 /// A key range that is compacted as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Scope {
     Bucket(BucketId),
+    Index(BucketId),
     Family(&'static str),
 }
 
@@ -37,6 +38,8 @@ impl Scope {
             Write::Merge { key, record, .. } if record.is_deletion() => {
                 Some(Self::Bucket(key.bucket))
             }
+            Write::IndexDelete { key } | Write::IndexSweep { key } => Some(Self::Index(key.bucket)),
+            Write::IndexDrop { bucket } => Some(Self::Index(*bucket)),
             Write::HintDelete { .. } => Some(Self::Family(HINTS)),
             Write::StateDelete {
                 key: StateKey::Change(..),
@@ -48,6 +51,7 @@ impl Scope {
     pub(crate) fn family(self) -> &'static str {
         match self {
             Self::Bucket(_) => RECORDS,
+            Self::Index(_) => INDEX,
             Self::Family(name) => name,
         }
     }
@@ -56,6 +60,7 @@ impl Scope {
     pub(crate) fn bounds(self) -> [Vec<u8>; 2] {
         match self {
             Self::Bucket(bucket) => schema::record_bounds(bucket, Token(0), Token(u64::MAX)),
+            Self::Index(bucket) => schema::index_bounds(bucket),
             Self::Family(_) => [Vec::new(), schema::record_key_end()],
         }
     }
@@ -113,10 +118,19 @@ pub(crate) struct Garbage {
 impl Garbage {
     pub(crate) fn add(&mut self, write: &Write, now: Instant) {
         match write {
-            Write::Drop(_) => self.range_drops += 1,
+            Write::Drop(_) | Write::IndexDrop { .. } => self.range_drops += 1,
             _ => self.deletes += 1,
         }
         self.burst.get_or_insert([now; 2])[1] = now;
+    }
+
+    pub(crate) fn has_drops(&self) -> bool {
+        self.range_drops > 0
+    }
+
+    /// Schedules another assessment.
+    pub(crate) fn postpone(&mut self, now: Instant) {
+        self.burst.get_or_insert([now; 2]);
     }
 
     /// Returns true once for each burst, when it is time to assess it.
@@ -144,6 +158,14 @@ impl Garbage {
 }
 
 impl Size {
+    /// Adds the most that the scope can hold in blob files, which mix all buckets.
+    pub(crate) fn with_blobs(mut self, scope: Scope, inner: &Inner) -> Self {
+        if scope.family() == RECORDS {
+            self.bytes += inner.blob_bytes().total;
+        }
+        self
+    }
+
     pub(crate) fn is_negligible(self) -> bool {
         self.bytes < BYTES_MIN
     }

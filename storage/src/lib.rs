@@ -16,11 +16,13 @@
 mod audit;
 mod background;
 mod backlog;
+mod blobs;
 mod commit;
 mod compact;
 mod error;
 mod format;
 mod garbage;
+mod index;
 mod keeper;
 mod manifest;
 mod mark;

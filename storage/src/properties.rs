@@ -31,7 +31,7 @@ pub struct Properties {
     pub record_cache_misses: u64,
     /// Bytes of records that are kept so.
     pub record_cache_bytes: u64,
-    /// Bytes of tables on disk, without the log.
+    /// Bytes of SST and blob files, without the WAL.
     pub disk_bytes: u64,
     /// Free bytes of the file system, at most 100 ms old.
     pub free_bytes: u64,
@@ -70,7 +70,7 @@ impl Properties {
             record_cache_hits,
             record_cache_misses,
             record_cache_bytes: inner.recent.bytes(),
-            disk_bytes: sum(names::TOTAL_SST_FILES_SIZE),
+            disk_bytes: sum(names::TOTAL_SST_FILES_SIZE) + inner.blob_bytes().total,
             free_bytes,
             disk_full,
             records: of_family(names::ESTIMATE_NUM_KEYS, RECORDS),

@@ -18,7 +18,7 @@ use crate::rocks::{ChangeTotal, Inner};
 use crate::schema::{self, CHANGES, Copies, HINTS, RECORDS, States};
 
 /// Allocations that keys, and records with their keys, are copied into.
-const KEYS_PIECE: usize = 4 << 10;
+pub(crate) const KEYS_PIECE: usize = 4 << 10;
 const RECORDS_PIECE: usize = 64 << 10;
 
 /// The parameters of [`Query::List`] and [`Query::Page`].
@@ -154,10 +154,17 @@ impl<T> Page<T> {
 impl Inner {
     pub(crate) fn query(&self, query: &Query) -> Result<Found, StoreError> {
         match query {
-            Query::Record(key) => self
-                .recent_or(key, &self.anywhere)
-                .map(Found::Record)
-                .map_err(|miss| miss.judge(self)),
+            Query::Record(key) => self.cached_record(key).map(Found::Record),
+            Query::Scan(request) => self.scan(request),
+            Query::IndexKeys {
+                bucket,
+                start,
+                limit,
+            } => self.index_keys(*bucket, start, *limit),
+            Query::State(key) => self.state(*key).map(Found::State).map_err(|error| {
+                tracing::error!(%error, "failed to read node state");
+                StoreError::Failed
+            }),
             Query::List {
                 bucket,
                 first,
@@ -226,6 +233,17 @@ impl Inner {
                 limit,
             } => self.hints(*target, *slot, *after, *limit),
         }
+    }
+
+    /// Reads a record through the record cache.
+    pub(crate) fn cached_record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
+        self.recent_or(key, &self.anywhere)
+            .map_err(|miss| miss.judge(self))
+    }
+
+    /// Returns whether the key certainly has no record.
+    pub(crate) fn is_absent(&self, key: &RecordKey) -> bool {
+        matches!(self.record(key, &self.anywhere), Ok(None))
     }
 
     /// `None` when the disk would have to be asked.
@@ -514,19 +532,19 @@ impl Inner {
 }
 
 /// What is read once must not push out of the cache what clients ask for.
-fn past_the_cache() -> ReadOptions {
+pub(crate) fn past_the_cache() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options
 }
 
-enum Miss {
+pub(crate) enum Miss {
     Rocks(rocksdb::Error),
     Store(StoreError),
 }
 
 impl Miss {
-    fn judge(self, inner: &Inner) -> StoreError {
+    pub(crate) fn judge(self, inner: &Inner) -> StoreError {
         match self {
             Self::Store(error) => error,
             Self::Rocks(error) => {
@@ -588,7 +606,7 @@ fn damaged(key: &[u8], error: &RecordError) -> StoreError {
     StoreError::Corrupt
 }
 
-fn corrupt(key: &[u8], what: &'static str) -> StoreError {
+pub(crate) fn corrupt(key: &[u8], what: &'static str) -> StoreError {
     tracing::error!(key = %key.escape_ascii(), "{what}");
     StoreError::Corrupt
 }

@@ -152,6 +152,10 @@ impl Recent {
             }
             Write::HintPut { .. }
             | Write::HintDelete { .. }
+            | Write::IndexPut { .. }
+            | Write::IndexDelete { .. }
+            | Write::IndexSweep { .. }
+            | Write::IndexDrop { .. }
             | Write::StatePut { .. }
             | Write::StateDelete { .. } => {}
         }

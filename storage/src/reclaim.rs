@@ -7,16 +7,21 @@ use parking_lot::{Condvar, Mutex};
 use torc_protocol::store::Write;
 use torc_ring::BucketId;
 
+use crate::blobs::BlobBytes;
 use crate::compact::CompactError;
-use crate::garbage::{Garbage, Scope};
+use crate::garbage::{BYTES_MIN, DELETED_ONE_IN, Garbage, Scope};
 use crate::rocks::Inner;
-use crate::schema::FAMILIES;
+use crate::schema::{FAMILIES, RECORDS};
 
 const TICK: Duration = Duration::from_secs(1);
 /// A failed compaction is retried for this long, which covers RocksDB's recovery from a full disk.
 const RETRY_FOR: Duration = Duration::from_secs(12);
 /// After that, automatic compaction of its scope pauses for this long, unless more is removed.
 const BACKOFF: Duration = Duration::from_secs(60);
+/// The interval at which a running collection of blob files is checked.
+const BLOB_POLL: Duration = Duration::from_millis(100);
+/// A compaction that may free nothing is followed by a pause of this many times its duration.
+const SPECULATION_PAUSE: u32 = 50;
 
 /// The state of the compaction that was last requested with [`crate::Store::compact`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,6 +50,8 @@ struct State {
     requested: Vec<Scope>,
     compaction: Compaction,
     compacting: bool,
+    /// Until then, no compaction starts only because the deleted values might be in blob files.
+    speculate_at: Option<Instant>,
     stopping: bool,
 }
 
@@ -65,7 +72,7 @@ impl Reclaimer {
         }
         state.compaction = Compaction::Running;
         state.requested = match bucket {
-            Some(bucket) => vec![Scope::Bucket(bucket)],
+            Some(bucket) => vec![Scope::Bucket(bucket), Scope::Index(bucket)],
             None => FAMILIES.map(Scope::Family).into(),
         };
         self.wake.notify_one();
@@ -88,7 +95,7 @@ impl Reclaimer {
 
     pub(crate) fn run(&self, inner: &Inner) {
         let mut retry_at = None;
-        while self.pause() {
+        while self.pause(TICK) {
             let now = Instant::now();
             let retry = retry_at.take_if(|at| now >= *at).is_some();
             let mut due = Vec::new();
@@ -103,9 +110,22 @@ impl Reclaimer {
                     retry_at = Some(Instant::now() + BACKOFF);
                 }
             }
+            if retry_at.is_none()
+                && let Err(error) = self.limit_blob_garbage(inner)
+            {
+                tracing::warn!(%error, "failed to free the disk space of overwritten large values");
+                retry_at = Some(Instant::now() + BACKOFF);
+            }
             let requested = std::mem::take(&mut self.state.lock().requested);
             if !requested.is_empty() {
-                let compact = |scope| self.compact(inner, scope, true);
+                let compact = |scope| {
+                    self.compact(inner, scope, true)?;
+                    match scope {
+                        Scope::Bucket(_) => self.collect_blobs(inner, |blobs| blobs.garbage == 0),
+                        Scope::Family(RECORDS) => self.collect_blobs(inner, |_| false),
+                        _ => Ok(()),
+                    }
+                };
                 let outcome = match requested.into_iter().try_for_each(compact) {
                     Ok(()) => Compaction::Done,
                     Err(error) => Compaction::Failed(error.to_string()),
@@ -115,20 +135,37 @@ impl Reclaimer {
         }
     }
 
-    /// Sleeps for a tick. Returns false when the store is closing.
-    fn pause(&self) -> bool {
+    /// Sleeps. Returns false when the store is closing.
+    fn pause(&self, time: Duration) -> bool {
         let mut state = self.state.lock();
         state.compacting = false;
         if !state.stopping {
-            self.wake.wait_for(&mut state, TICK);
+            self.wake.wait_for(&mut state, time);
         }
         !state.stopping
     }
 
     fn reclaim(&self, inner: &Inner, scope: Scope, garbage: &Garbage) -> Result<(), CompactError> {
-        let size = scope.size(inner);
-        if garbage.is_worth_compacting(size, inner.space.free_and_full().1) {
+        let (started, disk_full) = (Instant::now(), inner.space.free_and_full().1);
+        let ssts = scope.size(inner);
+        let size = ssts.with_blobs(scope, inner);
+        if garbage.is_worth_compacting(size, disk_full) {
+            let is_speculative =
+                !(disk_full || garbage.has_drops() || garbage.is_worth_compacting(ssts, false));
+            let mut state = self.state.lock();
+            if is_speculative && state.speculate_at.is_some_and(|at| started < at) {
+                state.garbage.entry(scope).or_default().postpone(started);
+                return Ok(());
+            }
+            drop(state);
             self.compact(inner, scope, false)?;
+            if is_speculative {
+                self.state.lock().speculate_at =
+                    Some(Instant::now() + started.elapsed() * SPECULATION_PAUSE);
+            }
+            if disk_full || inner.blob_bytes().garbage_exceeds(DELETED_ONE_IN) {
+                self.collect_blobs(inner, |blobs| blobs.garbage < BYTES_MIN)?;
+            }
         } else if !size.is_negligible() {
             // These deletes count towards the next assessment.
             return Ok(());
@@ -141,6 +178,23 @@ impl Reclaimer {
             all.remove(&scope);
         }
         Ok(())
+    }
+
+    /// Keeps garbage below half of the blob files. Collecting earlier would rewrite more live values.
+    fn limit_blob_garbage(&self, inner: &Inner) -> Result<(), CompactError> {
+        let blobs = inner.blob_bytes();
+        if blobs.garbage >= BYTES_MIN && blobs.garbage_exceeds(2) {
+            self.collect_blobs(inner, |blobs| !blobs.garbage_exceeds(3))?;
+        }
+        Ok(())
+    }
+
+    fn collect_blobs(
+        &self,
+        inner: &Inner,
+        is_done: impl Fn(BlobBytes) -> bool,
+    ) -> Result<(), CompactError> {
+        inner.collect_blobs(is_done, || self.pause(BLOB_POLL))
     }
 
     fn compact(&self, inner: &Inner, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
@@ -159,7 +213,7 @@ impl Reclaimer {
             if result.is_ok() {
                 tracing::info!(?scope, took = ?started.elapsed(), "compaction finished");
             }
-            if result.is_ok() || started.elapsed() >= RETRY_FOR || !self.pause() {
+            if result.is_ok() || started.elapsed() >= RETRY_FOR || !self.pause(TICK) {
                 return result;
             }
         }

@@ -8,12 +8,12 @@ use std::thread::{self, JoinHandle};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
-    Cache, ColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, ErrorKind, FlushOptions, ReadOptions,
-    ReadTier, WriteBatch, WriteOptions, properties,
+    Cache, ColumnFamily, DB, ErrorKind, FlushOptions, ReadOptions, ReadTier, WriteBatch,
+    WriteOptions, properties,
 };
 use torc_protocol::changes::Lane;
 use torc_protocol::store::{Found, HintCounter, HintTotal, Leftover, Query, StateKey, StoreError};
-use torc_ring::{BucketId, PartitionId, Token};
+use torc_ring::{BucketId, Feature, PartitionId, Token};
 
 use crate::audit;
 use crate::backlog;
@@ -127,10 +127,13 @@ impl Store {
         }
         let cache = tune::cache(&options);
         let rocks = tune::database(&options);
-        // RocksDB's own family stays empty; left to its defaults, it would make recovery from a full disk
-        // wait for 64 MiB of room.
-        let names = FAMILIES.into_iter().chain([DEFAULT_COLUMN_FAMILY_NAME]);
-        let families = names.map(|name| (name, tune::family(name, &options, &cache)));
+        let families = FAMILIES.map(|name| {
+            let mut family = tune::family(name, &options, &cache);
+            family.set_enable_blob_files(
+                name == RECORDS && place.format() >= Feature::BlobFiles.version(),
+            );
+            (name, family)
+        });
         manifest::check(&place.db())?;
         if let Some(prior) = prior {
             audit::check(&place, &options, prior, boot)?;
@@ -293,6 +296,9 @@ impl Store {
             | Query::Digests { .. }
             | Query::Page { .. }
             | Query::Keys { .. }
+            | Query::Scan(_)
+            | Query::IndexKeys { .. }
+            | Query::State(_)
             | Query::Hints { .. } => None,
         }
     }

@@ -16,7 +16,9 @@ pub(crate) const HINTS: &str = "hints";
 pub(crate) const AGREEMENT: &str = "agreement";
 pub(crate) const STATE: &str = "state";
 pub(crate) const CHANGES: &str = "changes";
-pub(crate) const FAMILIES: [&str; 5] = [RECORDS, HINTS, AGREEMENT, STATE, CHANGES];
+/// The ordered index. Every database has this family, so no upgrade has to create one.
+pub(crate) const INDEX: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
+pub(crate) const FAMILIES: [&str; 6] = [RECORDS, HINTS, AGREEMENT, STATE, CHANGES, INDEX];
 
 const RECORD_KEY_HEAD: usize = 12;
 const HINT_KEY_LEN: usize = 17;
@@ -37,6 +39,7 @@ const CHANGE_LATER: u8 = 2;
 const TREE: u8 = 4;
 const FLOOR: u8 = 5;
 const NEWEST_BOUND: u8 = 6;
+const INDEX_STATE: u8 = 7;
 
 /// A group of [`StateKey`]s that can be read together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,6 +116,32 @@ pub(crate) fn record_bounds(bucket: BucketId, first: Token, last: Token) -> [Vec
 /// Above every record's key.
 pub(crate) fn record_key_end() -> Vec<u8> {
     vec![u8::MAX; 4 + 8 + KEY_LEN_MAX + 1]
+}
+
+/// bucket u32 ‖ key. The entry's value is the token.
+pub(crate) fn index_key(bucket: BucketId, key: &[u8]) -> Vec<u8> {
+    [&bucket.0.to_be_bytes(), key].concat()
+}
+
+/// Returns two keys that enclose exactly the index entries of a bucket.
+pub(crate) fn index_bounds(bucket: BucketId) -> [Vec<u8>; 2] {
+    [
+        index_key(bucket, &[]),
+        index_key(bucket, &[u8::MAX; KEY_LEN_MAX + 1]),
+    ]
+}
+
+pub(crate) fn parse_index_entry(
+    key: &[u8],
+    value: &[u8],
+    copies: &mut Copies,
+) -> Option<RecordKey> {
+    let (bucket, key) = key.split_first_chunk()?;
+    Some(RecordKey {
+        bucket: BucketId(u32::from_be_bytes(*bucket)),
+        token: Token(u64::from_be_bytes(value.try_into().ok()?)),
+        key: copies.copy(key),
+    })
 }
 
 /// Copies of many small things in few allocations. Each keeps the memory of its neighbours, so they are for things that
@@ -233,6 +262,7 @@ pub(crate) fn state_key(key: StateKey) -> (&'static str, Vec<u8>) {
         StateKey::Decided(version) => (AGREEMENT, with_u64(DECIDED, version.0)),
         StateKey::Applied => (AGREEMENT, vec![APPLIED]),
         StateKey::Identity => (STATE, vec![IDENTITY]),
+        StateKey::Index => (STATE, vec![INDEX_STATE]),
         StateKey::HlcBound(shard) => (STATE, vec![HLC_BOUND, shard]),
         StateKey::NewestBound(shard) => (STATE, vec![NEWEST_BOUND, shard]),
         StateKey::PeerBound(node) => (STATE, with_u64(PEER_BOUND, node.0)),
@@ -266,6 +296,7 @@ pub(crate) fn parse_state_key(family: &str, bytes: &[u8]) -> Option<StateKey> {
         (AGREEMENT, DECIDED, 8) => Some(StateKey::Decided(ConfigVersion(number?))),
         (AGREEMENT, APPLIED, 0) => Some(StateKey::Applied),
         (STATE, IDENTITY, 0) => Some(StateKey::Identity),
+        (STATE, INDEX_STATE, 0) => Some(StateKey::Index),
         (STATE, HLC_BOUND, 1) => Some(StateKey::HlcBound(rest[0])),
         (STATE, NEWEST_BOUND, 1) => Some(StateKey::NewestBound(rest[0])),
         (STATE, PEER_BOUND, 8) => Some(StateKey::PeerBound(NodeId(number?))),
@@ -321,6 +352,7 @@ mod tests {
         prop_oneof![
             Just(StateKey::Identity),
             Just(StateKey::Applied),
+            Just(StateKey::Index),
             any::<u8>().prop_map(StateKey::HlcBound),
             any::<u8>().prop_map(StateKey::NewestBound),
             any::<u64>().prop_map(|n| StateKey::PeerBound(NodeId(n))),

@@ -26,10 +26,19 @@ pub(crate) enum Room {
 
 /// The least room that a batch needs; a batch is refused as a whole.
 pub(crate) fn needs(batch: &Batch) -> Room {
+    let has_record = batch
+        .writes
+        .iter()
+        .any(|write| matches!(write, Write::Merge { .. }));
     let each = |write: &Write| match write {
         Write::Merge { record, .. } if record.is_deletion() => Room::Deletes,
-        Write::Merge { .. } | Write::HintPut { .. } => Room::All,
+        // A tombstone needs its index entry, but an index build must not use up the reserve.
+        Write::IndexPut { .. } if has_record => Room::Deletes,
+        Write::Merge { .. } | Write::HintPut { .. } | Write::IndexPut { .. } => Room::All,
         Write::Drop(_)
+        | Write::IndexDelete { .. }
+        | Write::IndexSweep { .. }
+        | Write::IndexDrop { .. }
         | Write::Remove { .. }
         | Write::HintDelete { .. }
         | Write::StatePut { .. }

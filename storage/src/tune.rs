@@ -8,9 +8,10 @@ use rocksdb::{
 };
 
 use crate::background;
+use crate::blobs::BLOB_BYTES_MIN;
 use crate::merge;
 use crate::options::Options;
-use crate::schema::{CHANGES, HINTS, RECORDS};
+use crate::schema::{CHANGES, HINTS, INDEX, RECORDS};
 
 /// Successive merge operands of a key in the write buffer, from which on they are folded into one value:
 /// bounds what a read of a hot key has to merge.
@@ -78,7 +79,7 @@ pub(crate) fn database(options: &Options) -> Rocks {
 /// Options of one column family.
 pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     let mut rocks = Rocks::default();
-    rocks.set_block_based_table_factory(&tables(cache));
+    rocks.set_block_based_table_factory(&tables(name, cache));
     rocks.set_compression_type(DBCompressionType::Lz4);
     rocks.set_prefix_extractor(background::between_keys());
     // Writes are slowed down, and never stopped for good: see `backlog`.
@@ -102,6 +103,20 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
             let buffer = options.write_buffer.max(SMALL_BUFFER) as u64;
             rocks.set_target_file_size_base(buffer);
             rocks.set_max_bytes_for_level_base(LEVEL0_TABLES * buffer);
+            // These apply once the data format allows blob files.
+            rocks.set_min_blob_size(BLOB_BYTES_MIN as u64);
+            rocks.set_blob_file_size(buffer);
+            rocks.set_blob_compression_type(DBCompressionType::Lz4);
+            rocks.set_blob_cache(cache);
+        }
+        INDEX => {
+            // Large enough that it does not force flushes of all families before the records' memtable is full.
+            let buffer = (options.write_buffer / 4).max(SMALL_BUFFER);
+            rocks.set_write_buffer_size(buffer);
+            rocks.set_target_file_size_base(buffer as u64);
+            rocks.set_max_bytes_for_level_base(buffer as u64);
+            // Scans would otherwise step over the deletions that garbage collection leaves.
+            rocks.add_compact_on_deletion_collector_factory(1024, 256, 0.25);
         }
         HINTS => {
             rocks.set_write_buffer_size((options.write_buffer / 4).max(SMALL_BUFFER));
@@ -131,13 +146,15 @@ fn staggered(buffer: usize) -> usize {
     buffer - buffer / 1024 * chance as usize
 }
 
-fn tables(cache: &Cache) -> BlockBasedOptions {
+fn tables(family: &str, cache: &Cache) -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(cache);
     tables.set_block_size(8 << 10);
     tables.set_format_version(6);
     // A key that is not there costs no read.
-    tables.set_bloom_filter(10.0, false);
+    if family != INDEX {
+        tables.set_bloom_filter(10.0, false);
+    }
     tables.set_whole_key_filtering(true);
     tables.set_optimize_filters_for_memory(true);
     // Index and filters count against the cache: memory has a bound, however large the data are.

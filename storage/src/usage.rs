@@ -4,6 +4,7 @@ use rocksdb::ReadOptions;
 use torc_protocol::record;
 use torc_ring::{BucketId, Token};
 
+use crate::blobs::BLOB_BYTES_MIN;
 use crate::error::StorageError;
 use crate::rocks::Inner;
 use crate::schema::{self, Copies, RECORDS};
@@ -20,7 +21,7 @@ pub struct Usage {
     pub keys: u64,
     /// Uncompressed bytes of those keys and their records.
     pub bytes: u64,
-    /// Approximate bytes in SST files, including data that awaits compaction.
+    /// Approximate bytes in SST and blob files, including data that awaits compaction.
     pub disk_bytes: u64,
 }
 
@@ -42,10 +43,14 @@ impl Inner {
         options.set_iterate_upper_bound(last);
         let mut records = self.db.raw_iterator_cf_opt(self.family(RECORDS), options);
         records.seek(&first);
+        let mut large_bytes = 0;
         while budget > 0
             && let Some((key, value)) = records.item()
         {
             budget = budget.saturating_sub(value.len().max(RECORD_COST_MIN));
+            if value.len() >= BLOB_BYTES_MIN {
+                large_bytes += value.len() as u64;
+            }
             let outline = record::check_outline(value);
             if outline.is_ok_and(|it| it.live && it.expiry.is_none_or(|at| at > now_micros)) {
                 usage.keys += 1;
@@ -66,8 +71,11 @@ impl Inner {
             if share > 0.0 && share < 1.0 {
                 usage.keys = (usage.keys as f64 / share) as u64;
                 usage.bytes = (usage.bytes as f64 / share) as u64;
+                large_bytes = (large_bytes as f64 / share) as u64;
             }
         }
+        // Blob files mix all buckets, so a bucket's part is estimated from its large records.
+        usage.disk_bytes += large_bytes.min(self.blob_bytes().total);
         Ok(usage)
     }
 }

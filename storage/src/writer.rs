@@ -9,7 +9,7 @@ use torc_protocol::store::{StoreError, Write};
 use crate::commit::{Backend, Waiting};
 use crate::options::Durability;
 use crate::rocks::Inner;
-use crate::schema::{self, HINTS, RECORDS};
+use crate::schema::{self, HINTS, INDEX, RECORDS};
 use crate::space::{self, Room};
 use crate::syncer::SyncLog;
 
@@ -43,7 +43,19 @@ impl Writer {
         let bytes: usize = group.iter().map(|waiting| waiting.bytes).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes + 64);
         let taken = group.iter().filter(|waiting| takes(waiting));
-        for write in taken.flat_map(|waiting| &waiting.batch.writes) {
+        let writes = taken.flat_map(|waiting| &waiting.batch.writes);
+        // Sweeps go first, so that a record written in this group restores its entry.
+        for write in writes.clone() {
+            if let Write::IndexSweep { key } = write
+                && self.inner.is_absent(key)
+            {
+                batch.delete_cf(
+                    self.inner.family(INDEX),
+                    schema::index_key(key.bucket, &key.key),
+                );
+            }
+        }
+        for write in writes {
             self.encode(write, &mut batch);
         }
         batch
@@ -101,6 +113,18 @@ impl Writer {
             Write::StateDelete { key } => {
                 let (family, at) = schema::state_key(*key);
                 out.delete_cf(inner.family(family), at);
+            }
+            Write::IndexPut { key } => {
+                let at = schema::index_key(key.bucket, &key.key);
+                out.put_cf(inner.family(INDEX), at, key.token.0.to_be_bytes());
+            }
+            Write::IndexDelete { key } => {
+                out.delete_cf(inner.family(INDEX), schema::index_key(key.bucket, &key.key));
+            }
+            Write::IndexSweep { .. } => {}
+            Write::IndexDrop { bucket } => {
+                let [first, last] = schema::index_bounds(*bucket);
+                out.delete_range_cf(inner.family(INDEX), first, last);
             }
         }
     }

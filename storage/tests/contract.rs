@@ -8,11 +8,13 @@ mod common;
 use bytes::Bytes;
 use torc_protocol::changes::Lane;
 use torc_protocol::hlc::Hlc;
+use torc_protocol::key_range::KeyRange;
 use torc_protocol::record::Record;
 use torc_protocol::siblings::{Causal, Dot, Sibling, Siblings};
 use torc_protocol::store::{
     Batch, CommitId, Found, HintTotal, Query, StateKey, StoreError, Sync, Write,
 };
+use torc_protocol::wire::scan::ScanRequest;
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
 use torc_storage::{ChangeTotal, States};
 
@@ -41,6 +43,8 @@ contract! {
     a_listing_walks_a_range_in_order_and_resumes
     a_listing_looks_at_a_bounded_number_of_keys
     a_listing_ends_with_its_bucket_and_its_last_token
+    a_scan_walks_the_index_in_both_directions_and_skips_folders
+    a_sweep_removes_only_entries_without_a_record
     hints_come_in_order_and_go_when_deleted
     hints_are_counted_at_the_next_start
     states_are_found_again_after_a_restart
@@ -365,6 +369,96 @@ fn a_listing_ends_with_its_bucket_and_its_last_token(place: &impl Place) {
         panic!("the last bucket")
     };
     assert_eq!(entries.len(), 1);
+}
+
+fn indexed(bucket: u32, name: &[u8]) -> Vec<Write> {
+    let key = key(bucket, name.len() as u64, name);
+    vec![merge(&key, &value(1, b"v")), Write::IndexPut { key }]
+}
+
+fn a_scan_walks_the_index_in_both_directions_and_skips_folders(place: &impl Place) {
+    let (disk, _) = place.open();
+    let mut commits = Commits::of(&disk);
+    let names: [&[u8]; 5] = [b"\0", b"a/1", b"a/2", b"a0", b"\xff\xff"];
+    for bucket in 1..=3 {
+        commits
+            .write(
+                names
+                    .iter()
+                    .flat_map(|name| indexed(bucket, name))
+                    .collect(),
+            )
+            .unwrap();
+    }
+    let scan =
+        |start: &'static str, end: Option<&'static str>, delimiter: &'static str, reverse| {
+            let mut range = KeyRange {
+                delimiter: delimiter.into(),
+                reverse,
+                ..KeyRange::prefixed(Bytes::new())
+            };
+            range.start_at(&start.into());
+            if let Some(end) = end {
+                range.end_at(&end.into());
+            }
+            let request = ScanRequest {
+                bucket: BucketId(2),
+                range,
+                limit: 9,
+                values: false,
+                now_micros: 0,
+            };
+            let Ok(Found::Scan { page, .. }) = disk.query(&Query::Scan(Box::new(request))) else {
+                panic!("a page");
+            };
+            assert_eq!(page.next, None);
+            let position = |key: &[u8]| names.iter().position(|name| *name == key).unwrap();
+            page.entries
+                .iter()
+                .map(|entry| position(&entry.key.0))
+                .collect::<Vec<_>>()
+        };
+    assert_eq!(scan("", None, "", false), [0, 1, 2, 3, 4]);
+    assert_eq!(scan("", None, "", true), [4, 3, 2, 1, 0]);
+    assert_eq!(scan("a/1", Some("a0"), "", false), [1, 2]);
+    assert_eq!(scan("a/1", Some("a0"), "", true), [2, 1]);
+    assert_eq!(scan("", None, "/", false), [0, 1, 3, 4]);
+    assert_eq!(scan("", None, "/", true), [4, 3, 2, 0]);
+    assert_eq!(scan("a/", Some("a/3"), "/", false), [1]);
+    assert_eq!(scan("a/", Some("a/3"), "/", true), [2]);
+    assert!(scan("b", Some("a"), "", true).is_empty());
+}
+
+fn a_sweep_removes_only_entries_without_a_record(place: &impl Place) {
+    let (disk, _) = place.open();
+    let mut commits = Commits::of(&disk);
+    let [kept, orphan, rewritten] = [b"a", b"b", b"c"].map(|name| key(1, 1, name));
+    let mut writes = [indexed(1, b"a"), indexed(2, b"a")].concat();
+    writes.extend([&orphan, &rewritten].map(|key| Write::IndexPut { key: key.clone() }));
+    commits.write(writes).unwrap();
+    let mut writes = indexed(1, b"c");
+    writes.extend([&kept, &orphan, &rewritten].map(|key| Write::IndexSweep { key: key.clone() }));
+    commits.write(writes).unwrap();
+    let first_bucket = || {
+        disk.query(&Query::IndexKeys {
+            bucket: BucketId(0),
+            start: Bytes::new(),
+            limit: 9,
+        })
+    };
+    assert_eq!(first_bucket(), Ok(Found::IndexKeys(vec![kept, rewritten])));
+    commits
+        .write(vec![Write::IndexDrop {
+            bucket: BucketId(1),
+        }])
+        .unwrap();
+    assert_eq!(first_bucket(), Ok(Found::IndexKeys(vec![key(2, 1, b"a")])));
+    commits
+        .write(vec![Write::IndexDelete {
+            key: key(2, 1, b"a"),
+        }])
+        .unwrap();
+    assert_eq!(first_bucket(), Ok(Found::IndexKeys(Vec::new())));
 }
 
 fn hints_come_in_order_and_go_when_deleted(place: &impl Place) {

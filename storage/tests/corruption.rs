@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use torc_protocol::store::{Batch, Found, Query, StateKey, StoreError, Sync, Write};
-use torc_ring::NodeId;
+use torc_ring::{ClusterVersion, NodeId};
 use torc_storage::{Durability, Options, StorageError, Store};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -280,6 +280,42 @@ fn a_flipped_bit_anywhere_in_a_table_is_noticed_or_harmless() {
 }
 
 #[test]
+fn a_damaged_or_missing_blob_file_is_noticed() {
+    let folder = tempfile::tempdir().unwrap();
+    let open = |name: &str| Store::open(options(folder.path().join(name), Durability::Fsync));
+    let (store, _) = open("image").unwrap();
+    store.raise_format(ClusterVersion::LATEST).unwrap();
+    let (key, record) = (key(1, 1, b"k"), value(1, &Rng::new(1).bytes(64 << 10)));
+    let put = Write::Merge {
+        key: key.clone(),
+        record: record.clone(),
+        newest: true,
+    };
+    Commits::of(&store).write(vec![put]).unwrap();
+    store.close().unwrap();
+    let blob_of_copy = |name: &str| {
+        copy(&folder.path().join("image"), &folder.path().join(name));
+        files(&folder.path().join(name), ".blob").remove(0)
+    };
+
+    flip(&blob_of_copy("flipped"), 1_000, 1);
+    assert_eq!(
+        read(&open("flipped").unwrap().0, &key),
+        Err(StoreError::Corrupt)
+    );
+    fs::File::options()
+        .write(true)
+        .open(blob_of_copy("truncated"))
+        .unwrap()
+        .set_len(1_000)
+        .unwrap();
+    assert!(read(&open("truncated").unwrap().0, &key).is_err());
+    fs::remove_file(blob_of_copy("missing")).unwrap();
+    assert!(matches!(open("missing"), Err(StorageError::Damaged { .. })));
+    assert_eq!(read(&open("image").unwrap().0, &key), Ok(Some(record)));
+}
+
+#[test]
 fn a_flipped_bit_in_the_manifest_is_noticed_or_harmless() {
     let mut image = Image::new(Durability::Fsync);
     let mut rng = Rng::new(seed());
@@ -359,7 +395,7 @@ fn a_directory_of_another_format_or_another_program_is_refused_and_left_alone() 
             found: 99,
             known,
             ..
-        }) if known == torc_ring::ClusterVersion::LATEST.0
+        }) if known == ClusterVersion::LATEST.0
     ));
     fs::write(path.join("FORMAT"), "what?").unwrap();
     assert!(matches!(

@@ -54,6 +54,7 @@ impl Model {
             Write::HintDelete { at } => drop(self.hints.remove(at)),
             Write::StatePut { key, value } => drop(self.states.insert(*key, value.clone())),
             Write::StateDelete { key } => drop(self.states.remove(key)),
+            other => unreachable!("the model never draws {other:?}"),
         }
     }
 

@@ -4,7 +4,7 @@ from ._async import AsyncBucket, AsyncClient
 from ._errors import ConditionFailed, Conflict, LockLost, LockTimeout, OutcomeUnknown, TorcError, Unavailable
 from ._lock import Lease
 from ._sync import Bucket, Client
-from ._types import Delete, Entry, Get, Put, Result, Siblings, Value, Written
+from ._types import Delete, Entry, Get, Put, Result, ScanOptions, Siblings, Value, Written
 
 __all__ = [
     "AsyncBucket",
@@ -22,6 +22,7 @@ __all__ = [
     "OutcomeUnknown",
     "Put",
     "Result",
+    "ScanOptions",
     "Siblings",
     "TorcError",
     "Unavailable",

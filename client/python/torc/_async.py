@@ -5,14 +5,14 @@ import functools
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Concatenate, ParamSpec, Self, cast
+from typing import Any, Concatenate, ParamSpec, Self, Unpack, cast
 
 import httpx
 
 from ._lock import Lease, Lock
 from ._nodes import LIMITS, Nodes, Steps, T
 from ._operations import Operations
-from ._types import Data, Entry, Value
+from ._types import Data, Entry, ScanOptions, Value
 
 P = ParamSpec("P")
 
@@ -38,14 +38,17 @@ class AsyncBucket:
     siblings = method(Operations.siblings)
     put = method(Operations.put)
     delete = method(Operations.delete)
+    delete_prefix = method(Operations.delete_prefix)
     incr = method(Operations.incr)
     batch = method(Operations.batch)
 
-    async def scan(self, prefix: Data = "", *, page_size: int = 1000) -> AsyncIterator[Entry]:
-        """Yields the keys with this prefix, unsorted."""
+    async def scan(
+        self, prefix: Data = "", *, page_size: int = 1000, **options: Unpack[ScanOptions]
+    ) -> AsyncIterator[Entry]:
+        """Yields the keys with this prefix; in byte order if the bucket is ordered."""
         cursor: str | None = None
         while True:
-            entries, cursor = await self._run(self._operations.page(prefix, page_size, cursor))
+            entries, cursor = await self._run(self._operations.page(prefix, page_size, cursor, options))
             for entry in entries:
                 yield entry
             if cursor is None:

@@ -10,7 +10,7 @@ import httpx
 
 from ._errors import Conflict, OutcomeUnknown, Unavailable, from_problem
 from ._nodes import ABSENT, Nodes, Steps, duration
-from ._types import Data, Delete, Entry, Get, Put, Quorum, Result, Siblings, Value, WriteOptions, Written
+from ._types import Data, Delete, Entry, Get, Put, Quorum, Result, ScanOptions, Siblings, Value, WriteOptions, Written
 
 WATCH_SECONDS = 30
 
@@ -186,10 +186,35 @@ class Operations:
         lines = (line for line in map(json.loads, response.content.splitlines()) if "status" in line)
         return [batch_result(next(lines, None), is_write) for is_write in writes]
 
-    def page(self, prefix: Data, limit: int, cursor: str | None) -> Steps[tuple[list[Entry], str | None]]:
+    def page(
+        self, prefix: Data, limit: int, cursor: str | None, options: ScanOptions
+    ) -> Steps[tuple[list[Entry], str | None]]:
+        if unknown := options.keys() - ScanOptions.__optional_keys__:
+            raise TypeError(f"unknown options: {', '.join(sorted(unknown))}")
         path = f"{self.path}?prefix={escape(prefix)}"
+        for name, value in options.items():
+            path += f"&{name}={escape(value if isinstance(value, bytes) else str(value))}"
         page = (yield from self.nodes.send("GET", path, query={"limit": limit, "cursor": cursor})).json()
-        return [Entry(decode(e, "key"), e["size"], e.get("expires_ms")) for e in page["keys"]], page["cursor"]
+        entries = [
+            Entry(decode(e, "key"), e["size"], e.get("expires_ms"), json_values(e, f'"{e["etag"]}"'))
+            for e in page["keys"]
+        ]
+        for folder in page.get("prefixes", []):
+            key = decode({"key": folder, "encoding": page.get("prefixes_encoding")}, "key")
+            entries.append(Entry(key, 0, None, is_folder=True))
+        if "prefixes" in page:
+            entries.sort(key=lambda entry: entry.key, reverse=options.get("reverse", False))
+        return entries, page["cursor"]
+
+    def delete_prefix(self, prefix: Data, *, w: Quorum | None = None) -> Steps[int]:
+        """Deletes the keys with this prefix in an ordered bucket, in steps, and returns their number."""
+        deleted, cursor = 0, None
+        while True:
+            path = f"{self.path}?prefix={escape(prefix)}"
+            step = (yield from self.nodes.send("DELETE", path, query={"w": w, "cursor": cursor}, writes=True)).json()
+            deleted, cursor = deleted + int(step["deleted"]), step["cursor"]
+            if cursor is None:
+                return deleted
 
     def next_value(self, key: Data, known: Value | None) -> Steps[Value | None]:
         while True:

@@ -6,14 +6,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Concatenate, ParamSpec, Self, cast
+from typing import Concatenate, ParamSpec, Self, Unpack, cast
 
 import httpx
 
 from ._lock import Lease, Lock
 from ._nodes import LIMITS, Nodes, Steps, T
 from ._operations import Operations
-from ._types import Data, Entry, Value
+from ._types import Data, Entry, ScanOptions, Value
 
 P = ParamSpec("P")
 
@@ -37,14 +37,17 @@ class Bucket:
     siblings = method(Operations.siblings)
     put = method(Operations.put)
     delete = method(Operations.delete)
+    delete_prefix = method(Operations.delete_prefix)
     incr = method(Operations.incr)
     batch = method(Operations.batch)
 
-    def scan(self, prefix: Data = "", *, page_size: int = 1000) -> Iterator[Entry]:
-        """Yields the keys with this prefix, unsorted."""
+    def scan(
+        self, prefix: Data = "", *, page_size: int = 1000, **options: Unpack[ScanOptions]
+    ) -> Iterator[Entry]:
+        """Yields the keys with this prefix; in byte order if the bucket is ordered."""
         cursor: str | None = None
         while True:
-            entries, cursor = self._run(self._operations.page(prefix, page_size, cursor))
+            entries, cursor = self._run(self._operations.page(prefix, page_size, cursor, options))
             yield from entries
             if cursor is None:
                 return

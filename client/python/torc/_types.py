@@ -1,6 +1,6 @@
 """Arguments and results."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, TypedDict
 
 from ._errors import TorcError
@@ -17,6 +17,17 @@ class WriteOptions(TypedDict, total=False):
     if_match: str
     if_absent: bool
     idempotency_key: str
+
+
+class ScanOptions(TypedDict, total=False):
+    """Options of `scan`. All but `r` need an ordered bucket."""
+
+    start: Data
+    end: Data
+    reverse: bool
+    delimiter: Data
+    values: bool
+    r: Quorum
 
 
 @dataclass(frozen=True)
@@ -55,11 +66,13 @@ class Siblings:
 
 @dataclass(frozen=True)
 class Entry:
-    """A key found by a scan."""
+    """A key found by a scan, with its `values` if they were requested, or a folder."""
 
     key: bytes
     size: int
     expires_ms: int | None
+    values: list[Value] = field(default_factory=list)
+    is_folder: bool = False
 
 
 @dataclass(frozen=True)

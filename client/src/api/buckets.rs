@@ -14,6 +14,12 @@ pub struct BucketBrief {
     pub bucket: RingBucket,
     /// How concurrent writes are resolved.
     pub conflict: String,
+    /// Whether replicas keep an index for scans in byte order.
+    #[serde(default)]
+    pub ordered: bool,
+    /// Leading `/`-separated segments of a key that choose its partition; 0 for the whole key.
+    #[serde(default)]
+    pub colocate: u8,
 }
 
 /// A bucket.
@@ -22,6 +28,15 @@ pub struct Bucket {
     /// Its settings.
     #[serde(flatten)]
     pub settings: BucketView,
+    /// Whether replicas keep an index for scans in byte order.
+    #[serde(default)]
+    pub ordered: bool,
+    /// Leading `/`-separated segments of a key that choose its partition; 0 for the whole key.
+    #[serde(default)]
+    pub colocate: u8,
+    /// Only from `GET /buckets/{bucket}`: how much of the index is built, if the replicas respond.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub index_percent: Option<u8>,
     /// In a `linearizable` bucket, new revisions are above this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision_floor: Option<u64>,
@@ -82,6 +97,16 @@ pub struct BucketRequest {
     /// Whether other nodes substitute for replicas that are down (sloppy quorum).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
+    /// Whether replicas keep an index for scans in byte order. An existing bucket's is built online.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ordered: Option<bool>,
+    /// Leading `/`-separated segments of a key that choose its partition. Fixed at creation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 16)]
+    pub colocate: Option<u8>,
+    /// Ignored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub index_percent: Option<u8>,
     /// Ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision_offset: Option<u64>,

@@ -11,6 +11,7 @@ mod health;
 mod keys;
 mod operations;
 mod ring;
+mod scans;
 mod storage;
 
 pub use self::auth::*;
@@ -20,4 +21,5 @@ pub use self::health::*;
 pub use self::keys::*;
 pub use self::operations::*;
 pub use self::ring::*;
+pub use self::scans::*;
 pub use self::storage::*;

@@ -58,7 +58,7 @@ mod heavy {
         browser.click("#cancel");
         shows(browser, "#list-note", "2 keys");
         browser.click("#crumbs button");
-        shows(browser, "#keys li", "2 keys");
+        shows(browser, "#keys .folder", "/");
         browser.click("#keys .folder");
         shows(browser, "#keys", "text");
 

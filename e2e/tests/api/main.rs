@@ -9,5 +9,6 @@ mod examples;
 mod logs;
 mod older_clients;
 mod peers;
+mod scans;
 mod security;
 mod siblings;

@@ -100,7 +100,11 @@ class TestClient:
         keys, prefix = do.bucket(), key.encode() + b"\xff+"
         names = [prefix + bytes([n]) for n in range(5)]
         assert not any(result.error for result in do(keys.batch(torc.Put(name, name) for name in names)))
-        assert sorted(entry.key for entry in do.each(keys.scan(prefix, page_size=2))) == names
+        assert [entry.key for entry in do.each(keys.scan(prefix, page_size=2))] == names
+        scan = keys.scan(prefix, start=names[1], end=names[4], reverse=True, values=True)
+        assert [entry.values[0].data for entry in do.each(scan)] == names[3:0:-1]
+        assert [(entry.key, entry.is_folder) for entry in do.each(keys.scan(key, delimiter="+"))] == [(prefix, True)]
+        assert do(keys.delete_prefix(names[4])) == 1
         found, absent, bad = do(keys.batch([torc.Get(names[0]), torc.Get(key), torc.Delete("")]))
         assert (found.values[0].data, absent.values, absent.error, bad.error.status) == (names[0], [], None, 400)
 

@@ -14,6 +14,8 @@ use torc_e2e::wait;
 use torc_e2e::workload::Random;
 
 const VALUE_BYTES: u64 = 256 << 10;
+/// Too small for blob files.
+const SMALL_VALUE_BYTES: u64 = 15 << 10;
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// An eighth of the default memtable and a quarter of the default reserve, so that little data fills several levels.
 const CONFIG: &str = "partition_bits = 4\ndeadline = \"5s\"\n[storage]\nwrite_buffer = \"4MiB\"\nreserve = \"16MiB\"\n";
@@ -47,10 +49,14 @@ fn cli(cluster: &Cluster, arguments: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn sst_bytes(node: &Node) -> u64 {
+fn data_bytes(node: &Node) -> u64 {
     let files = fs::read_dir(node.data.join("db")).expect("list").flatten();
-    let ssts = files.filter(|file| file.path().extension().is_some_and(|end| end == "sst"));
-    ssts.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512))
+    let data = files.filter(|file| {
+        file.path()
+            .extension()
+            .is_some_and(|end| end == "sst" || end == "blob")
+    });
+    data.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512))
         .sum()
 }
 
@@ -60,7 +66,7 @@ fn wait_for_at_most(node: &Node, most: u64) {
     wait::until(
         &format!("at most {most} bytes"),
         TIMEOUT,
-        || match sst_bytes(node) {
+        || match data_bytes(node) {
             bytes if bytes <= most => Ok(()),
             bytes => Err(bytes),
         },
@@ -144,6 +150,12 @@ fn partitions_that_moved_to_a_new_node_free_space() {
 }
 
 fn recovers_from_a_full_disk(remove: impl Fn(&Cluster, u64)) {
+    for value_bytes in [VALUE_BYTES, SMALL_VALUE_BYTES] {
+        fill_and_recover(value_bytes, &remove);
+    }
+}
+
+fn fill_and_recover(value_bytes: u64, remove: impl Fn(&Cluster, u64)) {
     // The long run uses the default settings, and about 400 MiB of data.
     let long = std::env::var_os("TORC_LONG").is_some();
     let Some(disk) = Tmpfs::mount_or_skip(if long { 540 } else { 72 }) else {
@@ -157,16 +169,16 @@ fn recovers_from_a_full_disk(remove: impl Fn(&Cluster, u64)) {
     cli(&cluster, "bucket create big");
     node.put("/kv/default/kept", "value");
     // A running compaction fills the disk only for a while.
-    let (mut written, mut accepted, value) = (0, Instant::now(), value());
+    let (mut written, mut accepted, value) = (0, Instant::now(), &value()[..value_bytes as usize]);
     while accepted.elapsed() < Duration::from_secs(2) {
-        let put = Request::put(&format!("/kv/big/{written}"), value.clone());
+        let put = Request::put(&format!("/kv/big/{written}"), value.to_vec());
         if until_status(node, &put, &[204, 507]) == 204 {
             (written, accepted) = (written + 1, Instant::now());
         } else {
             std::thread::sleep(Duration::from_millis(100));
         }
     }
-    eprintln!("full after {} MiB", (written * VALUE_BYTES) >> 20);
+    eprintln!("full after {} MiB", (written * value_bytes) >> 20);
     disk.squeeze(if long { 60 << 20 } else { 15 << 20 }, || {
         let reports = [
             node.ask(&Request::get("/health"))?.text(),
@@ -177,7 +189,7 @@ fn recovers_from_a_full_disk(remove: impl Fn(&Cluster, u64)) {
     });
 
     remove(&cluster, written);
-    wait_for_at_most(node, written * VALUE_BYTES / 4);
+    wait_for_at_most(node, written * value_bytes / 4);
     until_status(node, &Request::put("/kv/default/new", "value"), &[204]);
 
     cluster.kill_all();

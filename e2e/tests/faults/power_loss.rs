@@ -303,7 +303,13 @@ fn chosen<'a>(kind: Kind, of_kind: &'a [PathBuf], random: &mut Random) -> &'a Pa
     }
 }
 
-const KINDS: [Kind; 5] = [
+const KINDS: [Kind; 6] = [
+    Kind {
+        name: "blob file",
+        is_it: |name| has_extension(name, "blob"),
+        within: usize::MAX,
+        must_be_noticed: false,
+    },
     Kind {
         name: "table",
         is_it: |name| has_extension(name, "sst"),

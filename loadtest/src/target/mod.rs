@@ -305,9 +305,7 @@ impl Connector {
     pub(crate) fn connection(&self, first: usize) -> Connection {
         let target = &self.target;
         let wire = match (&self.shared, target.kind) {
-            (Shared::Client(client), _) => {
-                Wire::Client(torc::Routed::new(client.clone(), &target.asking))
-            }
+            (Shared::Client(client), _) => Wire::Client(torc::Routed::new(client.clone(), target)),
             (Shared::Grpc(pool), _) => Wire::EtcdGrpc(etcd_grpc::EtcdGrpc::new(
                 pool.clone(),
                 first,

@@ -25,8 +25,10 @@ pub enum ScanMethod {
 impl ScanMethod {
     pub(super) fn default_for(kind: TargetKind) -> Self {
         match kind {
-            TargetKind::Torc | TargetKind::Etcd | TargetKind::EtcdGrpc => Self::Range,
-            TargetKind::TorcClient | TargetKind::Redis | TargetKind::RedisCluster => Self::BatchGet,
+            TargetKind::Torc | TargetKind::TorcClient | TargetKind::Etcd | TargetKind::EtcdGrpc => {
+                Self::Range
+            }
+            TargetKind::Redis | TargetKind::RedisCluster => Self::BatchGet,
         }
     }
 }
@@ -38,7 +40,7 @@ impl Target {
     /// # Errors
     /// When no address responds with 200 or 400.
     pub async fn probe_scans(&mut self) -> Result<(), Error> {
-        if self.kind != TargetKind::Torc {
+        if !matches!(self.kind, TargetKind::Torc | TargetKind::TorcClient) {
             return Ok(());
         }
         let path = format!("/kv/{}?start=user&limit=1&values=true", self.asking.bucket);
@@ -68,6 +70,16 @@ pub(super) enum Selection<'a> {
     From(&'a str),
     /// All keys with this prefix.
     Prefix(&'a str),
+}
+
+impl Selection<'_> {
+    /// The result of a scan that reached the end of its range after `found` keys.
+    pub(super) fn ended_early(self, found: usize) -> Done<'static> {
+        match self {
+            Self::From(_) if found > 0 => Done::Value(&[]),
+            _ => Done::Missing,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -108,10 +120,7 @@ pub(super) async fn scan(
         }
         cursor = page.cursor.map(Cow::into_owned);
         if cursor.is_none() {
-            return Ok(match selection {
-                Selection::From(_) if found > 0 => Done::Value(&[]),
-                _ => Done::Missing,
-            });
+            return Ok(selection.ended_early(found));
         }
     }
     Err(Failure::Timeout)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use torc_client::{
     AtomicOptions, Cause, Client, ClientConfig, Condition, Error as ClientError, Quorum,
-    ReadOptions, WriteOptions,
+    ReadOptions, ScanOptions, WriteOptions,
 };
 
 use super::http::{Asked, Http};
@@ -214,12 +214,15 @@ pub(crate) struct Routed {
     last: Bytes,
     /// The ETag of the value that was read last.
     etag: Option<String>,
+    scans: ScanMethod,
 }
 
 impl Routed {
-    pub(crate) fn new(client: Client, asking: &Asking) -> Self {
+    pub(crate) fn new(client: Client, target: &Target) -> Self {
+        let asking = &target.asking;
         Self {
             client,
+            scans: target.scans,
             bucket: asking.bucket.clone(),
             read: ReadOptions {
                 r: asking.r,
@@ -257,6 +260,11 @@ impl Routed {
                 deleted.map_err(|error| failure(&error))?;
                 Ok(Done::Written)
             }
+            Request::Scan { keys, prefix } if self.scans == ScanMethod::Range => {
+                let start = Selection::From(keys.first().map_or("", String::as_str));
+                self.scan(prefix.map_or(start, Selection::Prefix), keys.len())
+                    .await
+            }
             Request::Scan { keys, .. } => {
                 // The client's own operations of a batch know no `r`.
                 let line = |key: &String| {
@@ -272,6 +280,30 @@ impl Routed {
                     }
                 }
                 Ok(Done::Value(&[]))
+            }
+        }
+    }
+
+    /// The equivalent of [`scan`] through the client.
+    async fn scan(&self, selection: Selection<'_>, count: usize) -> Result<Done<'static>, Failure> {
+        let mut options = ScanOptions::default();
+        match selection {
+            Selection::From(start) => options.start = start.to_owned().into(),
+            Selection::Prefix(prefix) => options.prefix = prefix.to_owned().into(),
+        }
+        (options.values, options.r) = (true, self.read.r);
+        let mut found = 0;
+        loop {
+            options.limit = Some(count - found);
+            let page = self.client.scan(&self.bucket, &options).await;
+            let page = page.map_err(|error| failure(&error))?;
+            found += page.keys.len();
+            if found >= count {
+                return Ok(Done::Value(&[]));
+            }
+            options.cursor = page.cursor;
+            if options.cursor.is_none() {
+                return Ok(selection.ended_early(found));
             }
         }
     }

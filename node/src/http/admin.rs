@@ -217,13 +217,16 @@ pub(super) fn buckets(call: &Call<'_>) -> Reply {
         (status = 404, description = "No such bucket"),
     ),
 )]
-pub(super) fn bucket(call: &Call<'_>) -> Result<Response<Body>, Refused> {
+pub(super) async fn bucket(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let name = bucket_name(call)?;
     let view = plain(call)?;
     let Some(bucket) = view.config.bucket(&name) else {
         return Err(Problem::no_bucket(&name));
     };
-    Ok(json_response(&views::bucket(&view.config, bucket)))
+    Ok(json_response(&api::Bucket {
+        index_percent: call.handle().index_percent(&view.config, bucket.id).await,
+        ..views::bucket(&view.config, bucket)
+    }))
 }
 
 /// The bucket's name in `/buckets/{bucket}`.

@@ -505,6 +505,8 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
             failed(&Problem::client(error, access, worker.handle.ready()))
         }
         ClientReply::Listed { .. }
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Verified { .. }
         | ClientReply::Prepared { .. } => failed(&Problem::internal()),
     };
@@ -514,7 +516,7 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
 
 fn value_line(worker: &Worker, key: &[u8], value: &Record, digest: Digest) -> Json {
     let mut line = tagged(worker, json!({ "status": 200 }), digest);
-    line["content_type"] = json!(std::str::from_utf8(value.content_type()).unwrap_or_default());
+    line["content_type"] = json!(String::from_utf8_lossy(value.content_type()));
     if let Some(expiry) = value.expiry() {
         line["expires_ms"] = json!(expiry / 1_000);
     }
@@ -548,17 +550,20 @@ fn failed(problem: &Problem) -> Json {
     json!({ "status": problem.status.as_u16(), "error": problem.to_json() })
 }
 
-/// Key and value in one line share one encoding: text only where both are.
-fn with_texts(mut line: Json, key: &[u8], value: &[u8]) -> Json {
+/// Returns whether JSON can carry both a key and its value as text.
+pub(super) fn are_text(key: &[u8], value: &[u8]) -> bool {
     // JSON takes six bytes for a control character, so a large value full of them exceeds what clients accept.
     let is_control = |byte: &&u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
     let inflates =
         value.len() > BYTES_MAX / 2 && value.iter().filter(is_control).count() > value.len() / 16;
-    if !inflates
-        && let (Ok(key), Ok(value)) = (std::str::from_utf8(key), std::str::from_utf8(value))
-    {
-        line["key"] = json!(key);
-        line["value"] = json!(value);
+    !inflates && str::from_utf8(key).is_ok() && str::from_utf8(value).is_ok()
+}
+
+/// Key and value in one line share one encoding: text only where both are.
+fn with_texts(mut line: Json, key: &[u8], value: &[u8]) -> Json {
+    if are_text(key, value) {
+        line["key"] = json!(String::from_utf8_lossy(key));
+        line["value"] = json!(String::from_utf8_lossy(value));
     } else {
         line["key"] = json!(STANDARD.encode(key));
         line["value"] = json!(STANDARD.encode(value));

@@ -210,6 +210,8 @@ async fn find(call: &Call<'_>, key: Bytes, may_be_cached: bool) -> Result<(Recor
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
         | ClientReply::Updated(_)
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -248,6 +250,8 @@ async fn write(
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
         | ClientReply::Updated(_)
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }

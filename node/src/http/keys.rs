@@ -226,6 +226,8 @@ async fn read(
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
         | ClientReply::Updated(_)
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -517,6 +519,8 @@ async fn store(
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
         | ClientReply::Updated(_)
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }

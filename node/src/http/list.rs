@@ -1,490 +1,294 @@
-//! `GET /kv/{bucket}`: a bucket's keys, in the order of their tokens, each once.
-//!
-//! Partitions are asked in order with a few in flight. A cursor is the last key that was handed out or
-//! passed by, with its token, or a token alone: it names a place in the order of keys and not in a ring, so
-//! it outlives ring changes.
+//! `GET` and `DELETE /kv/{bucket}`: parses the query, and chooses between byte order and token order.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use futures_util::stream::{FuturesOrdered, StreamExt as _};
-use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response};
-use serde_json::json;
-use torc_client::Page;
-use torc_protocol::client::{ClientOp, ClientReply, ListedKey};
-use torc_protocol::message::Cursor;
+use torc_client::api;
+use torc_protocol::client::{ClientError, ScanOp};
+use torc_protocol::key_range::{BOUND_LEN_MAX, KeyRange};
 use torc_protocol::record::KEY_LEN_MAX;
-use torc_protocol::register::PROMISE_KEY;
 use torc_protocol::shard_io::View;
-use torc_protocol::wire::Blob;
-use torc_ring::{BucketId, PartitionId, Quorum, Token};
+use torc_ring::{Bucket, BucketId, ConflictMode, Quorum};
 
-use super::body::Body;
 use super::openapi::params;
 use super::path::parse_bucket;
 use super::problem::{Access, Problem, Refused};
-use super::response::json_response;
-use super::{Call, keys, query, request, submit, tags};
-use crate::room::Share;
-use crate::service::{Handle, views};
+use super::response::{Reply, json_response};
+use super::{Call, keys, query, registers, request};
+use crate::service::scan::ScanQuery;
 
-const PARAMETERS: &[&str] = &["prefix", "limit", "cursor", "r", "deadline"];
+mod by_key;
+mod by_token;
+
+const LIST: &[&str] = &[
+    "prefix",
+    "limit",
+    "cursor",
+    "r",
+    "deadline",
+    "start",
+    "end",
+    "reverse",
+    "delimiter",
+    "values",
+    "wait",
+    "order",
+];
+const DELETE: &[&str] = &["prefix", "limit", "cursor", "w", "deadline"];
 const MEDIA: [&str; 2] = ["application/json", "application/x-ndjson"];
-/// Keys of a JSON answer that names no limit.
+/// The default `limit` of a JSON response.
 const LIMIT_USUAL: usize = 1_000;
-/// Greatest number of keys that may be asked for.
+/// The maximum `limit`.
 const LIMIT_MAX: usize = 10_000;
-/// Keys that the core is asked for at once: together with [`IN_FLIGHT`], what a list may hold in memory.
-const PAGE: usize = 1_000;
-/// Partitions that are asked at a time.
-const IN_FLIGHT: usize = 16;
-/// Keys of one chunk of a stream.
-const CHUNK: usize = 256;
-/// About the bytes of a key and what is told of it.
-const ENTRY_BYTES: usize = 256;
+/// With values, a page ends with the key at which it reaches this many bytes.
+const PAGE_BYTES: usize = 4 << 20;
+/// The first byte of a cursor in byte order, forward and reverse. That of token order is 1.
+const KEY_CURSOR: [u8; 2] = [2, 3];
 
 /// List keys
 ///
-/// Returns each key once, in hash order. A cursor survives ring changes. `Accept:
-/// application/x-ndjson` streams one key per line.
+/// Keys are in byte order if the bucket is `ordered`, and in token order otherwise. A listing is not a snapshot.
+/// `Accept: application/x-ndjson` streams one key per line. A JSON page in byte order has an `ETag`.
 #[utoipa::path(get, path = "/kv/{bucket}", tag = "keys",
-    params(params::List, params::Deadline),
+    params(params::List, params::Scan, params::ScanHeaders, params::Deadline),
     responses(
-        (status = 200, description = "Keys", content((Page = "application/json"), (String = "application/x-ndjson"))),
+        (status = 200, description = "Keys", content((api::ScanPage = "application/json"), (String = "application/x-ndjson"))),
+        (status = 304, description = "The page is unchanged"),
         (status = 404, description = "No such bucket"),
+        (status = 503, description = "No quorum before the deadline, or the index is still being built"),
     ),
 )]
-pub(super) async fn serve(call: &Call<'_>) -> Result<Response<Body>, Refused> {
-    let path = call.parts.uri.path();
-    let raw = path.strip_prefix("/kv/").unwrap_or_default();
-    let name = parse_bucket(raw.as_bytes()).map_err(|error| keys::refuse_path(error, path))?;
-    let asked = Asked::parse(call.parts.uri.query().unwrap_or(""))?;
+pub(super) async fn serve(call: &Call<'_>) -> Reply {
+    let mut listing = Listing::parse(call, LIST).await?;
     let media = request::accepts(call.heads.accept, &MEDIA)
         .ok_or_else(|| Problem::not_acceptable("application/json, application/x-ndjson"))?;
-    let (mut time, together) = call.deadlines(asked.deadline)?;
-    let view = call.view_with(&name, &mut time).await?;
-    let bucket = view
-        .config
-        .bucket(&name)
-        .map(|bucket| bucket.id)
-        .ok_or_else(|| Problem::no_bucket(&name))?;
-    let after = match &asked.cursor {
-        None => None,
-        Some(text) => {
-            Some(parse_cursor(text, bucket, view.config.seed).ok_or_else(Problem::bad_cursor)?)
-        }
-    };
-    let source = Source {
-        handle: call.handle().clone(),
-        trace: call.trace.clone(),
-        bucket,
-        prefix: asked.prefix,
-        r: asked.r,
-        is_scoped: call.guard.caller.is_scoped(),
-    };
-    // The pages in flight are in memory until they were sent, or all of them are there.
-    let keys = asked.limit.unwrap_or(PAGE).min(PAGE);
-    let room = &call.guard.facade.room;
-    let share = room.take(IN_FLIGHT * keys * ENTRY_BYTES);
-    let share = share.ok_or_else(|| call.guard.no_room())?;
-    if media == 1 {
-        let until = together.then(|| Instant::now() + time);
-        let walk = Walk::new(source, view, after, asked.limit.unwrap_or(usize::MAX));
-        let mut response = Response::new(Body::stream(lines(walk, bucket, (time, until), share)));
-        response
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA[1]));
-        return Ok(response);
-    }
-    let limit = asked.limit.unwrap_or(LIMIT_USUAL).min(LIMIT_MAX);
-    let mut walk = Walk::new(source, view, after, limit);
-    let mut listed = Vec::new();
-    let cursor = page(&mut walk, &mut listed, limit, time).await?;
-    let answer = json_response(&Page {
-        keys: listed.iter().map(entry).collect(),
-        cursor: cursor.map(|at| cursor_text(bucket, &at)),
-    });
-    drop(share);
-    Ok(answer)
-}
-
-/// Gathers up to `limit` keys within `time`. When the time is over, what was found until then is a page too,
-/// be it nothing: the cursor goes on from the place that was reached.
-async fn page(
-    walk: &mut Walk,
-    listed: &mut Vec<ListedKey>,
-    limit: usize,
-    time: Duration,
-) -> Result<Option<Cursor>, Refused> {
-    let until = Instant::now() + time;
-    while listed.len() < limit {
-        match walk
-            .next(until.saturating_duration_since(Instant::now()))
-            .await
-        {
-            Ok(None) => return Ok(None),
-            Ok(Some(keys)) => {
-                listed.extend(keys);
-                if listed.len() > limit {
-                    listed.truncate(limit);
-                }
+    listing.is_streamed = media == 1;
+    let options = &listing.options;
+    let is_ordered = listing.view.config.is_ordered(listing.bucket.id);
+    let cursor_by_key = options
+        .cursor
+        .as_ref()
+        .map(|it| KEY_CURSOR.contains(&it[0]));
+    match (options.by_key.or(cursor_by_key), options.needs_index) {
+        (Some(false), Some(name)) if is_ordered => Err(Problem::needs_key_order(name)),
+        (Some(false), None) => by_token::serve(call, listing).await,
+        (None, None) if !is_ordered => by_token::serve(call, listing).await,
+        (_, _) if !is_ordered => Err(Problem::not_ordered(&listing.bucket.name)),
+        (None, None) => match by_key::serve(call, &listing).await {
+            // Until an added index is built, plain listings keep working.
+            Err(problem) if problem.kind == Problem::INDEX_BUILDING => {
+                by_token::serve(call, listing).await
             }
-            Err(_) if walk.has_moved => return Ok(walk.reached.clone()),
-            Err(refused) => return Err(refused),
-        }
-    }
-    Ok(listed.last().map(|key| walk.place(key)))
-}
-
-/// A line for each key; at the end a line with a cursor if there is more, or with what went wrong. Each question may
-/// take `time`, and all of them together last `until` then.
-fn lines(
-    walk: Walk,
-    bucket: BucketId,
-    (time, until): (Duration, Option<Instant>),
-    share: Share,
-) -> impl futures_util::Stream<Item = Bytes> + Send + 'static {
-    struct Streamed {
-        walk: Walk,
-        left: usize,
-        last: Option<Cursor>,
-        pending: VecDeque<ListedKey>,
-        #[allow(dead_code, reason = "dropped with the stream")]
-        share: Share,
-    }
-    let left = walk.limit;
-    let start = Streamed {
-        walk,
-        left,
-        last: None,
-        pending: VecDeque::new(),
-        share,
-    };
-    futures_util::stream::unfold(Some(start), move |state| async move {
-        let mut state = state?;
-        let mut chunk = String::new();
-        let mut end = None;
-        while state.pending.is_empty() && end.is_none() {
-            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-            match state.walk.next(left.unwrap_or(time).min(time)).await {
-                Ok(Some(keys)) => state.pending.extend(keys),
-                Ok(None) => end = Some(None),
-                Err(refused) => {
-                    let reached = state.walk.reached.as_ref();
-                    let cursor = reached.map(|at| cursor_text(bucket, at));
-                    end = Some(Some(
-                        json!({ "error": refused.to_json(), "cursor": cursor }),
-                    ));
-                }
-            }
-        }
-        let take = state.pending.len().min(CHUNK).min(state.left);
-        for key in state.pending.drain(..take) {
-            chunk.push_str(&json!(entry(&key)).to_string());
-            chunk.push('\n');
-            state.last = Some(state.walk.place(&key));
-        }
-        state.left -= take;
-        if state.left == 0 && end.is_none() {
-            end = Some(
-                state
-                    .last
-                    .as_ref()
-                    .map(|at| json!({ "cursor": cursor_text(bucket, at) })),
-            );
-        }
-        match end {
-            None => Some((Bytes::from(chunk), Some(state))),
-            Some(last_line) => {
-                if let Some(line) = last_line {
-                    chunk.push_str(&line.to_string());
-                    chunk.push('\n');
-                }
-                Some((Bytes::from(chunk), None))
-            }
-        }
-    })
-}
-
-fn entry(listed: &ListedKey) -> torc_client::ListedKey {
-    let (key, encoding) = views::text(&listed.key);
-    torc_client::ListedKey {
-        key,
-        encoding,
-        etag: tags::etag_text(&listed.digest),
-        size: listed.value_len,
-        expires_ms: listed.expiry.map(|expiry| expiry / 1_000),
+            reply => reply,
+        },
+        (_, _) => by_key::serve(call, &listing).await,
     }
 }
 
-/// What the query asks for.
-struct Asked {
-    prefix: Bytes,
+/// Delete keys by prefix
+///
+/// Deletes up to `limit` keys of an `ordered` bucket. Repeat the request with `cursor` until that is null.
+#[utoipa::path(delete, path = "/kv/{bucket}", tag = "keys",
+    params(params::PrefixDelete, params::Deadline),
+    responses(
+        (status = 200, description = "The number of deleted keys", body = api::PrefixDeleted),
+        (status = 404, description = "No such bucket"),
+        (status = 503, description = "No quorum before the deadline; some keys may have been deleted"),
+        (status = 507, description = "A disk is full"),
+    ),
+)]
+pub(super) async fn delete(call: &Call<'_>) -> Reply {
+    let listing = Listing::parse(call, DELETE).await?;
+    if listing.options.range.prefix.is_empty() {
+        return Err(Problem::empty_prefix());
+    }
+    if call.heads.if_match.is_some() || call.heads.if_none_match.is_some() {
+        return Err(Problem::conditional_prefix_delete());
+    }
+    if !listing.view.config.is_ordered(listing.bucket.id) {
+        return Err(Problem::not_ordered(&listing.bucket.name));
+    }
+    let mut scan = listing.scan(call)?;
+    let w = scan.op.r.take();
+    let deleted = call.handle().delete_range(&scan, w, listing.time).await;
+    let deleted =
+        deleted.map_err(|error| Problem::client(error, Access::Write, call.handle().ready()))?;
+    Ok(json_response(&api::PrefixDeleted {
+        deleted: deleted.count,
+        cursor: deleted.next.map(|position| cursor_text(&scan, &position)),
+    }))
+}
+
+/// The query parameters.
+struct Options {
+    range: KeyRange,
     limit: Option<usize>,
-    cursor: Option<Bytes>,
-    r: Option<Quorum>,
+    /// Decoded from base64; not empty.
+    cursor: Option<Vec<u8>>,
+    quorum: Option<Quorum>,
     deadline: Option<Duration>,
+    values: bool,
+    wait: Option<Duration>,
+    /// The `order` parameter.
+    by_key: Option<bool>,
+    /// A parameter that only byte order supports.
+    needs_index: Option<&'static str>,
 }
 
-impl Asked {
-    fn parse(text: &str) -> Result<Self, Refused> {
-        let mut asked = Self {
-            prefix: Bytes::new(),
+impl Options {
+    fn parse(text: &str, known: &'static [&'static str]) -> Result<Self, Refused> {
+        let mut options = Self {
+            range: KeyRange::prefixed(Bytes::new()),
             limit: None,
             cursor: None,
-            r: None,
+            quorum: None,
             deadline: None,
+            values: false,
+            wait: None,
+            by_key: None,
+            needs_index: None,
         };
-        query::for_each_bytes(text, PARAMETERS, |name, value| {
-            let shown = || String::from_utf8_lossy(value).into_owned();
-            match name {
-                "prefix" if value.len() > KEY_LEN_MAX => {
-                    return Err(Problem::key_too_long(value.len()));
-                }
-                "prefix" => asked.prefix = Bytes::copy_from_slice(value),
-                "cursor" if value.is_empty() => {}
-                "cursor" => asked.cursor = Some(Bytes::copy_from_slice(value)),
-                "r" => asked.r = Some(query::quorum("r", &shown())?),
-                "deadline" => asked.deadline = Some(query::deadline(&shown())?),
-                _ => {
-                    let limit = std::str::from_utf8(value)
-                        .ok()
-                        .and_then(|text| text.parse().ok());
-                    let limit = limit.filter(|limit| (1..=LIMIT_MAX).contains(limit));
-                    asked.limit =
-                        Some(limit.ok_or_else(|| {
-                            Problem::bad_parameter("limit", &shown(), "1 to 10000")
-                        })?);
-                }
+        query::for_each_bytes(text, known, |name, value| options.set(name, value))?;
+        Ok(options)
+    }
+
+    fn set(&mut self, name: &'static str, value: &[u8]) -> Result<(), Refused> {
+        let (bytes, text) = (
+            Bytes::copy_from_slice(value),
+            String::from_utf8_lossy(value),
+        );
+        let is_key = matches!(name, "prefix" | "start" | "end" | "delimiter");
+        match name {
+            _ if is_key && value.len() > KEY_LEN_MAX => {
+                return Err(Problem::key_too_long(value.len()));
             }
-            Ok(())
-        })?;
-        Ok(asked)
+            _ if value.is_empty() && (is_key || name == "cursor") => return Ok(()),
+            "prefix" => {
+                let prefixed = KeyRange::prefixed(bytes);
+                self.range.start_at(&prefixed.start);
+                self.range.end_at(&prefixed.end);
+                self.range.prefix = prefixed.prefix;
+            }
+            "start" => self.range.start_at(&bytes),
+            "end" => self.range.end_at(&bytes),
+            "delimiter" => self.range.delimiter = bytes,
+            "reverse" => self.range.reverse = query::boolean(name, &text)?,
+            "values" => self.values = query::boolean(name, &text)?,
+            "wait" => self.wait = Some(query::wait(&text)?),
+            "order" if matches!(&*text, "key" | "token") => self.by_key = Some(text == "key"),
+            "order" => return Err(Problem::bad_parameter(name, &text, "key or token")),
+            "cursor" => {
+                self.cursor = Some(
+                    URL_SAFE_NO_PAD
+                        .decode(value)
+                        .map_err(|_| Problem::bad_cursor())?,
+                );
+            }
+            "r" | "w" => self.quorum = Some(query::quorum(name, &text)?),
+            "deadline" => self.deadline = Some(query::deadline(&text)?),
+            _ => {
+                let limit = text
+                    .parse()
+                    .ok()
+                    .filter(|limit| (1..=LIMIT_MAX).contains(limit));
+                self.limit = Some(
+                    limit.ok_or_else(|| Problem::bad_parameter("limit", &text, "1 to 10000"))?,
+                );
+            }
+        }
+        let needs_index = match name {
+            "reverse" => self.range.reverse,
+            "values" => self.values,
+            _ => matches!(name, "start" | "end" | "delimiter" | "wait"),
+        };
+        self.needs_index = self.needs_index.or(needs_index.then_some(name));
+        Ok(())
     }
 }
 
-/// What every question to the core has in common.
-#[derive(Clone)]
-struct Source {
-    handle: Handle,
-    trace: Bytes,
-    bucket: BucketId,
-    prefix: Bytes,
-    r: Option<Quorum>,
-    /// Whether the caller may see only some keys.
-    is_scoped: bool,
-}
-
-type Asking = BoxFuture<'static, Result<(Vec<ListedKey>, Option<Cursor>), Refused>>;
-
-/// Goes through the partitions in order.
-struct Walk {
-    source: Source,
+/// A request on the keys of an existing bucket.
+struct Listing {
     view: Arc<View>,
-    limit: usize,
-    /// The partition that is to be asked next, and where in it to begin.
-    ahead: Option<(u32, Option<Cursor>)>,
-    asking: FuturesOrdered<Asking>,
-    /// The rest of a partition that did not fit one answer; comes before what is being asked.
-    rest: Option<(PartitionId, Cursor)>,
-    asked: VecDeque<PartitionId>,
-    /// Everything up to here was answered by [`Walk::next`], or before.
-    reached: Option<Cursor>,
-    /// Whether that is farther than where it began.
-    has_moved: bool,
-    /// Keys returned so far.
-    listed: usize,
-    /// Partitions to keep in flight. Whatever is read beyond the limit is read again for the next page.
-    window: usize,
-}
-
-impl Walk {
-    fn new(source: Source, view: Arc<View>, after: Option<Cursor>, limit: usize) -> Self {
-        let first = after
-            .as_ref()
-            .map_or(0, |at| u32::from(view.ring.partition(at.token).0));
-        let reached = after.clone();
-        let ahead = Some((first, after));
-        Self {
-            source,
-            view,
-            limit,
-            ahead,
-            asking: FuturesOrdered::new(),
-            rest: None,
-            asked: VecDeque::new(),
-            reached,
-            has_moved: false,
-            listed: 0,
-            window: 1,
-        }
-    }
-
-    fn place(&self, key: &ListedKey) -> Cursor {
-        Cursor {
-            token: Token::of(self.view.config.seed, self.source.bucket, &key.key),
-            key: Blob(key.key.clone()),
-        }
-    }
-
-    /// The next keys in order, perhaps none; `None` after the last partition.
-    async fn next(&mut self, time: Duration) -> Result<Option<Vec<ListedKey>>, Refused> {
-        if let Some((partition, after)) = self.rest.take() {
-            let (keys, next) = ask(
-                self.source.clone(),
-                partition,
-                Some(after),
-                self.limit.min(PAGE),
-                time,
-            )
-            .await?;
-            self.listed += keys.len();
-            self.reach(partition, next);
-            return Ok(Some(keys));
-        }
-        while self.asking.len() < self.window {
-            let Some((index, after)) = self.ahead.take() else {
-                break;
-            };
-            if index + 1 < self.view.ring.partitions() {
-                self.ahead = Some((index + 1, None));
-            }
-            let partition = PartitionId(index as u16);
-            self.asked.push_back(partition);
-            let source = self.source.clone();
-            self.asking.push_back(Box::pin(ask(
-                source,
-                partition,
-                after,
-                self.limit.min(PAGE),
-                time,
-            )));
-        }
-        let Some(answer) = self.asking.next().await else {
-            return Ok(None);
-        };
-        // One for each that is being asked.
-        let Some(partition) = self.asked.pop_front() else {
-            return Ok(None);
-        };
-        let (keys, next) = answer?;
-        self.listed += keys.len();
-        // Partitions hold similar numbers of keys.
-        let needed = self
-            .limit
-            .saturating_sub(self.listed)
-            .checked_div(keys.len());
-        let may_fill_page = next.is_some() && self.limit <= LIMIT_MAX;
-        self.window = if may_fill_page {
-            1
-        } else {
-            needed.unwrap_or(IN_FLIGHT).clamp(1, IN_FLIGHT)
-        };
-        self.reach(partition, next);
-        Ok(Some(keys))
-    }
-
-    /// A partition was listed up to `next`, or to its end.
-    fn reach(&mut self, partition: PartitionId, next: Option<Cursor>) {
-        self.has_moved = true;
-        let ring = &self.view.ring;
-        if next.is_some() {
-            self.reached.clone_from(&next);
-            // A cursor must not reveal a skipped key. Its token alone resumes just before that key.
-            if let Some(at) = &mut self.reached
-                && self.source.is_scoped
-                && &at.key.0[..] != PROMISE_KEY
-                && !at.key.0.starts_with(&self.source.prefix)
-            {
-                at.key = Blob(Bytes::new());
-            }
-        } else if u32::from(partition.0) + 1 < ring.partitions() {
-            let following = PartitionId(partition.0 + 1);
-            self.reached = Some(Cursor {
-                token: following.first_token(ring.partition_bits()),
-                key: Blob(Bytes::new()),
-            });
-        }
-        self.rest = next.map(|at| (partition, at));
-    }
-}
-
-async fn ask(
-    source: Source,
-    partition: PartitionId,
-    after: Option<Cursor>,
-    limit: usize,
+    bucket: Bucket,
+    options: Options,
+    is_streamed: bool,
+    /// The time for a JSON response, or for each step of a stream.
     time: Duration,
-) -> Result<(Vec<ListedKey>, Option<Cursor>), Refused> {
-    let op = ClientOp::List {
-        partition,
-        after,
-        prefix: source.prefix,
-        limit,
-        r: source.r,
-    };
-    match submit(&source.handle, source.trace, source.bucket, op, time).await {
-        ClientReply::Listed { keys, next } => Ok((keys, next)),
-        ClientReply::Failed(error) => {
-            Err(Problem::client(error, Access::Read, source.handle.ready()))
+    /// Whether the client has set a deadline, which then bounds a whole stream.
+    has_deadline: bool,
+}
+
+impl Listing {
+    async fn parse(call: &Call<'_>, known: &'static [&'static str]) -> Result<Self, Refused> {
+        let path = call.parts.uri.path();
+        let raw = path.strip_prefix("/kv/").unwrap_or_default();
+        let raw = raw.strip_suffix('/').unwrap_or(raw);
+        let name = parse_bucket(raw.as_bytes()).map_err(|error| keys::refuse_path(error, path))?;
+        let options = Options::parse(call.parts.uri.query().unwrap_or(""), known)?;
+        let (mut time, has_deadline) = call.deadlines(options.deadline)?;
+        let view = call.view_with(&name, &mut time).await?;
+        let bucket = view.config.bucket(&name).cloned();
+        let bucket = bucket.ok_or_else(|| Problem::no_bucket(&name))?;
+        if let Some(given) = options.quorum.filter(|quorum| !quorum.fits(bucket.n)) {
+            let name = if known == DELETE { "w" } else { "r" };
+            return Err(Problem::quorum_too_large(name, given, bucket.n));
         }
-        ClientReply::Found { .. }
-        | ClientReply::Prepared { .. }
-        | ClientReply::Stored { .. }
-        | ClientReply::Updated(_)
-        | ClientReply::Verified { .. } => Err(Problem::internal()),
+        if bucket.conflict == ConflictMode::Linearizable {
+            registers::check_quorum(options.quorum, bucket.n)?;
+        }
+        Ok(Self {
+            view,
+            bucket,
+            options,
+            is_streamed: false,
+            time,
+            has_deadline,
+        })
+    }
+
+    /// Returns the scan of the requested page in byte order.
+    fn scan(&self, call: &Call<'_>) -> Result<ScanQuery, Refused> {
+        let options = &self.options;
+        let mut range = options.range.clone();
+        if let Some(cursor) = &options.cursor {
+            let position = cursor.strip_prefix(&cursor_header(self.bucket.id, range.reverse)[..]);
+            let position = position
+                .filter(|it| it.len() <= BOUND_LEN_MAX)
+                .ok_or_else(Problem::bad_cursor)?;
+            range.advance(&Bytes::copy_from_slice(position));
+        }
+        let op = ScanOp {
+            range,
+            limit: options.limit.unwrap_or(LIMIT_USUAL),
+            bytes: options.values.then_some(PAGE_BYTES),
+            values: options.values,
+            r: options.quorum,
+        };
+        Ok(ScanQuery {
+            bucket: self.bucket.id,
+            op,
+            trace: call.trace.clone(),
+        })
     }
 }
 
-const CURSOR_FORMAT: u8 = 1;
-
-fn cursor_text(bucket: BucketId, at: &Cursor) -> String {
-    let mut bytes = Vec::with_capacity(13 + at.key.0.len());
-    bytes.push(CURSOR_FORMAT);
-    bytes.extend_from_slice(&bucket.0.to_be_bytes());
-    bytes.extend_from_slice(&at.token.0.to_be_bytes());
-    bytes.extend_from_slice(&at.key.0);
-    URL_SAFE_NO_PAD.encode(bytes)
+fn cursor_header(bucket: BucketId, reverse: bool) -> Vec<u8> {
+    [
+        &[KEY_CURSOR[usize::from(reverse)]][..],
+        &bucket.0.to_be_bytes(),
+    ]
+    .concat()
 }
 
-/// A cursor that a list of this bucket gave out: its token is the one of its key, if it has one.
-fn parse_cursor(text: &[u8], bucket: BucketId, seed: u64) -> Option<Cursor> {
-    let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-    let (format, rest) = bytes.split_first()?;
-    let (id, rest) = rest.split_first_chunk::<4>()?;
-    let (token, key) = rest.split_first_chunk::<8>()?;
-    let token = Token(u64::from_be_bytes(*token));
-    let fits = *format == CURSOR_FORMAT
-        && u32::from_be_bytes(*id) == bucket.0
-        && key.len() <= KEY_LEN_MAX
-        && (key.is_empty() || key == PROMISE_KEY || token == Token::of(seed, bucket, key));
-    fits.then(|| Cursor {
-        token,
-        key: Blob(Bytes::copy_from_slice(key)),
-    })
+fn cursor_text(scan: &ScanQuery, position: &[u8]) -> String {
+    let header = cursor_header(scan.bucket, scan.op.range.reverse);
+    URL_SAFE_NO_PAD.encode([&header, position].concat())
 }
 
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn a_cursor_is_itself_again_and_nothing_else_is_one(key in prop::collection::vec(any::<u8>(), 1..64), noise in "[A-Za-z0-9_-]{0,80}") {
-            let bucket = BucketId(7);
-            let at = Cursor { token: Token::of(3, bucket, &key), key: Blob(Bytes::from(key)) };
-            let text = cursor_text(bucket, &at);
-            prop_assert_eq!(parse_cursor(text.as_bytes(), bucket, 3), Some(at));
-            prop_assert_eq!(parse_cursor(text.as_bytes(), BucketId(8), 3), None);
-            prop_assert_eq!(parse_cursor(noise.as_bytes(), bucket, 3), None);
-        }
-    }
+#[allow(clippy::unnecessary_box_returns)] // see `Refused`
+fn read_failure(handle: &crate::service::Handle, error: ClientError) -> Refused {
+    Problem::client(error, Access::Read, handle.ready())
 }

@@ -7,6 +7,7 @@ mod access;
 mod operator;
 mod refusals;
 mod registers;
+mod scans;
 mod siblings;
 mod storage;
 
@@ -194,6 +195,8 @@ impl Problem {
                     false,
                 )
             }
+            ClientError::NotOrdered => *Self::not_ordered("NAME"),
+            ClientError::Indexing { permille } => told(Self::index_building(permille), false),
             ClientError::TooManySiblings => Self::too_many_siblings(),
             ClientError::ContextFromFuture => Self::bad("context", "Context from the future", text),
             ClientError::Overloaded => {

@@ -129,7 +129,7 @@ pub(super) fn quorum(name: &'static str, value: &str) -> Result<Quorum, Refused>
     })
 }
 
-fn boolean(name: &'static str, value: &str) -> Result<bool, Refused> {
+pub(super) fn boolean(name: &'static str, value: &str) -> Result<bool, Refused> {
     match value {
         _ if value.eq_ignore_ascii_case("true") => Ok(true),
         _ if value.eq_ignore_ascii_case("false") => Ok(false),
@@ -152,7 +152,7 @@ pub(super) fn deadline(value: &str) -> Result<Duration, Refused> {
     })
 }
 
-fn wait(value: &str) -> Result<Duration, Refused> {
+pub(super) fn wait(value: &str) -> Result<Duration, Refused> {
     duration(value)
         .filter(|d| !d.is_zero() && *d <= WAIT_MAX)
         .ok_or_else(|| {

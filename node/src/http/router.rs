@@ -25,7 +25,9 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
     let facade = Arc::clone(&guard.facade);
     let (parts, body) = request.into_parts();
     let (listener, path) = legacy::alias(facade.handle.settings(), side, parts.uri.path());
-    let resource = facade.routes.find(listener, path, &parts.method);
+    let resource = facade
+        .routes
+        .find(listener, bucket_path(&parts, path), &parts.method);
     let heads = Heads::scan(&parts.headers);
     let trace = facade.ids.of(&heads);
     let call = Call {
@@ -73,6 +75,25 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
     );
     log(&call, (status, took), watching);
     response.map(|body| body.guarded(guard))
+}
+
+/// Removes the trailing slash of `/kv/BUCKET/` in a request on the bucket's keys.
+fn bucket_path<'a>(parts: &http::request::Parts, path: &'a str) -> &'a str {
+    let is_bucket = |it: &&str| {
+        it.strip_prefix("/kv/")
+            .is_some_and(|name| !name.contains('/'))
+    };
+    let has_prefix = || {
+        parts
+            .uri
+            .query()
+            .is_some_and(|query| query.contains("prefix="))
+    };
+    match (path.strip_suffix('/').filter(is_bucket), &parts.method) {
+        (Some(bucket), &Method::GET | &Method::HEAD) => bucket,
+        (Some(bucket), &Method::DELETE) if has_prefix() => bucket,
+        _ => path,
+    }
 }
 
 /// Has an answer about keys count against the room for bodies.

@@ -21,6 +21,7 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Data, Write(Key) => keys::delete(call).await;
         Data, Write(Key) => registers::incr(call).await;
         Data, Read(Prefix) => list::serve(call).await;
+        Data, Write(Prefix) => list::delete(call).await;
         Data, Read(Handler) => batch::serve(call, body).await;
         Data, Read(Handler) => writes::status(call).await;
         Data, Write(Handler) => writes::apply(call, body).await;
@@ -57,7 +58,7 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Administer => lifecycle::finalize(call, body).await;
 
         Admin, Monitor => admin::buckets(call);
-        Admin, Monitor => admin::bucket(call);
+        Admin, Monitor => admin::bucket(call).await;
         Admin, Administer => operate::put_bucket(call, body).await;
         Admin, Administer => operate::delete_bucket(call).await;
 

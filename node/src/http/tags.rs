@@ -132,6 +132,14 @@ impl Tags<'_> {
         })
     }
 
+    /// Returns whether the list has this quoted ETag, by weak comparison.
+    pub(super) fn contain(&self, etag: &str) -> bool {
+        self.any(|tag| match tag {
+            Tag::Any => true,
+            Tag::Strong(text) | Tag::Weak(text) => text == etag.trim_matches('"').as_bytes(),
+        })
+    }
+
     /// The state that the client knows, if the list is one entity tag.
     pub(super) fn single(&self) -> Known {
         let mut known = Known::NotOne;

@@ -200,6 +200,8 @@ async fn get(call: &Call<'_>, bucket: BucketId, key: Bytes) -> Result<Option<Rec
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
         | ClientReply::Updated(_)
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -297,6 +299,8 @@ async fn store(call: &Call<'_>, write: Queued) -> Result<Response<Body>, Refused
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
         | ClientReply::Updated(_)
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }
@@ -336,6 +340,8 @@ async fn note(
         | ClientReply::Prepared { .. }
         | ClientReply::Listed { .. }
         | ClientReply::Updated(_)
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Verified { .. } => Err(Problem::internal()),
     }
 }

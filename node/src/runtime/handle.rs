@@ -1,14 +1,16 @@
 //! The way into the running shard and cluster tasks.
 
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot};
-use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RangeWatchOp};
 use torc_protocol::cluster_admin::{AdminError, AdminReply, AdminRequest};
+use torc_protocol::key_range::KeyRange;
 use torc_protocol::shard_io::Input;
 use torc_protocol::time::{Mono, Now, Wall};
-use torc_ring::{NodeId, PartitionId, Token};
+use torc_ring::{BucketId, NodeId, PartitionId};
 use torc_storage::Store;
 
 use super::backpressure::Backpressure;
@@ -43,6 +45,8 @@ struct Inner {
     node: NodeId,
     started: Instant,
     shards: Vec<mpsc::Sender<Submission>>,
+    /// Spreads scans over the shards.
+    scans: AtomicU16,
     published: Published,
     backpressure: Backpressure,
     values: Values,
@@ -87,6 +91,7 @@ impl RuntimeHandle {
             started: Instant::now(),
             published: Published::new(shards.len()),
             shards,
+            scans: AtomicU16::new(0),
             inlets: OnceLock::new(),
             parts: OnceLock::new(),
             operators: OnceLock::new(),
@@ -233,9 +238,45 @@ impl RuntimeHandle {
         }
     }
 
+    /// Registers a range watch with every shard now. The future resolves with the first shard's reply,
+    /// within `time`.
+    pub(crate) fn watch_range(
+        &self,
+        bucket: BucketId,
+        range: &KeyRange,
+        watcher: u64,
+        time: Duration,
+    ) -> impl Future<Output = ClientReply> + use<> {
+        let deadline = self.now().mono.plus(time.as_micros() as u64);
+        let submit = |(index, queue): (usize, &mpsc::Sender<Submission>)| {
+            let op = RangeWatchOp {
+                range: range.clone(),
+                watcher,
+                peers: index == 0,
+            };
+            let request = ClientRequest {
+                deadline,
+                trace: bytes::Bytes::new(),
+                bucket,
+                op: ClientOp::WatchRange(Box::new(op)),
+            };
+            let (reply, answer) = oneshot::channel();
+            // A full queue drops `reply`, which ends the wait.
+            let _ = queue.try_send(Submission { request, reply });
+            answer
+        };
+        let first = futures_util::future::select_all(self.0.shards.iter().enumerate().map(submit));
+        async move {
+            first
+                .await
+                .0
+                .unwrap_or(ClientReply::Failed(ClientError::Overloaded))
+        }
+    }
+
     fn partition_of(&self, request: &ClientRequest) -> Option<PartitionId> {
         let view = self.0.published.view();
-        let config = &view.as_ref()?.config;
+        let ring = &view.as_ref()?.ring;
         Some(match &request.op {
             ClientOp::Put { key, .. }
             | ClientOp::Prepare { key, .. }
@@ -244,8 +285,9 @@ impl RuntimeHandle {
             | ClientOp::Watch { key, .. }
             | ClientOp::Update { key, .. }
             | ClientOp::Replace { key, .. }
-            | ClientOp::Verify { key } => {
-                Token::of(config.seed, request.bucket, key).partition(config.partition_bits)
+            | ClientOp::Verify { key } => ring.partition(ring.token(request.bucket, key)),
+            ClientOp::Scan(_) | ClientOp::WatchRange(_) => {
+                PartitionId(self.0.scans.fetch_add(1, Ordering::Relaxed))
             }
             ClientOp::List { partition, .. } => *partition,
         })

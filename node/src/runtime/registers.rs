@@ -57,15 +57,8 @@ impl RuntimeHandle {
         };
         let reads = stream::iter(candidates).map(|ListedKey { key, .. }| async move {
             let record = self.read_register(bucket, key.clone(), deadline).await?;
-            let value = record
-                .map(|record| record.outline())
-                .filter(|outline| outline.live);
-            Ok(value.map(|value| ListedKey {
-                key,
-                digest: value.digest,
-                value_len: value.value_len,
-                expiry: value.expiry,
-            }))
+            let summary = record.and_then(|record| record.summary(0));
+            Ok(summary.map(|summary| ListedKey::new(key, summary)))
         });
         match reads
             .buffered(READS_IN_FLIGHT)

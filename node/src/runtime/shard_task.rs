@@ -91,6 +91,7 @@ pub(crate) struct Tools {
     pub(crate) committer: Committer,
     pub(crate) transport: Transport,
     pub(crate) mail: mpsc::UnboundedSender<Mail>,
+    pub(crate) shards: Vec<Inlets>,
     pub(crate) news: mpsc::UnboundedSender<ShardNews>,
     pub(crate) outbox: Option<Arc<super::outbox::Outbox>>,
 }
@@ -359,6 +360,16 @@ impl Task {
                 }
             }
             Output::Send(to, message) => self.tools.transport.send(to, message),
+            Output::ToShard(shard, message) => {
+                let (handle, inlet) = (&self.tools.handle, &self.tools.shards[usize::from(shard)]);
+                if inlet
+                    .peers
+                    .try_send((handle.node(), vec![message]))
+                    .is_err()
+                {
+                    handle.metrics().on_shed_count("shard_peers", 1);
+                }
+            }
             Output::Read(id, query) => self.read(now, id, query),
             Output::Commit(id, batch) => {
                 let apart = batch.sync == Sync::Fsync && self.tools.committer.syncs_apart();

@@ -51,7 +51,9 @@ impl RuntimeHandle {
         };
         let reads = stream::iter(candidates).map(|ListedKey { key, .. }| async move {
             let found = self.read_set(bucket, &key, r, deadline).await?;
-            Ok::<_, ClientError>(found.and_then(|(set, now)| summarize(key, &set, now)))
+            Ok::<_, ClientError>(
+                found.and_then(|(set, now)| Some(ListedKey::new(key, set.summary(now)?))),
+            )
         });
         let keys: Vec<_> = reads.buffered(READS_IN_FLIGHT).try_collect().await?;
         Ok(ClientReply::Listed {
@@ -101,7 +103,7 @@ impl RuntimeHandle {
         else {
             return Ok(change);
         };
-        let live = summarize(key.key.clone(), &set, now);
+        let live = set.summary(now);
         Ok(Change {
             digest: set.digest(),
             deleted: live.is_none(),
@@ -110,23 +112,4 @@ impl RuntimeHandle {
             ..change
         })
     }
-}
-
-/// Returns the total size and last expiry of a set's live values, if it has any.
-fn summarize(key: Bytes, set: &Record, now_micros: u64) -> Option<ListedKey> {
-    let values = set.sibling_values(now_micros);
-    let expiry = values
-        .iter()
-        .map(Record::expiry)
-        .max_by_key(|at| at.unwrap_or(u64::MAX))?;
-    let value_len = values
-        .iter()
-        .map(|value| value.value_bytes().len() as u64)
-        .sum();
-    Some(ListedKey {
-        key,
-        digest: set.digest(),
-        value_len,
-        expiry,
-    })
 }

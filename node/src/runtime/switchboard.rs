@@ -1,11 +1,12 @@
 //! Brings what the transport receives to the shards and to the cluster machine.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
-use torc_protocol::message::{PeerBody, PeerMessage, RequestKind};
+use torc_protocol::message::{PeerBody, PeerMessage};
 use torc_ring::NodeId;
 
 use crate::metrics::{Direction, Metrics};
@@ -34,31 +35,23 @@ impl Routing {
         self.bits.store(bits, Ordering::Release);
     }
 
-    /// The shard that a message is for; `None` for one to the cluster machine.
-    fn shard(&self, message: &PeerMessage) -> Option<usize> {
-        match &message.body {
-            PeerBody::Cluster(_) => None,
-            PeerBody::Reply(reply) => Some(usize::from(reply.op.shard()) & (self.shards - 1)),
-            PeerBody::Sync(message) => Some(usize::from(message.partition.0) & (self.shards - 1)),
-            PeerBody::Floor(message) => Some(usize::from(message.partition.0) & (self.shards - 1)),
+    /// The shards that a message is for; `None` for one to the cluster machine.
+    fn shards(&self, message: &PeerMessage) -> Option<Range<usize>> {
+        let number = match &message.body {
+            PeerBody::Cluster(_) => return None,
+            PeerBody::Reply(reply) => reply.op.shard().into(),
+            PeerBody::Sync(message) => message.partition.0,
+            PeerBody::Floor(message) => message.partition.0,
             PeerBody::Request(request) => {
                 let bits = match self.bits.load(Ordering::Acquire) {
                     NO_BITS => 0,
                     bits => bits,
                 };
-                let partition = match &request.kind {
-                    RequestKind::Write { key, .. }
-                    | RequestKind::StandIn { key, .. }
-                    | RequestKind::Read { key, .. }
-                    | RequestKind::Mint { key, .. }
-                    | RequestKind::Acceptor { key, .. }
-                    | RequestKind::Proposer { key, .. }
-                    | RequestKind::Watch { key, .. } => key.token.partition(bits),
-                    RequestKind::List { partition, .. } => *partition,
-                };
-                Some(usize::from(partition.0) & (self.shards - 1))
+                return Some(request.shards(bits, self.shards));
             }
-        }
+        };
+        let shard = usize::from(number) & (self.shards - 1);
+        Some(shard..shard + 1)
     }
 }
 
@@ -83,8 +76,13 @@ impl Inbound for Switchboard {
         }
         let mut slots: Vec<Vec<PeerMessage>> = (0..self.shards.len()).map(|_| Vec::new()).collect();
         for message in messages {
-            match self.routing.shard(&message) {
-                Some(shard) => slots[shard].push(message),
+            match self.routing.shards(&message) {
+                Some(shards) => {
+                    for slot in &mut slots[shards.start + 1..shards.end] {
+                        slot.push(message.clone());
+                    }
+                    slots[shards.start].push(message);
+                }
                 None => {
                     if self.cluster.try_send((from, message)).is_err() {
                         self.metrics.on_shed_count("cluster_queue", 1);

@@ -9,8 +9,10 @@ use torc_protocol::cluster_admin::{
     AdminError, AdminReply, AdminRequest, BucketChange, BucketSettings, ChangePhase, Status,
 };
 use torc_ring::config::REPLICAS_MAX;
+use torc_ring::layout::COLOCATE_MAX;
 use torc_ring::{
-    Bucket, BucketId, Config, ConfigError, ConfigVersion, Member, NodeId, Plan, Quorum, RingChange,
+    Bucket, BucketId, Config, ConfigError, ConfigVersion, Feature, Member, NodeId, Plan, Quorum,
+    RingChange,
 };
 
 use super::{Handle, plans, registers, views};
@@ -157,6 +159,11 @@ pub(crate) async fn put_bucket(
     if let Some(n) = written.n.filter(|&n| n == 0 || n > REPLICAS_MAX) {
         return Err(ConfigError::BadReplicas { n }.into());
     }
+    if written.colocate.is_some_and(|it| it > COLOCATE_MAX) {
+        return Err(Failure::Invalid(format!(
+            "`colocate` must be from 0 to {COLOCATE_MAX}"
+        )));
+    }
     let r = written.r.map(Quorum::try_from).transpose()?;
     let w = written.w.map(Quorum::try_from).transpose()?;
     let ttl = written
@@ -180,7 +187,11 @@ pub(crate) async fn put_bucket(
         registers::check_settings(&config, &bucket, written.revision_floor)?;
         let change = BucketChange::Put {
             name: name.clone(),
-            settings: BucketSettings::of(&bucket),
+            settings: BucketSettings {
+                ordered: written.ordered,
+                colocate: written.colocate,
+                ..BucketSettings::of(&bucket)
+            },
             version: Some(config.version),
         };
         tries += 1;
@@ -195,6 +206,11 @@ pub(crate) async fn put_bucket(
         }
     };
     let mut result = views::bucket(&config, &bucket);
+    let is_ordered_by_default = created && config.supports(Feature::OrderedKeys);
+    result.ordered = written
+        .ordered
+        .unwrap_or(result.ordered || is_ordered_by_default);
+    result.colocate = written.colocate.unwrap_or(result.colocate);
     if let Some(floor) = written.revision_floor
         && Some(floor) > result.revision_floor
     {

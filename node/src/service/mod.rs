@@ -8,8 +8,10 @@ mod health;
 pub(crate) mod keys;
 mod outbox;
 pub(crate) mod plans;
+mod range_watch;
 pub(crate) mod recovery;
 mod registers;
+pub(crate) mod scan;
 pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod upgrade;
@@ -38,6 +40,7 @@ struct Services {
     runtime: RuntimeHandle,
     side: OnceLock<Side>,
     plans: Plans,
+    range_watches: range_watch::RangeWatches,
 }
 
 impl Handle {
@@ -54,6 +57,7 @@ impl Handle {
             runtime: RuntimeHandle::new(settings, metrics, node, shards),
             side: OnceLock::new(),
             plans: Plans::default(),
+            range_watches: range_watch::RangeWatches::default(),
         }))
     }
 

@@ -64,7 +64,11 @@ pub(crate) fn ring(handle: &Handle, view: &View) -> api::Ring {
             .all_members()
             .map(|m| member(m, view, &state))
             .collect(),
-        buckets: config.buckets.iter().map(bucket_brief).collect(),
+        buckets: config
+            .buckets
+            .iter()
+            .map(|it| bucket_brief(config, it))
+            .collect(),
         tables: tables.collect(),
     }
 }
@@ -113,7 +117,11 @@ pub(crate) fn cluster(handle: &Handle, view: &View) -> api::ClusterView {
             .map(super::recovery::record)
             .collect(),
         nodes: nodes.collect(),
-        buckets: config.buckets.iter().map(bucket_brief).collect(),
+        buckets: config
+            .buckets
+            .iter()
+            .map(|it| bucket_brief(config, it))
+            .collect(),
     }
 }
 
@@ -156,6 +164,9 @@ pub(crate) fn agreement(handle: &Handle) -> Agreement {
 pub(crate) fn bucket(config: &Config, bucket: &Bucket) -> api::Bucket {
     let has_revisions = bucket.conflict == torc_ring::ConflictMode::Linearizable;
     api::Bucket {
+        ordered: config.is_ordered(bucket.id),
+        colocate: config.layout(bucket.id).colocate,
+        index_percent: None,
         revision_floor: has_revisions.then(|| config.extensions.revision_floors.of(bucket.id)),
         revision_offset: Some(config.extensions.clock.offset())
             .filter(|&offset| has_revisions && offset > 0),
@@ -176,8 +187,10 @@ pub(crate) fn bucket(config: &Config, bucket: &Bucket) -> api::Bucket {
     }
 }
 
-fn bucket_brief(bucket: &Bucket) -> api::BucketBrief {
+fn bucket_brief(config: &Config, bucket: &Bucket) -> api::BucketBrief {
     api::BucketBrief {
+        ordered: config.is_ordered(bucket.id),
+        colocate: config.layout(bucket.id).colocate,
         bucket: RingBucket {
             name: bucket.name.clone(),
             id: bucket.id.0,

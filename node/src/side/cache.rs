@@ -596,6 +596,8 @@ impl Written {
             | ClientOp::Update { .. }
             | ClientOp::Replace { .. }
             | ClientOp::Verify { .. }
+            | ClientOp::Scan(_)
+            | ClientOp::WatchRange(_)
             | ClientOp::List { .. } => return None,
         };
         Some(Self {

@@ -7,15 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use torc_ring::change::{StageError, stage};
-use torc_ring::config::is_bucket_name;
-use torc_ring::{
-    Bucket, BucketId, ChangeEnd, Config, ConfigError, ConfigVersion, Member, NodeId, RingChange,
-};
+use torc_ring::{ChangeEnd, Config, ConfigVersion, Member, NodeId, RingChange};
 
 use super::Cluster;
 use crate::io::admin::{
-    AdminError, AdminId, AdminReply, AdminRequest, BucketChange, BucketSettings, ChangePhase,
-    NodeStatus, RecoveryRefusal, Role, Status,
+    AdminError, AdminId, AdminReply, AdminRequest, ChangePhase, NodeStatus, RecoveryRefusal, Role,
+    Status,
 };
 use crate::io::cluster::ClusterOutput;
 use crate::types::time::{MS, Mono, Now, SECOND};
@@ -148,7 +145,7 @@ impl Cluster {
         }
     }
 
-    fn staged(
+    pub(super) fn staged(
         &mut self,
         latest: &Arc<Config>,
         changes: &[RingChange],
@@ -371,61 +368,6 @@ impl Cluster {
         waiting
             .map(|(id, (member, _))| (*id, member.clone()))
             .collect()
-    }
-
-    fn with_bucket(
-        &mut self,
-        latest: &Arc<Config>,
-        change: BucketChange,
-        now: Now,
-    ) -> Result<Config, AdminError> {
-        let mut buckets = latest.buckets.clone();
-        let mut next_bucket = latest.next_bucket;
-        match change {
-            BucketChange::Delete { name } => {
-                let before = buckets.len();
-                buckets.retain(|bucket| bucket.name != name);
-                if buckets.len() == before {
-                    return Err(AdminError::NoBucket { name });
-                }
-            }
-            BucketChange::Put {
-                name,
-                settings,
-                version,
-            } => {
-                is_still(version, latest)?;
-                if !is_bucket_name(&name) {
-                    return Err(ConfigError::BadBucketName { name }.into());
-                }
-                match buckets.iter_mut().find(|bucket| bucket.name == name) {
-                    None => {
-                        let mut bucket = Bucket::new(next_bucket, &name);
-                        settings.apply_to(&mut bucket);
-                        buckets.push(bucket);
-                        next_bucket = BucketId(next_bucket.0 + 1);
-                    }
-                    Some(bucket) if bucket.conflict != settings.conflict => {
-                        return Err(AdminError::ConflictMode { name });
-                    }
-                    Some(bucket) if bucket.n != settings.n => {
-                        let n = settings.n;
-                        let only_n = BucketSettings {
-                            n,
-                            ..BucketSettings::of(bucket)
-                        };
-                        if only_n != settings {
-                            return Err(AdminError::ReplicasAlone { name });
-                        }
-                        let bucket = name;
-                        return self.staged(latest, &[RingChange::Replicas { bucket, n }], now);
-                    }
-                    Some(bucket) => settings.apply_to(bucket),
-                }
-            }
-        }
-        // Also when nothing is different: who asks wants to know that it is so, and that takes a majority.
-        Ok(latest.with_buckets(buckets, next_bucket))
     }
 }
 

@@ -120,6 +120,10 @@ pub struct BucketSettings {
     pub ttl_ms: Option<u64>,
     pub read_repair: ReadRepair,
     pub sloppy: bool,
+    /// Whether replicas keep an ordered index. `None` keeps the present state, or takes the default.
+    pub ordered: Option<bool>,
+    /// See [`torc_ring::layout::KeyLayout::colocate`]. `None` keeps the present value, or takes 0.
+    pub colocate: Option<u8>,
 }
 
 impl BucketSettings {
@@ -134,6 +138,8 @@ impl BucketSettings {
             ttl_ms: bucket.ttl_ms,
             read_repair: bucket.read_repair,
             sloppy: bucket.sloppy,
+            ordered: None,
+            colocate: None,
         }
     }
 
@@ -304,6 +310,12 @@ pub enum AdminError {
     /// The conflict mode is for ever.
     #[error("the conflict mode of bucket `{name}` cannot be changed: create another bucket")]
     ConflictMode {
+        /// The bucket.
+        name: String,
+    },
+    /// `colocate` decides where keys are stored, so it is fixed.
+    #[error("`colocate` of bucket `{name}` is fixed at creation: create another bucket")]
+    Colocate {
         /// The bucket.
         name: String,
     },

@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use torc_ring::{BucketId, NodeId, PartitionId, Quorum};
 
+use crate::conflict::Summary;
 use crate::conflict::register::{Action, Expiry, Outcome, Update};
 use crate::types::hlc::Hlc;
+use crate::types::key_range::KeyRange;
 use crate::types::record::{Parts, Record};
 use crate::types::siblings::Causal;
 use crate::types::time::Mono;
@@ -124,6 +126,64 @@ pub enum ClientOp {
         /// The context of the client's read; empty to add a value.
         seen: Causal,
     },
+    /// List keys of an ordered bucket in byte order; answered by [`ClientReply::Scanned`]. Any shard serves it.
+    Scan(Box<ScanOp>),
+    /// Wait for a write in a key range; answered by [`ClientReply::Changed`], at the deadline at the latest.
+    WatchRange(Box<RangeWatchOp>),
+}
+
+/// The parameters of [`ClientOp::Scan`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ScanOp {
+    /// The keys to list.
+    pub range: KeyRange,
+    /// The maximum number of items.
+    pub limit: usize,
+    /// The page ends with the item at which the sum of [`ScanItem::weight`] reaches this.
+    pub bytes: Option<usize>,
+    /// Whether to return values.
+    pub values: bool,
+    /// Replicas to wait for in each partition; the bucket's default otherwise.
+    pub r: Option<Quorum>,
+}
+
+/// An item of a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScanItem {
+    /// A live key, with its value or sibling set if that was requested.
+    Key(Bytes, Summary, Option<Record>),
+    /// A common prefix with at least one live key.
+    Folder(Bytes),
+}
+
+impl ScanItem {
+    /// Returns the key or the folder.
+    #[must_use]
+    pub fn key(&self) -> &Bytes {
+        let (Self::Key(key, ..) | Self::Folder(key)) = self;
+        key
+    }
+
+    /// Returns the bytes of the key and its value, whether or not the value is included.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        match self {
+            Self::Key(key, summary, _) => key.len() + summary.value_len as usize,
+            Self::Folder(folder) => folder.len(),
+        }
+    }
+}
+
+/// The parameters of [`ClientOp::WatchRange`]. A shard sees only its own writes, so the caller submits
+/// one to each shard of its node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeWatchOp {
+    /// The keys to watch.
+    pub range: KeyRange,
+    /// Identifies the watcher on this node. An operation ends that watcher's previous one.
+    pub watcher: u64,
+    /// Whether this shard also registers with the other nodes. True for one shard.
+    pub peers: bool,
 }
 
 impl ClientOp {
@@ -262,6 +322,15 @@ pub enum ClientReply {
     Failed(ClientError),
     /// The outcome of an increment, or of an update that changed nothing.
     Updated(Outcome),
+    /// A page of a scan. It may be short, or empty, although more keys follow.
+    Scanned {
+        /// In scan order.
+        items: Vec<ScanItem>,
+        /// The position for [`KeyRange::advance`]; `None` at the end of the range.
+        next: Option<Bytes>,
+    },
+    /// A watched range may have changed.
+    Changed,
 }
 
 /// What one owner holds of a key.
@@ -298,6 +367,19 @@ pub struct ListedKey {
     pub value_len: u64,
     /// Expiry in microseconds since 1970.
     pub expiry: Option<u64>,
+}
+
+impl ListedKey {
+    /// Combines a key and its summary.
+    #[must_use]
+    pub fn new(key: Bytes, summary: Summary) -> Self {
+        Self {
+            key,
+            digest: summary.digest,
+            value_len: summary.value_len,
+            expiry: summary.expiry,
+        }
+    }
 }
 
 /// Why a request was not done.
@@ -372,4 +454,13 @@ pub enum ClientError {
     /// The write would grow a sibling set beyond its limits; nothing was written.
     #[error("the key has too many concurrent values")]
     TooManySiblings,
+    /// The bucket has no ordered index.
+    #[error("the bucket is not ordered")]
+    NotOrdered,
+    /// Too few replicas have finished building the bucket's ordered index.
+    #[error("the bucket's index is still being built")]
+    Indexing {
+        /// The progress of the slowest replica that responded.
+        permille: u16,
+    },
 }

@@ -180,6 +180,7 @@ impl Persisted {
                 | StateKey::NewestBound(_)
                 | StateKey::Change(..)
                 | StateKey::Tree(..)
+                | StateKey::Index
                 | StateKey::Floor(..) => {}
                 StateKey::PeerBound(peer) => {
                     found.peer_bounds.push((peer, Hlc(number(key, &value)?)));

@@ -9,7 +9,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 use torc_ring::{BucketId, Token};
 
+use crate::io::index::{self, IndexReader};
 use crate::io::store::{Found, Hint, HintKey, Query, StateKey, StoreError, Write};
+use crate::types::key_range::KeyRange;
 use crate::types::record::Record;
 use crate::wire::message::RecordKey;
 
@@ -54,6 +56,8 @@ pub struct Tables {
     pub hints: BTreeMap<HintKey, Hint>,
     /// Node state.
     pub states: BTreeMap<StateKey, Bytes>,
+    /// The ordered index.
+    pub index: BTreeMap<(BucketId, Bytes), Token>,
     /// Keys that received records of incompatible kinds. Reading them fails.
     corrupt: BTreeSet<RecordKey>,
 }
@@ -90,6 +94,12 @@ impl Tables {
             Write::HintDelete { at } => drop(self.hints.remove(&at)),
             Write::StatePut { key, value } => drop(self.states.insert(key, value)),
             Write::StateDelete { key } => drop(self.states.remove(&key)),
+            Write::IndexPut { key } => drop(self.index.insert((key.bucket, key.key), key.token)),
+            Write::IndexSweep { key } if self.records.contains_key(&key) => {}
+            Write::IndexDelete { key } | Write::IndexSweep { key } => {
+                self.index.remove(&(key.bucket, key.key));
+            }
+            Write::IndexDrop { bucket } => self.index.retain(|(of, _), _| *of != bucket),
         }
     }
 
@@ -141,6 +151,27 @@ impl Tables {
                 after: seq,
                 limit,
             } => Ok(self.hints_after(HintKey { target, slot, seq }, limit)),
+            Query::Scan(request) => {
+                let mut reader = Reader {
+                    tables: self,
+                    at: (request.bucket, Bytes::new()),
+                };
+                index::scan(&mut reader, request, limits.records)
+            }
+            Query::IndexKeys {
+                bucket,
+                start,
+                limit,
+            } => {
+                let entries = self.index.range((*bucket, start.clone())..);
+                let mut keys: Vec<_> = entries
+                    .take(limits.digests.min(*limit))
+                    .map(index_key)
+                    .collect();
+                keys.truncate(keys.partition_point(|key| key.bucket == keys[0].bucket));
+                Ok(Found::IndexKeys(keys))
+            }
+            Query::State(key) => Ok(Found::State(self.states.get(key).cloned())),
         }
     }
 
@@ -269,4 +300,52 @@ struct Page {
 
 fn cursor(key: &RecordKey) -> Cursor {
     (key.token, key.key.clone())
+}
+
+fn index_key(((bucket, key), token): (&(BucketId, Bytes), &Token)) -> RecordKey {
+    RecordKey {
+        bucket: *bucket,
+        token: *token,
+        key: key.clone(),
+    }
+}
+
+struct Reader<'a> {
+    tables: &'a Tables,
+    at: (BucketId, Bytes),
+}
+
+impl Reader<'_> {
+    fn visit(&mut self, entry: Option<(&(BucketId, Bytes), &Token)>) -> Option<RecordKey> {
+        let key = entry.map(index_key).filter(|key| key.bucket == self.at.0)?;
+        self.at.1 = key.key.clone();
+        Some(key)
+    }
+}
+
+impl IndexReader for Reader<'_> {
+    fn seek(&mut self, range: &KeyRange) -> Result<Option<RecordKey>, StoreError> {
+        if range.reverse {
+            self.at.1 = range.end.clone();
+            return self.next(true);
+        }
+        let mut entries = self.tables.index.range((self.at.0, range.start.clone())..);
+        Ok(self.visit(entries.next()))
+    }
+
+    fn next(&mut self, reverse: bool) -> Result<Option<RecordKey>, StoreError> {
+        let index = &self.tables.index;
+        let entry = if reverse {
+            index.range(..&self.at).next_back()
+        } else {
+            index
+                .range((Bound::Excluded(&self.at), Bound::Unbounded))
+                .next()
+        };
+        Ok(self.visit(entry))
+    }
+
+    fn record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
+        self.tables.get(key)
+    }
 }

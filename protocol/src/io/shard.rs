@@ -9,7 +9,8 @@ use torc_ring::{Bucket, BucketId, Config, NodeId, PartitionId, ReadRepair};
 use crate::io::client::{ClientReply, ClientRequest, RequestId};
 use crate::io::gc::FloorStatus;
 use crate::io::store::{Batch, CommitId, Found, Query, ReadId, StoreError};
-use crate::wire::message::{PeerMessage, WritePurpose};
+use crate::wire::message::{PeerMessage, RecordKey, WritePurpose};
+use crate::wire::register::PROMISE_KEY;
 
 /// A config and the ring that it makes, computed once and shared by all shards of a node.
 #[derive(Debug)]
@@ -50,6 +51,13 @@ impl View {
     pub fn keeps(&self, node: NodeId, bucket: BucketId, partition: PartitionId) -> bool {
         let bucket = self.bucket(bucket);
         bucket.is_some_and(|bucket| self.ring.owners_of(bucket, partition).contains(node))
+    }
+
+    /// Returns whether a record under this key has an index entry. Paxos promises have none.
+    #[must_use]
+    pub fn is_indexed(&self, key: &RecordKey) -> bool {
+        self.config.is_ordered(key.bucket)
+            && (key.key != PROMISE_KEY || key.token == self.ring.token(key.bucket, PROMISE_KEY))
     }
 
     /// Whether that node may stand in for others: not when it is about to leave, because what it holds for
@@ -109,6 +117,8 @@ pub enum Output {
     Reply(RequestId, ClientReply),
     /// Send to a peer (never to this node itself). May be lost.
     Send(NodeId, PeerMessage),
+    /// Deliver to another shard of this node, as [`Input::Peer`] from the node itself. May be lost.
+    ToShard(u8, PeerMessage),
     /// Ask the disk; answered by [`Input::Read`].
     Read(ReadId, Query),
     /// Write to disk; answered by [`Input::Committed`]. Batches of one shard are committed in

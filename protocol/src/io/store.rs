@@ -13,6 +13,7 @@ use crate::types::hlc::Hlc;
 use crate::types::record::{Outline, Record};
 use crate::types::version::Digest;
 use crate::wire::message::RecordKey;
+use crate::wire::scan::{ScanPage, ScanRequest};
 
 /// Names a read that the shell has been asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -84,6 +85,26 @@ pub enum Write {
     StateDelete {
         /// Which.
         key: StateKey,
+    },
+    /// Add a key to the ordered index.
+    IndexPut {
+        /// The key.
+        key: RecordKey,
+    },
+    /// Remove a key from the ordered index, together with its record.
+    IndexDelete {
+        /// The key.
+        key: RecordKey,
+    },
+    /// Remove a key from the ordered index unless it has a record. The store may keep the entry anyway.
+    IndexSweep {
+        /// The key.
+        key: RecordKey,
+    },
+    /// Remove all of a bucket's keys from the ordered index.
+    IndexDrop {
+        /// The bucket.
+        bucket: BucketId,
     },
 }
 
@@ -226,6 +247,8 @@ pub enum StateKey {
     Tree(BucketId, PartitionId),
     /// Floor, close and promise of a bucket's partition, see [`crate::shard::gc::Mark`].
     Floor(BucketId, PartitionId),
+    /// The progress of index builds and sweeps, see [`crate::io::index_state::IndexState`].
+    Index,
 }
 
 /// A question to the disk.
@@ -295,6 +318,19 @@ pub enum Query {
         /// At most this many.
         limit: usize,
     },
+    /// The first records of a key range, through the ordered index.
+    Scan(Box<ScanRequest>),
+    /// The first index entries from a bucket and key on, all of one bucket: that one or a later one.
+    IndexKeys {
+        /// The first bucket.
+        bucket: BucketId,
+        /// The first key in that bucket.
+        start: Bytes,
+        /// The maximum number of entries.
+        limit: usize,
+    },
+    /// A piece of node state.
+    State(StateKey),
 }
 
 /// The disk's answer to a [`Query`].
@@ -327,6 +363,17 @@ pub enum Found {
     },
     /// To [`Query::Hints`]; `None` in place of a hint that is corrupt.
     Hints(Vec<(HintKey, Option<Hint>)>),
+    /// To [`Query::Scan`].
+    Scan {
+        /// The response for the coordinator.
+        page: ScanPage,
+        /// Index entries that had no record.
+        orphans: Vec<RecordKey>,
+    },
+    /// To [`Query::IndexKeys`]; empty at the end of the index.
+    IndexKeys(Vec<RecordKey>),
+    /// To [`Query::State`].
+    State(Option<Bytes>),
 }
 
 impl Found {

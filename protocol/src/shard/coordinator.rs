@@ -6,7 +6,6 @@ use torc_ring::{NodeId, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
 use crate::io::shard::Event;
-use crate::shard::coordinator::get::For;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::effects::{Effects, Notice, Step};
@@ -23,7 +22,9 @@ mod op;
 mod plan;
 mod proposer;
 mod put;
+mod range_watch;
 mod register;
+mod scan;
 mod start;
 mod verify;
 mod watch;
@@ -63,6 +64,9 @@ pub(crate) struct Coordinator {
     watches: usize,
     /// The watch operations of each key.
     watched: BTreeMap<RecordKey, Vec<OpId>>,
+    /// The range watch of each watcher.
+    range_watches: BTreeMap<u64, OpId>,
+    quorums: scan::QuorumCache,
 }
 
 impl Coordinator {
@@ -74,7 +78,7 @@ impl Coordinator {
     }
 
     pub(crate) fn open_requests(&self) -> usize {
-        self.open + self.watches + self.parked.len()
+        self.open + self.watches + self.range_watches.len() + self.parked.len()
     }
 
     pub(crate) fn op_ids(&self) -> Vec<OpId> {
@@ -129,6 +133,15 @@ impl Coordinator {
         let mut outcome = None;
         let step = match op {
             Op::Forward(_) => return self.on_forward_reply(cx, from, reply),
+            Op::Scan(_) => {
+                return self.update_scan(cx, reply.op, |scan, cx, _| {
+                    scan.on_reply(cx, from, reply.kind);
+                });
+            }
+            Op::RangeWatch(_) if reply.kind == ReplyKind::Changed => {
+                return self.end_range_watch(cx, reply.op, ClientReply::Changed);
+            }
+            Op::RangeWatch(_) => return,
             Op::Put(put) => put.on_reply(cx, from, &reply.kind),
             Op::Get(get) => {
                 let (step, result) = get.on_reply(cx, from, reply.floor, reply.kind);
@@ -149,8 +162,8 @@ impl Coordinator {
             }
         };
         self.after(cx, reply.op, before, step);
-        if let Some((For::Watch(watch), result)) = outcome {
-            self.on_watch_outcome(cx, watch, result);
+        if let Some((destination, result)) = outcome {
+            self.on_read_outcome(cx, reply.op, destination, result);
         }
     }
 
@@ -162,6 +175,8 @@ impl Coordinator {
         let mut outcome = None;
         let step = match op {
             Op::Forward(_) => return self.on_forward_timer(cx, id),
+            Op::Scan(_) => return self.update_scan(cx, id, |scan, cx, _| scan.on_timer(cx)),
+            Op::RangeWatch(_) => return self.end_range_watch(cx, id, ClientReply::Changed),
             Op::Put(put) => put.on_timer(cx),
             Op::Get(get) => {
                 let (step, result) = get.on_timer(cx);
@@ -178,8 +193,8 @@ impl Coordinator {
             Op::Watch(_) => return self.update_watch(cx, id, |_, _| {}),
         };
         self.after(cx, id, before, step);
-        if let Some((For::Watch(watch), result)) = outcome {
-            self.on_watch_outcome(cx, watch, result);
+        if let Some((destination, result)) = outcome {
+            self.on_read_outcome(cx, id, destination, result);
         }
     }
 
@@ -229,6 +244,10 @@ impl Coordinator {
                 }
             }
             Some(Op::Watch(_)) => self.update_watch(cx, id, |watch, cx| watch.restart(cx.now.mono)),
+            Some(Op::Scan(_)) => self.update_scan(cx, id, |scan, cx, quorums| {
+                scan.restart(cx, quorums, &bucket);
+            }),
+            Some(Op::RangeWatch(_)) => self.end_range_watch(cx, id, ClientReply::Changed),
             // A forwarded write still waits for the owner that was asked.
             Some(Op::Forward(_)) | None => {}
         }
@@ -251,6 +270,9 @@ impl Coordinator {
         let watches: Vec<OpId> = self.watched.values().flatten().copied().collect();
         for id in watches {
             self.update_watch(cx, id, Watch::finish);
+        }
+        for id in std::mem::take(&mut self.range_watches).into_values() {
+            self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NotReady));
         }
         // Nor does any that is answered from now on wait for slow owners.
         self.lingering_max = 0;
@@ -285,9 +307,7 @@ impl Coordinator {
         caller.answer(cx, ask, 0, ClientReply::Failed(ClientError::Overloaded));
         cx.fx.event(Event::Shed { reason: "bodies" });
         self.after(cx, id, waited, Step::Done);
-        if let For::Watch(watch) = destination {
-            self.on_watch_outcome(cx, watch, Err(ClientError::Overloaded));
-        }
+        self.on_read_outcome(cx, id, destination, Err(ClientError::Overloaded));
         true
     }
 
@@ -327,6 +347,7 @@ impl Coordinator {
     /// The operation's bucket is gone.
     fn abandon(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         self.update_watch(cx, id, |watch, cx| watch.fail(cx, ClientError::NoBucket));
+        self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NoBucket));
         if self.ops.get(&id).is_some_and(Op::waiting_client) {
             self.open = self.open.saturating_sub(1);
         }
@@ -354,11 +375,17 @@ impl Coordinator {
 
     /// Tracks an operation that has started.
     fn insert(&mut self, cx: &mut OpCx<'_>, id: OpId, op: Op) {
-        if let Op::Watch(watch) = op {
-            self.add_watch(cx, watch);
-        } else {
-            self.open += usize::from(op.waiting_client());
-            self.ops.insert(id, op);
+        match op {
+            Op::Watch(watch) => self.add_watch(cx, watch),
+            Op::RangeWatch(watch) => self.add_range_watch(cx, watch),
+            op => {
+                let is_scan = matches!(op, Op::Scan(_));
+                self.open += usize::from(op.waiting_client());
+                self.ops.insert(id, op);
+                if is_scan {
+                    self.update_scan(cx, id, |_, _, _| {});
+                }
+            }
         }
     }
 }

@@ -35,6 +35,8 @@ pub(crate) enum Owner {
     Acceptor,
     Proposer,
     Minter,
+    Scanner,
+    Indexer,
 }
 
 impl Owner {
@@ -49,6 +51,8 @@ impl Owner {
         Self::Acceptor,
         Self::Proposer,
         Self::Minter,
+        Self::Scanner,
+        Self::Indexer,
     ];
 
     /// Returns the owner of a read or commit id.
@@ -68,6 +72,8 @@ pub(crate) enum Timer {
     Trees,
     /// The next batch of hints may start.
     Hints,
+    /// The indexer's budget allows its next step.
+    Index,
 }
 
 /// News from one component for another. The shard routes it as soon as the sender returns.

@@ -17,6 +17,7 @@ use crate::types::time::Now;
 
 mod feed;
 pub(crate) mod floors;
+mod index;
 pub(crate) mod newest;
 pub(crate) mod trees;
 
@@ -33,7 +34,7 @@ pub(crate) struct LocalCx<'a> {
 }
 
 impl LocalCx<'_> {
-    /// Commits a batch. Every record is written here, which keeps the version bounds and the change feed complete.
+    /// Commits a batch. Every record is written here, which keeps the version bounds, the index and the change feed complete.
     pub(crate) fn commit(&mut self, owner: Owner, mut writes: Vec<Write>, sync: Sync) -> CommitId {
         feed::append_entries(self.topo, self.topo.physical, &mut writes);
         self.commit_without_feed(owner, writes, sync)
@@ -46,6 +47,7 @@ impl LocalCx<'_> {
         mut writes: Vec<Write>,
         sync: Sync,
     ) -> CommitId {
+        index::append_entries(self.topo, owner, &mut writes);
         let mut greatest = Hlc(0);
         for write in &mut writes {
             if let Write::Merge {

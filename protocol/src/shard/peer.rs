@@ -29,6 +29,25 @@ impl Shard {
         self.route_notices();
     }
 
+    /// Handles a message from this node. A scan reads keys of all shards, and only a key's own shard may serve it.
+    pub(super) fn on_loopback(&mut self, message: PeerMessage) {
+        let (own, count) = (self.topo.settings.index, self.topo.settings.count);
+        let shard = match &message.body {
+            PeerBody::Request(request) if request.kind.key().is_some() => {
+                request
+                    .shards(self.topo.partition_bits(), count.into())
+                    .start as u8
+            }
+            PeerBody::Reply(reply) => reply.op.shard(),
+            _ => own,
+        };
+        if shard == own {
+            self.on_peer(self.topo.node(), message);
+        } else {
+            self.fx.emit(Output::ToShard(shard, message));
+        }
+    }
+
     fn on_reply(&mut self, from: NodeId, reply: Reply) {
         self.latency.heard(from);
         if let ReplyKind::Refused(Refusal::RingVersion { config }) = reply.kind
@@ -48,16 +67,7 @@ impl Shard {
             let version = torc_ring::ConfigVersion(request.ring.0);
             self.fx.emit(Output::NewerConfig(from, version));
         }
-        let key_len = match &request.kind {
-            RequestKind::Write { key, .. }
-            | RequestKind::StandIn { key, .. }
-            | RequestKind::Read { key, .. }
-            | RequestKind::Mint { key, .. }
-            | RequestKind::Acceptor { key, .. }
-            | RequestKind::Proposer { key, .. }
-            | RequestKind::Watch { key, .. } => key.key.len(),
-            RequestKind::List { .. } => 1,
-        };
+        let key_len = request.kind.key().map_or(1, |key| key.key.len());
         if key_len == 0 || key_len > KEY_LEN_MAX {
             replica::refuse_request(local!(self), from, &request, Refusal::NotOwner);
             return;

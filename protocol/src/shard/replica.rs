@@ -32,6 +32,7 @@ mod acceptor;
 pub(crate) mod early;
 mod minter;
 mod mutants;
+mod scanner;
 mod watches;
 mod write;
 
@@ -51,6 +52,7 @@ pub(crate) struct Replica {
     watch_count: usize,
     pub(super) acceptor: acceptor::Acceptor,
     pub(super) minter: minter::Minter,
+    pub(super) scanner: scanner::Scanner,
     /// What a deliberate bug answers too early.
     mutant: mutants::Uncommitted,
 }
@@ -123,6 +125,7 @@ impl Replica {
             watch_count: 0,
             acceptor: acceptor::Acceptor::default(),
             minter: minter::Minter::default(),
+            scanner: scanner::Scanner::default(),
             mutant: mutants::Uncommitted::default(),
         }
     }
@@ -213,6 +216,12 @@ impl Replica {
             RequestKind::Acceptor { key, request } => {
                 self.acceptor.on_request(cx, from, key, request);
             }
+            RequestKind::Scan(request) => self.scanner.scan(cx, from, request),
+            RequestKind::WatchRange {
+                bucket,
+                range,
+                watcher,
+            } => self.scanner.watch(cx, &from, bucket, *range, watcher),
             // The shard hands these to its hints and its proposer; none comes here.
             RequestKind::StandIn { .. } | RequestKind::Proposer { .. } => {
                 refuse(cx, &from, name, Refusal::NotOwner);
@@ -443,7 +452,8 @@ fn name_of(kind: &RequestKind) -> &'static str {
             digest_only: true, ..
         } => "digest",
         RequestKind::List { .. } => "list",
-        RequestKind::Watch { .. } => "watch",
+        RequestKind::Scan(_) => "scan",
+        RequestKind::Watch { .. } | RequestKind::WatchRange { .. } => "watch",
         RequestKind::Acceptor { request, .. } => acceptor::name_of(request),
         RequestKind::Mint { .. } | RequestKind::Proposer { .. } => "write",
     }
@@ -474,7 +484,10 @@ fn admit(cx: &mut LocalCx<'_>, from: &From, kind: &RequestKind) -> Result<(), Re
         RequestKind::List {
             bucket, partition, ..
         } => (*bucket, *partition),
-        RequestKind::StandIn { .. } => return Ok(()),
+        RequestKind::Scan(request) if cx.topo.is_to_come(request.bucket) => return Err(stale(cx)),
+        RequestKind::StandIn { .. } | RequestKind::Scan(_) | RequestKind::WatchRange { .. } => {
+            return Ok(());
+        }
     };
     if cx.topo.is_to_come(bucket) {
         return Err(stale(cx));

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use torc_ring::layout::IndexOrigin;
 use torc_ring::{Bucket, BucketId, Config, ConfigVersion, NodeId, PartitionId, RingVersion};
 
 use crate::conflict;
@@ -23,6 +24,8 @@ pub(crate) type TreeId = (BucketId, PartitionId);
 pub(crate) struct Topology {
     pub(crate) settings: ShardSettings,
     pub(crate) view: Option<Arc<View>>,
+    /// The view before `view`.
+    previous: Option<Arc<View>>,
     /// Cached result of [`Self::own_trees`].
     pub(crate) own: Arc<[TreeId]>,
     /// Peers believed to be down.
@@ -55,6 +58,7 @@ impl Topology {
         Self {
             settings,
             view: None,
+            previous: None,
             own: Arc::default(),
             dead: BTreeSet::new(),
             clock_fit: true,
@@ -195,6 +199,17 @@ impl Topology {
         (key.bucket, self.partition(key))
     }
 
+    /// Returns whether a write of this key needs an index entry. A removed index is maintained until the
+    /// removal is durable, because a crash would bring the previous config back.
+    pub(crate) fn is_indexed(&self, key: &RecordKey) -> bool {
+        let has = |view: &Option<Arc<View>>| view.as_ref().is_some_and(|view| view.is_indexed(key));
+        has(&self.view) || (self.applied < self.ring_version() && has(&self.previous))
+    }
+
+    pub(crate) fn index_origin(&self, bucket: BucketId) -> Option<IndexOrigin> {
+        self.view.as_ref()?.config.layout(bucket).index
+    }
+
     pub(crate) fn has_siblings(&self, bucket: BucketId) -> bool {
         let bucket = self.view.as_ref().and_then(|view| view.bucket(bucket));
         bucket.is_some_and(|bucket| conflict::needs_both_states(bucket.conflict))
@@ -220,7 +235,8 @@ impl Topology {
     /// Another config holds from now on; answers the one until now.
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Option<Arc<View>> {
         self.own = self.trees_of(&view).into();
-        self.view.replace(view)
+        self.previous = self.view.replace(view);
+        self.previous.clone()
     }
 
     /// Whether this node and that one own the partition, in either ring.

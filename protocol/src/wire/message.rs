@@ -8,6 +8,7 @@ use bytes::Bytes;
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, RingVersion, Token};
 
 use crate::types::hlc::Hlc;
+use crate::types::key_range::KeyRange;
 use crate::types::record::Record;
 use crate::types::siblings::Dot;
 use crate::types::version::{Digest, Version};
@@ -15,6 +16,7 @@ use crate::wire::Blob;
 use crate::wire::cluster::ClusterMessage;
 use crate::wire::floor::FloorMessage;
 use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
+use crate::wire::scan::{ScanPage, ScanRequest};
 use crate::wire::sync::SyncMessage;
 
 /// Identity of one exchange, unique for its sender across restarts: the shard's index in the top
@@ -199,6 +201,50 @@ pub enum RequestKind {
         /// The write.
         write: SiblingWrite,
     },
+    /// The first keys of a range in an ordered bucket.
+    Scan(Box<ScanRequest>),
+    /// Send [`ReplyKind::Changed`] once when a key in the range is written. Goes to every shard of the node.
+    WatchRange {
+        /// The bucket.
+        #[bincode(with_serde)]
+        bucket: BucketId,
+        /// The range.
+        range: Box<KeyRange>,
+        /// Identifies the watcher on its node. A request replaces that watcher's previous one.
+        watcher: u64,
+    },
+}
+
+impl RequestKind {
+    /// Returns the key of a request that concerns a single one.
+    #[must_use]
+    pub fn key(&self) -> Option<&RecordKey> {
+        match self {
+            Self::Write { key, .. }
+            | Self::StandIn { key, .. }
+            | Self::Read { key, .. }
+            | Self::Mint { key, .. }
+            | Self::Acceptor { key, .. }
+            | Self::Proposer { key, .. }
+            | Self::Watch { key, .. } => Some(key),
+            Self::List { .. } | Self::Scan(_) | Self::WatchRange { .. } => None,
+        }
+    }
+}
+
+impl Request {
+    /// Returns the shards that handle this request, of a node's `shards` (a power of two).
+    #[must_use]
+    pub fn shards(&self, partition_bits: u8, shards: usize) -> std::ops::Range<usize> {
+        let number = match (&self.kind, self.kind.key()) {
+            (_, Some(key)) => key.token.partition(partition_bits).0,
+            (RequestKind::List { partition, .. }, _) => partition.0,
+            (RequestKind::WatchRange { .. }, _) => return 0..shards,
+            _ => self.op.shard().into(),
+        };
+        let shard = usize::from(number) & (shards - 1);
+        shard..shard + 1
+    }
 }
 
 /// A client's write to a `siblings` bucket.
@@ -268,6 +314,13 @@ pub enum ReplyKind {
     Refused(Refusal),
     /// A reply about a consensus register.
     Register(RegisterReply),
+    /// Answers [`RequestKind::Scan`].
+    Scanned(ScanPage),
+    /// Answers [`RequestKind::Scan`] while the node builds the bucket's index.
+    Indexing {
+        /// The part of the token space that is indexed.
+        permille: u16,
+    },
 }
 
 /// One page of a replica's keys.

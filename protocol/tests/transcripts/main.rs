@@ -19,6 +19,7 @@ mod queued;
 mod recovery;
 mod registers;
 mod ring_changes;
+mod scans;
 mod shard;
 mod siblings;
 mod transfer;

@@ -591,6 +591,49 @@ fn sibling_writes() -> Vec<(&'static str, PeerBody)> {
     ]
 }
 
+fn scans() -> Vec<(&'static str, PeerBody)> {
+    use torc_protocol::key_range::KeyRange;
+    use torc_protocol::wire::scan::{ScanEntry, ScanPage, ScanRequest};
+
+    let range = KeyRange {
+        delimiter: "/".into(),
+        reverse: true,
+        ..KeyRange::prefixed("a/".into())
+    };
+    let (bucket, record) = (key().bucket, siblings());
+    let scan = ScanRequest {
+        bucket,
+        range: range.clone(),
+        limit: 7,
+        values: true,
+        now_micros: 9,
+    };
+    let entry = ScanEntry {
+        key: blob(b"a/k"),
+        digest: digest(),
+        is_vote: true,
+        live: record.summary(0),
+        record: Some(record),
+    };
+    let page = ScanPage {
+        entries: vec![entry],
+        next: Some(blob(b"a/k")),
+    };
+    vec![
+        ("scan", request(RequestKind::Scan(Box::new(scan)))),
+        (
+            "watch range",
+            request(RequestKind::WatchRange {
+                bucket,
+                range: Box::new(range),
+                watcher: 5,
+            }),
+        ),
+        ("scanned", reply(ReplyKind::Scanned(page))),
+        ("indexing", reply(ReplyKind::Indexing { permille: 250 })),
+    ]
+}
+
 fn registers() -> Vec<(&'static str, PeerBody)> {
     use torc_protocol::register::{
         AcceptorRequest as A, Action, Outcome, ProposerRequest as P, RegisterReply as R,
@@ -685,7 +728,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(syncs())
         .chain(floors())
         .chain(registers())
-        .chain(sibling_writes());
+        .chain(sibling_writes())
+        .chain(scans());
     bodies
         .map(|(name, body)| {
             (

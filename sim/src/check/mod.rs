@@ -56,6 +56,8 @@ pub enum Invariant {
     Cleaned,
     /// I1 and I3 in advance: what disks say of floors, closes and promises is so.
     Floors,
+    /// Every record of an ordered bucket has its index entry.
+    Indexed,
 }
 
 /// Something that must not happen has happened.

@@ -125,33 +125,33 @@ impl World {
         key: u64,
         update: Option<Update>,
     ) -> RequestId {
-        let index = self.history(key).calls.len();
-        let attempt = Attempt {
-            key,
-            index,
-            is_retry: false,
-        };
-        if let (
-            Some(client),
-            Some(Update {
-                idempotency_key: Some(_),
-                ..
-            }),
-        ) = (client, &update)
-        {
+        let is_retryable = update
+            .as_ref()
+            .is_some_and(|it| it.idempotency_key.is_some());
+        let attempt = self.begin_call(key, update);
+        if let Some(client) = client.filter(|_| is_retryable) {
             self.clients
                 .registers
                 .retryable
                 .insert(client, (attempt, self.now));
         }
-        let begun = self.next_tick();
+        self.send_attempt(client, node, attempt)
+    }
+
+    /// Adds a read or an update without a response to a key's history.
+    pub(super) fn begin_call(&mut self, key: u64, update: Option<Update>) -> Attempt {
+        let (begun, index) = (self.next_tick(), self.history(key).calls.len());
         self.history(key).calls.push(Call {
             begun,
             ended: u64::MAX,
             update,
             response: Response::Unknown,
         });
-        self.send_attempt(client, node, attempt)
+        Attempt {
+            key,
+            index,
+            is_retry: false,
+        }
     }
 
     fn send_attempt(&mut self, client: Option<usize>, node: usize, attempt: Attempt) -> RequestId {

@@ -108,9 +108,7 @@ impl World {
                 self.cluster_input(to, input);
                 return;
             }
-            PeerBody::Request(ref request) => {
-                usize::from(partition_of(request, self.plan.bits)) % shards
-            }
+            PeerBody::Request(ref request) => request.shards(self.plan.bits, shards.max(1)).start,
             PeerBody::Reply(ref reply) => usize::from(reply.op.shard()),
             PeerBody::Sync(ref sync) => usize::from(sync.partition.0) % shards,
             PeerBody::Floor(ref floor) => usize::from(floor.partition.0) % shards,
@@ -247,19 +245,5 @@ impl World {
                 .exchanges
                 .insert((at.node, at.life, *op), record.version());
         }
-    }
-}
-
-/// The partition by which the node's switchboard finds the shard.
-fn partition_of(request: &Request, bits: u8) -> u16 {
-    match &request.kind {
-        RequestKind::Write { key, .. }
-        | RequestKind::StandIn { key, .. }
-        | RequestKind::Read { key, .. }
-        | RequestKind::Mint { key, .. }
-        | RequestKind::Acceptor { key, .. }
-        | RequestKind::Proposer { key, .. }
-        | RequestKind::Watch { key, .. } => key.token.partition(bits).0,
-        RequestKind::List { partition, .. } => partition.0,
     }
 }

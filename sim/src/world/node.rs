@@ -261,9 +261,10 @@ impl World {
         (bucket.n, bucket.r, bucket.w) = (self.plan.n, self.plan.r, self.plan.w);
         bucket.read_repair = self.plan.repair;
         bucket.conflict = self.plan.conflict;
-        if self.has_registers() || self.has_siblings() {
+        if self.has_registers() || self.has_siblings() || self.plan.scans() {
             config.cluster_version = torc_ring::ClusterVersion::LATEST;
         }
+        config.set_initial_layout(super::BUCKET, None, 0);
         let value = wire::encode_config(&config).expect("a small config");
         for node in &mut self.nodes[..first] {
             node.disk.plant(Write::StatePut {
@@ -284,6 +285,7 @@ impl World {
             return;
         }
         self.note_marks_found(node);
+        self.check_indexed(node);
         if self.has_begun_to_gain(node) {
             self.count("rare: crash as it gained partitions");
         }

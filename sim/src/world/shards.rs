@@ -2,15 +2,16 @@
 
 use torc_protocol::client::{ClientRequest, RequestId};
 use torc_protocol::cluster_io::ClusterInput;
+use torc_protocol::message::RecordKey;
 use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
-use torc_protocol::store::{StateKey, Write};
+use torc_protocol::store::{Query, StateKey, Write};
 use torc_protocol::time::{MS, Mono};
 use torc_ring::RingVersion;
 
 use super::node::{Gather, Machine, Place, SHARDS_MAX, Slot};
 use super::text::Brief;
 use super::{Ev, World};
-use crate::check::{books, feed};
+use crate::check::{Invariant, Violation, books, feed};
 
 impl World {
     pub(super) fn slot(&mut self, at: Place) -> Option<&mut Slot> {
@@ -94,6 +95,18 @@ impl World {
         }
     }
 
+    /// Floors, version bounds and Merkle trees are kept per shard, so only a key's own shard may read or write it.
+    fn check_own_shard(&mut self, at: Place, key: &RecordKey) {
+        let partition = usize::from(key.token.partition(self.plan.bits).0);
+        if partition % self.nodes[at.node].slots.len().max(1) != usize::from(at.shard) {
+            let what = format!(
+                "n{} s{} accesses {key:?} of another shard",
+                at.node, at.shard
+            );
+            self.fail(Violation::new(Invariant::Genuine, what));
+        }
+    }
+
     /// What a shard wants. A new kind of output goes here.
     fn output(&mut self, at: Place, output: Output) {
         match output {
@@ -102,12 +115,25 @@ impl World {
                 self.observe_sent(at, to, &message);
                 self.send(at.node, to, &message);
             }
-            Output::Read(id, query) => self.ask_disk(at, id, query),
+            Output::ToShard(shard, message) => {
+                let input = Input::Peer(self.nodes[at.node].member.id, message);
+                let (at, after) = (Place { shard, ..at }, self.rng.below(200));
+                self.schedule(after, Ev::Mail { at, input });
+            }
+            Output::Read(id, query) => {
+                if let Query::Record(key) = &query {
+                    self.check_own_shard(at, key);
+                }
+                self.ask_disk(at, id, query);
+            }
             Output::Commit(id, mut batch) => {
                 self.take_feed_entries(at, &mut batch.writes);
                 for write in &batch.writes {
                     match write {
-                        Write::Merge { key, record, .. } => self.saw(key, record),
+                        Write::Merge { key, record, .. } => {
+                            self.check_own_shard(at, key);
+                            self.saw(key, record);
+                        }
                         Write::HintPut { .. } => self.check_stand_in(at.node, write),
                         Write::Remove { .. }
                         | Write::StatePut {

@@ -2,7 +2,7 @@ use torc_protocol::changes::Lane;
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::{Parts, Record};
 use torc_protocol::store::{Found, Hint, HintKey, Leftover, Query, StateKey};
-use torc_ring::{NodeId, Token};
+use torc_ring::{ClusterVersion, NodeId, Token};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
@@ -29,7 +29,16 @@ fn large(number: u64) -> Record {
 }
 
 fn put(number: u64) -> Write {
-    Write::merge(numbered(number), large(number))
+    replace(number, number)
+}
+
+/// A plain put, since a flush keeps merge operands out of blob files.
+fn replace(key: u64, value: u64) -> Write {
+    Write::Merge {
+        key: numbered(key),
+        record: large(value),
+        newest: true,
+    }
 }
 
 fn wait_until(what: &str, is_met: impl Fn() -> bool) {
@@ -40,12 +49,30 @@ fn wait_until(what: &str, is_met: impl Fn() -> bool) {
     }
 }
 
-/// Stores and flushes `COUNT` entries, removes all but every eighth, and waits for their space.
-fn frees(add: impl Fn(u64) -> Write, remove: impl Fn(u64) -> Write, then: impl Fn(&Store)) {
-    let directory = tempfile::tempdir().unwrap();
+fn open(directory: &tempfile::TempDir, format: ClusterVersion) -> Store {
     let mut options = Options::new(directory.path());
     options.reserve = 0;
     let (store, _) = Store::open(options).unwrap();
+    store.raise_format(format).unwrap();
+    store
+}
+
+/// Runs [`frees_in`] without and with blob files.
+fn frees(add: impl Fn(u64) -> Write, remove: impl Fn(u64) -> Write, then: impl Fn(&Store)) {
+    for format in [ClusterVersion::BASE, ClusterVersion::LATEST] {
+        frees_in(format, &add, &remove, &then);
+    }
+}
+
+/// Stores and flushes `COUNT` entries, removes all but every eighth, and waits for their space.
+fn frees_in(
+    format: ClusterVersion,
+    add: impl Fn(u64) -> Write,
+    remove: impl Fn(u64) -> Write,
+    then: impl Fn(&Store),
+) {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory, format);
     let mut writer = Writer::new(&store);
     writer.commit((0..COUNT).map(&add).collect()).unwrap();
     store.inner().flush_all().unwrap();
@@ -128,5 +155,41 @@ fn a_requested_compaction_frees_overwritten_values() {
             wait_until("the end", || store.compaction() == Compaction::Done);
         };
         frees(put, |n| Write::merge(numbered(n), record(2)), compact);
+    }
+}
+
+#[test]
+fn blob_files_are_written_only_once_the_format_allows_them() {
+    let directory = tempfile::tempdir().unwrap();
+    // The last run finds the format already raised.
+    let (old, new) = (ClusterVersion::BASE, ClusterVersion::LATEST);
+    for (number, format) in (0..).zip([old, new, old]) {
+        let store = open(&directory, format);
+        Writer::new(&store).commit(vec![put(number)]).unwrap();
+        store.inner().flush_all().unwrap();
+        assert_eq!(store.inner().blob_bytes().total >> 15, number);
+    }
+}
+
+#[test]
+fn overwritten_large_values_are_collected_without_a_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory, ClusterVersion::LATEST);
+    let mut writer = Writer::new(&store);
+    // Each file keeps one live value, so none is freed without a rewrite. Four flushes start a compaction.
+    for round in 0..4 {
+        let writes = (round..COUNT).map(|key| replace(key, round * COUNT + key));
+        writer.commit(writes.collect()).unwrap();
+        store.inner().flush_all().unwrap();
+    }
+    wait_until("space", || {
+        store.properties().disk_bytes < 2 * (COUNT << 15)
+    });
+    for key in 0..COUNT {
+        let expected = large(key.min(3) * COUNT + key);
+        assert_eq!(
+            store.query(&Query::Record(numbered(key))),
+            Ok(Found::Record(Some(expected)))
+        );
     }
 }

@@ -53,6 +53,7 @@ mod heavy {
         let pages = [
             tour,
             guide("http-api"),
+            guide("scans"),
             guide("siblings"),
             guide("conflict-modes"),
         ];

@@ -105,3 +105,48 @@ pub(in crate::http) struct Conditions {
     #[param(rename = "Idempotency-Key", nullable = false)]
     idempotency_key: Option<String>,
 }
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct Scan {
+    /// The first key, inclusive. This and the next five parameters need an `ordered` bucket.
+    start: Option<String>,
+    /// The end of the range, exclusive.
+    end: Option<String>,
+    /// List in descending order.
+    reverse: Option<bool>,
+    /// Group the keys that contain this after the prefix into `prefixes`, as S3 does.
+    delimiter: Option<String>,
+    /// Include values. A page then also ends at about 4 MiB.
+    values: Option<bool>,
+    /// Wait this long, at most `5m`, for a page other than that in `If-None-Match`.
+    #[param(pattern = "^0*[1-9][0-9]*(ms|s|m|h|d)$")]
+    wait: Option<String>,
+    /// `key` for byte order, or `token` for hash order, which works on any bucket.
+    #[param(pattern = "^(key|token)$")]
+    order: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(in crate::http) struct ScanHeaders {
+    /// The `ETag` of a page: respond 304 while it is current.
+    #[param(rename = "If-None-Match", nullable = false)]
+    if_none_match: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct PrefixDelete {
+    /// Delete the keys with this prefix.
+    #[param(min_length = 1)]
+    prefix: String,
+    /// Maximum number of keys to delete in this step; 1,000 by default.
+    #[param(minimum = 1, maximum = 10000)]
+    limit: Option<u32>,
+    /// The cursor of the previous step.
+    cursor: Option<String>,
+    /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
+    #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
+    w: Option<String>,
+}

@@ -71,6 +71,7 @@ impl Problem {
             AdminError::ConflictMode { .. } => {
                 conflict("conflict-mode", "Cannot change the conflict mode", text)
             }
+            AdminError::Colocate { .. } => conflict("colocate", "Cannot change `colocate`", text),
             AdminError::NoBucket { .. } => Self::new(
                 StatusCode::NOT_FOUND,
                 "no-such-bucket",

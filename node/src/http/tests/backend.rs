@@ -123,6 +123,8 @@ async fn run(mut submissions: mpsc::Receiver<Submission>, shared: Arc<Shared>, h
             ClientOp::List { .. }
             | ClientOp::Update { .. }
             | ClientOp::Replace { .. }
+            | ClientOp::Scan(_)
+            | ClientOp::WatchRange(_)
             | ClientOp::Verify { .. } => false,
         };
         if !held {
@@ -227,6 +229,7 @@ fn answer(shared: &Shared, handle: &Handle, op: ClientOp, bucket: BucketId) -> C
         ClientOp::Update { .. } | ClientOp::Replace { .. } => {
             ClientReply::Failed(ClientError::Mode)
         }
+        ClientOp::Scan(_) | ClientOp::WatchRange(_) => ClientReply::Failed(ClientError::NotOrdered),
         ClientOp::Verify { key } => {
             let at = (bucket, Token::of(SEED, bucket, &key), key);
             let digest = records.get(&at).map(Record::digest);

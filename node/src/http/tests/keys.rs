@@ -388,7 +388,6 @@ async fn refused_requests_on_keys() {
     let longer = "k".repeat(9_000);
     let long_type = "t".repeat(CONTENT_TYPE_MAX + 1);
     let cases: &[Row<'_>] = &[
-        ("GET", "/kv/default/", &[], 400, "key"),
         ("PUT", "/kv/default/", &[], 400, "key"),
         ("GET", &format!("/kv/default/{long}"), &[], 400, "key"),
         (

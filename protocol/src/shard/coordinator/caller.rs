@@ -63,18 +63,24 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
         ClientReply::Failed(error) => match error {
             E::Quorum { .. } | E::Refused { .. } => "quorum",
             E::Unavailable { .. } => "unavailable",
-            E::QuorumTooLarge { .. } | E::Mode | E::NoBucket | E::ContextFromFuture => "invalid",
+            E::QuorumTooLarge { .. }
+            | E::Mode
+            | E::NoBucket
+            | E::ContextFromFuture
+            | E::NotOrdered => "invalid",
             E::DiskFull { .. } => "disk_full",
             E::TooManySiblings => "too_many_siblings",
             E::ClockDrift => "clock",
             E::Overloaded => "overloaded",
-            E::NotReady => "not_ready",
+            E::NotReady | E::Indexing { .. } => "not_ready",
         },
         ClientReply::Stored { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Updated(_)
         | ClientReply::Found { .. }
         | ClientReply::Verified { .. }
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
         | ClientReply::Listed { .. } => "ok",
     }
 }

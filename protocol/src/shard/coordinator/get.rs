@@ -32,6 +32,8 @@ pub(crate) enum For {
     Client,
     /// A watch of this shard.
     Watch(OpId),
+    /// A scan of this shard.
+    Scan(OpId),
 }
 
 /// How a read is to be coordinated.
@@ -237,6 +239,8 @@ impl Get {
             ReplyKind::Refused(refusal) => self.on_refused(cx, from, refusal),
             ReplyKind::StoodIn
             | ReplyKind::Listed(_)
+            | ReplyKind::Scanned(_)
+            | ReplyKind::Indexing { .. }
             | ReplyKind::Register(_)
             | ReplyKind::Changed => {}
         }

@@ -6,7 +6,9 @@ use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::get::Get;
 use crate::shard::coordinator::list::List;
 use crate::shard::coordinator::put::Put;
+use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::RegisterOp;
+use crate::shard::coordinator::scan::Scan;
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::coordinator::{Caller, OpCx};
@@ -21,6 +23,8 @@ pub(super) enum Op {
     Verify(Box<Verify>),
     Register(Box<RegisterOp>),
     Forward(Box<Forward>),
+    Scan(Box<Scan>),
+    RangeWatch(Box<RangeWatch>),
 }
 
 impl Op {
@@ -33,6 +37,8 @@ impl Op {
             Self::Verify(verify) => verify.ask.ring,
             Self::Register(op) => op.ask.ring,
             Self::Forward(op) => op.ask.ring,
+            Self::Scan(op) => op.ask.ring,
+            Self::RangeWatch(op) => op.ask.ring,
         }
     }
 
@@ -45,6 +51,8 @@ impl Op {
             Self::Verify(verify) => verify.key.bucket,
             Self::Register(op) => op.key.bucket,
             Self::Forward(op) => op.key.bucket,
+            Self::Scan(op) => op.bucket.id,
+            Self::RangeWatch(op) => op.bucket,
         }
     }
 
@@ -57,6 +65,8 @@ impl Op {
             Self::Verify(verify) => verify.caller.request.is_some(),
             Self::Register(op) => op.caller.request.is_some(),
             Self::Forward(op) => op.caller.request.is_some(),
+            Self::Scan(op) => op.caller.request.is_some(),
+            Self::RangeWatch(op) => op.caller.request.is_some(),
         }
     }
 
@@ -70,6 +80,8 @@ impl Op {
             Self::Verify(verify) => (&verify.ask, &mut verify.caller),
             Self::Register(op) => (&op.ask, &mut op.caller),
             Self::Forward(op) => (&op.ask, &mut op.caller),
+            Self::Scan(op) => (&op.ask, &mut op.caller),
+            Self::RangeWatch(op) => (&op.ask, &mut op.caller),
         })
     }
 
@@ -82,6 +94,8 @@ impl Op {
             Self::Verify(verify) => verify.disarm(cx),
             Self::Register(op) => op.disarm(cx),
             Self::Forward(op) => op.disarm(cx),
+            Self::Scan(op) => op.disarm(cx),
+            Self::RangeWatch(op) => op.disarm(cx),
         }
     }
 }

@@ -14,10 +14,10 @@ use crate::wire::message::RecordKey;
 
 impl OpCx<'_> {
     pub(super) fn record_key(&self, bucket: BucketId, key: Bytes) -> RecordKey {
-        let seed = self.topo.view.as_ref().map_or(0, |view| view.config.seed);
+        let view = self.topo.view.as_ref();
         RecordKey {
             bucket,
-            token: Token::of(seed, bucket, &key),
+            token: view.map_or(Token(0), |view| view.ring.token(bucket, &key)),
             key,
         }
     }
@@ -92,7 +92,15 @@ impl OpCx<'_> {
     /// enough, and they have what new ones may not have yet, which would have to be written back before the read is
     /// answered.
     pub(super) fn best_first(&self, need: &Need) -> Vec<NodeId> {
-        let mut owners = need.nodes().to_vec();
+        self.rank(need.nodes().to_vec(), |node| need.rings_of(node))
+    }
+
+    /// Sorts nodes as [`Self::best_first`] does; `rings_of` returns the number of rings that a node is in.
+    pub(super) fn rank(
+        &self,
+        mut owners: Vec<NodeId>,
+        rings_of: impl Fn(NodeId) -> usize,
+    ) -> Vec<NodeId> {
         let zone_of = |node| {
             let member = self
                 .topo
@@ -106,7 +114,7 @@ impl OpCx<'_> {
             (
                 dead,
                 self.latency.is_silent(node),
-                Reverse(need.rings_of(node)),
+                Reverse(rings_of(node)),
                 node != self.topo.node(),
                 !zone_of(node),
                 self.latency.mean(node) / 256,
@@ -122,14 +130,23 @@ impl OpCx<'_> {
         partition: PartitionId,
         r: Option<Quorum>,
     ) -> (Vec<NodeId>, Need) {
+        let need = self.list_need(bucket, partition, r);
+        (self.best_first(&need), need)
+    }
+
+    /// Returns the quorum for listing a partition. Registers always need a majority.
+    pub(super) fn list_need(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        r: Option<Quorum>,
+    ) -> Need {
         let r = if has_registers(bucket) {
             Quorum::Quorum
         } else {
             r.unwrap_or(bucket.r)
         };
-        let required = |n| r.required(n);
-        let need = self.topo.need_to_read(bucket, partition, required);
-        (self.best_first(&need), need)
+        self.topo.need_to_read(bucket, partition, |n| r.required(n))
     }
 
     /// The owners of a key in order of preference, then those that it will have.

@@ -216,6 +216,8 @@ impl Put {
             ReplyKind::Full { .. }
             | ReplyKind::Digest { .. }
             | ReplyKind::Listed(_)
+            | ReplyKind::Scanned(_)
+            | ReplyKind::Indexing { .. }
             | ReplyKind::Register(_)
             | ReplyKind::Changed => {}
         }

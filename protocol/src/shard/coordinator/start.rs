@@ -16,7 +16,9 @@ use crate::shard::coordinator::get::{For, Get, Outcome};
 use crate::shard::coordinator::list::{List, What};
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::put::{Put, PutChoice};
+use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::{OpenUpdates, RegisterOp, has_registers};
+use crate::shard::coordinator::scan::{QuorumCache, Scan};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::{RENEW, Watch};
 use crate::shard::coordinator::{Caller, Coordinator, OpCx, Parked};
@@ -57,6 +59,7 @@ impl Coordinator {
             bucket,
             &request.op,
             &mut self.open_updates,
+            &mut self.quorums,
         ) {
             Ok(Some(op)) => self.insert(cx, op_id, op),
             Ok(None) => {}
@@ -96,6 +99,8 @@ impl Coordinator {
     ) -> Result<&'a Bucket, ClientError> {
         let open = match request.op {
             ClientOp::Watch { .. } => self.watches,
+            // Each replaces the last one of its watcher, and the caller bounds the watchers.
+            ClientOp::WatchRange(_) => 0,
             _ => self.open,
         };
         if open >= cx.topo.settings.ops_max {
@@ -108,7 +113,11 @@ impl Coordinator {
         let quorum = match &request.op {
             ClientOp::Put { w, .. } | ClientOp::Replace { w, .. } | ClientOp::Store { w, .. } => *w,
             ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } | ClientOp::List { r, .. } => *r,
-            ClientOp::Prepare { .. } | ClientOp::Update { .. } | ClientOp::Verify { .. } => None,
+            ClientOp::Scan(scan) => scan.r,
+            ClientOp::Prepare { .. }
+            | ClientOp::Update { .. }
+            | ClientOp::Verify { .. }
+            | ClientOp::WatchRange(_) => None,
         };
         if let Some(Quorum::Count(given)) = quorum
             && given > bucket.n
@@ -137,6 +146,8 @@ impl Coordinator {
             | ClientOp::Get { .. }
             | ClientOp::Watch { .. }
             | ClientOp::Verify { .. }
+            | ClientOp::Scan(_)
+            | ClientOp::WatchRange(_)
             | ClientOp::List { .. } => false,
         };
         if mints && !cx.topo.clock_fit {
@@ -206,27 +217,51 @@ impl Coordinator {
         else {
             return;
         };
-        let read = cx.fx.new_op();
         let ask = Ask {
-            op: read,
+            op: cx.fx.new_op(),
             ring,
             deadline,
             trace,
         };
+        self.start_read(cx, ask, key, For::Watch(op), &bucket, r);
+    }
+
+    /// Starts a read on behalf of another operation.
+    pub(super) fn start_read(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        ask: Ask,
+        key: RecordKey,
+        destination: For,
+        bucket: &Bucket,
+        r: Option<Quorum>,
+    ) {
+        let read = ask.op;
         let caller = Caller {
             request: None,
             started: cx.now.mono,
             op: "get",
             mended: false,
         };
-        match cx.start_get(ask, caller, key, For::Watch(op), &bucket, r) {
+        match cx.start_get(ask, caller, key, destination, bucket, r) {
             Ok(get) => self.insert(cx, read, get),
-            Err(error) => self.on_watch_outcome(cx, op, Err(error)),
+            Err(error) => self.on_read_outcome(cx, read, destination, Err(error)),
         }
     }
 
-    pub(super) fn on_watch_outcome(&mut self, cx: &mut OpCx<'_>, op: OpId, outcome: Outcome) {
-        self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome));
+    /// Hands the result of a read to the operation that started it.
+    pub(super) fn on_read_outcome(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        read: OpId,
+        destination: For,
+        outcome: Outcome,
+    ) {
+        match destination {
+            For::Client => {}
+            For::Watch(op) => self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome)),
+            For::Scan(op) => self.on_scan_read(cx, op, read, outcome),
+        }
     }
 }
 
@@ -241,6 +276,8 @@ fn name_of(op: &ClientOp) -> &'static str {
         ClientOp::Watch { .. } => "watch",
         ClientOp::Verify { .. } => "verify",
         ClientOp::List { .. } => "list",
+        ClientOp::Scan(_) => "scan",
+        ClientOp::WatchRange(_) => "watch_range",
     }
 }
 
@@ -266,6 +303,7 @@ impl OpCx<'_> {
         bucket: &Bucket,
         op: &ClientOp,
         open: &mut OpenUpdates,
+        quorums: &mut QuorumCache,
     ) -> Result<Option<Op>, NotStarted> {
         Ok(Some(match op {
             ClientOp::Update { key, update } => {
@@ -342,6 +380,17 @@ impl OpCx<'_> {
                 let key = self.record_key(bucket.id, key.clone());
                 let owners = self.all_owners(bucket, &key);
                 Op::Verify(Box::new(Verify::start(self, ask, caller, key, owners)))
+            }
+            ClientOp::Scan(op) => Op::Scan(Scan::start(
+                self,
+                quorums,
+                ask,
+                caller,
+                bucket,
+                (**op).clone(),
+            )?),
+            ClientOp::WatchRange(op) => {
+                Op::RangeWatch(Box::new(RangeWatch::start(self, ask, caller, bucket, op)))
             }
             ClientOp::List {
                 partition,

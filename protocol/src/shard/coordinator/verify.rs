@@ -88,6 +88,8 @@ impl Verify {
             | ReplyKind::Written { .. }
             | ReplyKind::StoodIn
             | ReplyKind::Listed(_)
+            | ReplyKind::Scanned(_)
+            | ReplyKind::Indexing { .. }
             | ReplyKind::Register(_)
             | ReplyKind::Changed => return Step::Wait,
         };

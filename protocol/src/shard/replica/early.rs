@@ -88,7 +88,11 @@ fn weight(request: &Request) -> usize {
         RequestKind::Mint { write, .. } => write.record.len(),
         RequestKind::Acceptor { request, .. } => request.weight(),
         RequestKind::Proposer { request, .. } => request.weight(),
-        RequestKind::Read { .. } | RequestKind::Watch { .. } | RequestKind::List { .. } => 0,
+        RequestKind::Read { .. }
+        | RequestKind::Watch { .. }
+        | RequestKind::List { .. }
+        | RequestKind::Scan(_)
+        | RequestKind::WatchRange { .. } => 0,
     }
 }
 

@@ -41,6 +41,7 @@ impl Replica {
 
     /// Tells everybody who watches the key for another state than `now`.
     pub(crate) fn fire(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey, now: Option<Digest>) {
+        self.scanner.fire(cx, key);
         if self.watch_count == 0 {
             return;
         }
@@ -65,6 +66,7 @@ impl Replica {
 
     /// Forgets watches that nobody waits for any more.
     pub(crate) fn expire_watches(&mut self, now: Mono) {
+        self.scanner.expire_watches(now);
         if self.watch_count == 0 {
             return;
         }

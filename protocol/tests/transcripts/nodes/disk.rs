@@ -96,6 +96,10 @@ impl Cluster {
             .count()
     }
 
+    pub fn index_len(&self, id: NodeId) -> usize {
+        self.peek(id).tables.index.len()
+    }
+
     pub fn waiting_commits(&self, id: NodeId) -> usize {
         self.peek(id).commits.len()
     }

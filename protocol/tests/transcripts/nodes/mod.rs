@@ -392,6 +392,7 @@ impl Cluster {
                     applied = Some(ring).filter(|_| self.repairs);
                 }
                 Output::Covered(ring) => self.covered.push((id, ring)),
+                Output::ToShard(..) => panic!("these nodes have one shard"),
                 Output::NewerConfig(from, _) => {
                     self.newer.insert((id, from));
                 }

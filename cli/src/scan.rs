@@ -1,0 +1,302 @@
+//! `torc ls`, `torc watch` and `torc delete --prefix`.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt as _;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use clap::Args;
+use serde_json::json;
+use torc_client::{
+    Client, Quorum, ReadOptions, ScanOptions, Scanned, ScannedKey, Siblings, Text, Value,
+    WriteOptions, plural,
+};
+
+use crate::args::{DataArgs, Output};
+use crate::change::confirm;
+use crate::exit::Usage;
+use crate::keys::client;
+use crate::output;
+
+/// Keys per request.
+const PAGE: usize = 1_000;
+/// The most keys that one page, and so one watch, can hold.
+const PAGE_MAX: usize = 10_000;
+/// The length of each long poll.
+const WAIT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+pub(crate) struct ListArgs {
+    /// List only keys with this prefix
+    #[arg(default_value = "")]
+    prefix: OsString,
+    /// List only keys from this one on
+    #[arg(long, value_name = "KEY")]
+    start: Option<OsString>,
+    /// List only keys below this one
+    #[arg(long, value_name = "KEY")]
+    end: Option<OsString>,
+    /// List in descending order
+    #[arg(long)]
+    reverse: bool,
+    /// Group keys into folders at this delimiter, such as /
+    #[arg(long, short, value_name = "TEXT")]
+    delimiter: Option<OsString>,
+    /// Print each value after its key and a tab
+    #[arg(long)]
+    values: bool,
+    /// Maximum number of keys and folders
+    #[arg(long, short = 'n', value_name = "COUNT")]
+    limit: Option<usize>,
+    /// Replicas to wait for: one, quorum, all, or a number [default: the bucket's]
+    #[arg(short, value_name = "REPLICAS")]
+    r: Option<Quorum>,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct WatchArgs {
+    /// Key (arbitrary bytes)
+    key: OsString,
+    /// Watch all keys with this prefix, up to 10,000, in an ordered bucket
+    #[arg(long)]
+    prefix: bool,
+    /// Replicas to wait for: one, quorum, all, or a number [default: the bucket's]
+    #[arg(short, value_name = "REPLICAS")]
+    r: Option<Quorum>,
+    /// Output format; json prints one event per line
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+fn bytes(text: Option<&OsString>) -> Bytes {
+    text.map(|text| Bytes::copy_from_slice(text.as_bytes()))
+        .unwrap_or_default()
+}
+
+pub(crate) async fn list(args: ListArgs) -> anyhow::Result<ExitCode> {
+    let client = client(&args.data)?;
+    let mut options = ScanOptions::prefix(bytes(Some(&args.prefix)));
+    (options.start, options.end) = (bytes(args.start.as_ref()), bytes(args.end.as_ref()));
+    options.delimiter = bytes(args.delimiter.as_ref());
+    (options.reverse, options.values, options.r) = (args.reverse, args.values, args.r);
+    let mut out = io::BufWriter::new(io::stdout().lock());
+    let (mut left, mut separator, mut folders) = (args.limit.unwrap_or(usize::MAX), "", Vec::new());
+    if args.output == Output::Json {
+        write!(out, "{{\"keys\":[")?;
+    }
+    while left > 0 {
+        options.limit = Some(left.min(PAGE));
+        let page = client.scan(&args.data.bucket, &options).await?;
+        left = left.saturating_sub(page.keys.len() + page.prefixes.len());
+        match args.output {
+            Output::Text => write_page(&mut out, &page, args.reverse)?,
+            Output::Json => {
+                for key in &page.keys {
+                    write!(out, "{separator}\n{}", serde_json::to_string(&key.entry)?)?;
+                    separator = ",";
+                }
+                folders.extend(page.prefixes);
+            }
+        }
+        out.flush()?;
+        options.cursor = page.cursor;
+        if options.cursor.is_none() {
+            break;
+        }
+    }
+    match args.output {
+        Output::Json if args.delimiter.is_some() => {
+            let folders: Vec<_> = folders.iter().map(|it| named("prefix", it)).collect();
+            writeln!(out, "],\"prefixes\":{}}}", json!(folders))?;
+        }
+        Output::Json => writeln!(out, "]}}")?,
+        Output::Text => {}
+    }
+    out.flush()?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Writes a page's keys and folders, merged in scan order.
+fn write_page(out: &mut impl Write, page: &Scanned, reverse: bool) -> io::Result<()> {
+    let keys = page.keys.iter().map(|key| (&key.key, &key.values[..]));
+    let mut lines: Vec<_> = keys
+        .chain(page.prefixes.iter().map(|it| (it, &[][..])))
+        .collect();
+    if !page.prefixes.is_empty() {
+        lines.sort_by(|(a, _), (b, _)| if reverse { b.cmp(a) } else { a.cmp(b) });
+    }
+    lines
+        .into_iter()
+        .try_for_each(|(key, values)| write_line(out, key, values))
+}
+
+fn write_line(out: &mut impl Write, key: &[u8], values: &[Bytes]) -> io::Result<()> {
+    out.write_all(key)?;
+    for value in values {
+        out.write_all(b"\t")?;
+        out.write_all(value)?;
+    }
+    writeln!(out)
+}
+
+/// Returns a JSON object with these bytes as text or base64.
+fn named(name: &str, bytes: &[u8]) -> serde_json::Value {
+    match Text::of(bytes) {
+        Text {
+            text,
+            is_base64: true,
+        } => json!({ name: text, "encoding": "base64" }),
+        Text { text, .. } => json!({ name: text }),
+    }
+}
+
+/// Prints the current state, then each change, until it is interrupted.
+pub(crate) async fn watch(args: WatchArgs) -> anyhow::Result<ExitCode> {
+    let client = client(&args.data)?;
+    if args.prefix {
+        watch_prefix(&client, &args).await
+    } else {
+        watch_key(&client, &args).await
+    }
+}
+
+async fn watch_key(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitCode> {
+    let (bucket, key) = (&args.data.bucket, args.key.as_bytes());
+    let options = ReadOptions {
+        r: args.r,
+        deadline: None,
+    };
+    let (mut shown, mut read) = (
+        Vec::new(),
+        Some(client.get_siblings(bucket, key, &options).await?),
+    );
+    loop {
+        if let Some(Siblings { values, .. }) = read {
+            if values == shown {
+                // A set with an expired sibling keeps its ETag and is returned at once.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            } else {
+                print_event(args.output, key, &values)?;
+            }
+            shown = values;
+        }
+        let etag = shown.first().and_then(|value| value.meta.etag.as_deref());
+        read = client
+            .watch_siblings(bucket, key, etag, WAIT, &options)
+            .await?;
+    }
+}
+
+async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitCode> {
+    let mut options = ScanOptions::prefix(bytes(Some(&args.key)));
+    (options.limit, options.r) = (Some(PAGE_MAX), args.r);
+    let (mut etag, mut known) = ("\"none\"".to_owned(), Vec::<ScannedKey>::new());
+    let read = ReadOptions {
+        r: args.r,
+        deadline: None,
+    };
+    loop {
+        let Some(page) = client
+            .watch_scan(&args.data.bucket, &options, &etag, WAIT)
+            .await?
+        else {
+            continue;
+        };
+        if page.keys.len() >= PAGE_MAX {
+            anyhow::bail!("the prefix has {PAGE_MAX} keys or more; watch a longer one");
+        }
+        etag = page.etag.unwrap_or_default();
+        // A page that ran out of time says nothing about the keys after its last one.
+        let end = page
+            .keys
+            .last()
+            .map(|it| it.key.clone())
+            .unwrap_or_default();
+        let covered = known.partition_point(|old| page.cursor.is_none() || old.key <= end);
+        let find = |keys: &[ScannedKey], key: &Bytes| {
+            let at = keys.binary_search_by(|it| it.key.cmp(key)).ok()?;
+            Some(keys[at].entry.listed.clone())
+        };
+        for old in known[..covered]
+            .iter()
+            .filter(|old| find(&page.keys, &old.key).is_none())
+        {
+            print_event(args.output, &old.key, &[])?;
+        }
+        for new in page
+            .keys
+            .iter()
+            .filter(|new| find(&known, &new.key).as_ref() != Some(&new.entry.listed))
+        {
+            let values = client
+                .get_siblings(&args.data.bucket, &new.key, &read)
+                .await?
+                .values;
+            if !values.is_empty() {
+                print_event(args.output, &new.key, &values)?;
+            }
+        }
+        known.splice(..covered, page.keys);
+    }
+}
+
+/// Prints a key's new values; none mean that it was deleted or has expired.
+fn print_event(format: Output, key: &[u8], values: &[Value]) -> anyhow::Result<()> {
+    let values: Vec<Bytes> = values.iter().map(|value| value.bytes.clone()).collect();
+    let event = if values.is_empty() { "delete" } else { "put" };
+    if format == Output::Text {
+        let mut line = format!("{event}\t").into_bytes();
+        write_line(&mut line, key, &values)?;
+        return output::raw(&line);
+    }
+    let mut line = named("key", key);
+    line["event"] = event.into();
+    line["values"] = values.iter().map(|value| named("value", value)).collect();
+    output::line(line.to_string())
+}
+
+/// Deletes all keys with a prefix, after asking.
+pub(crate) async fn delete_prefix(
+    data: &DataArgs,
+    prefix: &[u8],
+    yes: bool,
+    options: &WriteOptions,
+) -> anyhow::Result<()> {
+    let (client, bucket, shown) = (client(data)?, &data.bucket, prefix.escape_ascii());
+    if prefix.is_empty() {
+        return Err(Usage(
+            "the prefix must not be empty; `torc bucket delete` removes a whole bucket".into(),
+        )
+        .into());
+    }
+    let what = format!("every key in bucket `{bucket}` that begins with `{shown}`");
+    confirm(
+        yes,
+        &format!("this deletes {what}"),
+        &format!("Delete {what}?"),
+    )?;
+    let (mut deleted, mut cursor, mut progress) = (0, None, output::Progress::new());
+    loop {
+        let step = client
+            .delete_prefix(bucket, prefix, cursor.as_deref(), options)
+            .await;
+        let step = step.with_context(|| format!("stopped after {}", plural(deleted, "key")))?;
+        (deleted, cursor) = (deleted + step.deleted, step.cursor);
+        let done = format!("deleted {}", plural(deleted, "key"));
+        if cursor.is_none() {
+            progress.finish();
+            return output::line(done);
+        }
+        progress.say(&done);
+    }
+}

@@ -1,0 +1,87 @@
+//! Waits until a replica reports a write in a key range.
+//!
+//! A report is only a reason to scan again, and may be lost: the caller also scans at the deadline.
+
+use torc_ring::{Bucket, BucketId, NodeId};
+
+use crate::io::client::{ClientReply, RangeWatchOp};
+use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::{Caller, Coordinator, OpCx};
+use crate::shard::effects::{Ask, Owner};
+use crate::wire::message::{OpId, RequestKind};
+
+#[derive(Debug)]
+pub(crate) struct RangeWatch {
+    pub(super) ask: Ask,
+    pub(super) caller: Caller,
+    pub(super) bucket: BucketId,
+    pub(super) watcher: u64,
+}
+
+impl RangeWatch {
+    pub(super) fn start(
+        cx: &mut OpCx<'_>,
+        ask: Ask,
+        caller: Caller,
+        bucket: &Bucket,
+        op: &RangeWatchOp,
+    ) -> Self {
+        for node in replicas(cx, bucket, op) {
+            let kind = RequestKind::WatchRange {
+                bucket: bucket.id,
+                range: Box::new(op.range.clone()),
+                watcher: op.watcher,
+            };
+            cx.fx.request(cx.now, node, &ask, kind);
+        }
+        cx.fx
+            .set_timer(Owner::Coordinator, ask.op, None, Some(ask.deadline));
+        Self {
+            ask,
+            caller,
+            bucket: bucket.id,
+            watcher: op.watcher,
+        }
+    }
+
+    pub(super) fn disarm(&self, cx: &mut OpCx<'_>) {
+        cx.fx.set_timer(
+            Owner::Coordinator,
+            self.ask.op,
+            Some(self.ask.deadline),
+            None,
+        );
+    }
+}
+
+/// Returns the live nodes that this shard registers with.
+fn replicas(cx: &OpCx<'_>, bucket: &Bucket, op: &RangeWatchOp) -> Vec<NodeId> {
+    let Some(view) = cx.topo.view.as_ref().filter(|_| op.peers) else {
+        return vec![cx.topo.node()];
+    };
+    let mut nodes = match view.ring.partition_of_prefix(bucket.id, &op.range.prefix) {
+        Some(partition) => cx.topo.need(bucket, partition, |n| n).nodes().to_vec(),
+        None => view.config.all_members().map(|member| member.id).collect(),
+    };
+    nodes.retain(|node| !cx.topo.dead.contains(node));
+    nodes
+}
+
+impl Coordinator {
+    /// Tracks a range watch, which replaces the previous one of its watcher.
+    pub(super) fn add_range_watch(&mut self, cx: &mut OpCx<'_>, watch: Box<RangeWatch>) {
+        if let Some(&previous) = self.range_watches.get(&watch.watcher) {
+            self.end_range_watch(cx, previous, ClientReply::Changed);
+        }
+        self.range_watches.insert(watch.watcher, watch.ask.op);
+        self.ops.insert(watch.ask.op, Op::RangeWatch(watch));
+    }
+
+    pub(super) fn end_range_watch(&mut self, cx: &mut OpCx<'_>, id: OpId, reply: ClientReply) {
+        if let Some(Op::RangeWatch(watch)) = self.ops.get_mut(&id) {
+            self.range_watches.remove(&watch.watcher);
+            watch.caller.answer(cx, &watch.ask, 0, reply);
+            self.remove(cx, id);
+        }
+    }
+}

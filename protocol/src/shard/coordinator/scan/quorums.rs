@@ -1,0 +1,124 @@
+//! The read quorums of all partitions that a scan touches.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use torc_ring::{Bucket, ConfigVersion, NodeId, PartitionId, Quorum};
+
+use crate::io::shard::View;
+use crate::mutant::Mutant;
+use crate::shard::coordinator::OpCx;
+use crate::types::quorum::{Need, Tally};
+
+/// Partitions grouped by their replicas. A small cluster has few groups, however many partitions it has.
+#[derive(Debug)]
+struct Groups {
+    /// One partition of each group.
+    representatives: Vec<PartitionId>,
+    /// The group of each partition.
+    of_partition: Vec<usize>,
+}
+
+impl Groups {
+    fn new(view: &View, bucket: &Bucket) -> Self {
+        let sorted = |nodes: &[NodeId]| {
+            let mut nodes = nodes.to_vec();
+            nodes.sort_unstable();
+            nodes
+        };
+        let (mut known, mut representatives) = (BTreeMap::new(), Vec::new());
+        let group_of = |index| {
+            let partition = PartitionId(index as u16);
+            let owners = view.ring.owners_of(bucket, partition);
+            let replicas = (sorted(owners.current), owners.target.map(sorted));
+            *known.entry(replicas).or_insert_with(|| {
+                representatives.push(partition);
+                representatives.len() - 1
+            })
+        };
+        Self {
+            of_partition: (0..view.ring.partitions()).map(group_of).collect(),
+            representatives,
+        }
+    }
+}
+
+/// The groups under one config, by a bucket's current and target `n`.
+#[derive(Debug, Default)]
+pub(crate) struct QuorumCache {
+    version: ConfigVersion,
+    groups: BTreeMap<(u8, u8), Arc<Groups>>,
+}
+
+impl QuorumCache {
+    fn groups(&mut self, view: &View, bucket: &Bucket) -> Arc<Groups> {
+        if std::mem::replace(&mut self.version, view.config.version) != view.config.version {
+            self.groups.clear();
+        }
+        let n = (bucket.n, view.config.target_replicas(bucket));
+        let groups = self.groups.entry(n);
+        Arc::clone(groups.or_insert_with(|| Arc::new(Groups::new(view, bucket))))
+    }
+}
+
+/// One read quorum for each group of partitions.
+#[derive(Debug)]
+pub(super) struct Quorums {
+    needs: Vec<Need>,
+    /// `None` if all keys of the range are in one partition.
+    groups: Option<Arc<Groups>>,
+}
+
+impl Quorums {
+    pub(super) fn new(
+        cx: &OpCx<'_>,
+        cache: &mut QuorumCache,
+        view: &View,
+        bucket: &Bucket,
+        prefix: &[u8],
+        r: Option<Quorum>,
+    ) -> Self {
+        let need = |partition: &PartitionId| cx.list_need(bucket, *partition, r);
+        if let Some(partition) = view.ring.partition_of_prefix(bucket.id, prefix) {
+            return Self {
+                needs: vec![need(&partition)],
+                groups: None,
+            };
+        }
+        let groups = cache.groups(view, bucket);
+        let mut needs: Vec<Need> = groups.representatives.iter().map(need).collect();
+        if cx.topo.has(Mutant::ScanCoversOnePartition) {
+            let first = needs[0].clone();
+            needs.fill(first);
+        }
+        Self {
+            needs,
+            groups: Some(groups),
+        }
+    }
+
+    pub(super) fn needs(&self) -> &[Need] {
+        &self.needs
+    }
+
+    pub(super) fn of(&self, partition: PartitionId) -> &Need {
+        let group = |groups: &Arc<Groups>| groups.of_partition[usize::from(partition.0)];
+        &self.needs[self.groups.as_ref().map_or(0, group)]
+    }
+
+    /// Returns each quorum's tally of these responses and refusals.
+    pub(super) fn tallies(&self, acked: &[NodeId], failed: &[NodeId]) -> Vec<Tally> {
+        let tally = |need: &Need| {
+            let mut tally = need.tally();
+            for &node in need.nodes() {
+                if acked.contains(&node) {
+                    tally.ack(node);
+                } else if failed.contains(&node) {
+                    tally.fail(node);
+                }
+            }
+            tally
+        };
+        self.needs.iter().map(tally).collect()
+    }
+}

@@ -1,0 +1,134 @@
+//! Serves scans and range watches.
+//!
+//! The index spans the node's partitions, so any shard can serve a scan. A range watch is registered
+//! with every shard, because each sees only its own writes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use torc_ring::layout::IndexOrigin;
+use torc_ring::{BucketId, ConfigVersion, NodeId};
+
+use super::{From, accept, refusal_of, refuse, stale};
+use crate::io::index_state::IndexState;
+use crate::io::store::{Found, Query, ReadId, StateKey, StoreError, Sync, Write};
+use crate::mutant::Mutant;
+use crate::shard::effects::Owner;
+use crate::shard::local::LocalCx;
+use crate::types::key_range::KeyRange;
+use crate::types::time::Mono;
+use crate::wire::message::{RecordKey, Refusal, ReplyKind};
+use crate::wire::scan::ScanRequest;
+
+/// The maximum number of scans in flight in one shard. Each may hold a page in memory.
+const SCANS_MAX: usize = 256;
+/// The maximum number of range watches in one shard. Every write is compared with those of its bucket.
+const WATCHES_MAX: usize = 4_096;
+
+#[derive(Debug, Default)]
+pub(crate) struct Scanner {
+    reads: BTreeMap<ReadId, (From, Box<ScanRequest>)>,
+    /// The added indexes that are known to be complete on this node.
+    built: BTreeMap<BucketId, ConfigVersion>,
+    /// By bucket, coordinator and watcher.
+    watches: BTreeMap<(BucketId, NodeId, u64), (From, KeyRange)>,
+}
+
+impl Scanner {
+    pub(super) fn scan(&mut self, cx: &mut LocalCx<'_>, from: From, request: Box<ScanRequest>) {
+        if self.reads.len() >= SCANS_MAX {
+            return refuse(cx, &from, "scan", Refusal::Overloaded);
+        }
+        let query = match cx.topo.index_origin(request.bucket) {
+            None => return refuse(cx, &from, "scan", Refusal::NotOwner),
+            Some(IndexOrigin::Added(version))
+                if self.built.get(&request.bucket) != Some(&version)
+                    && !cx.topo.has(Mutant::ScanBeforeIndexBuilt) =>
+            {
+                Query::State(StateKey::Index)
+            }
+            Some(_) => Query::Scan(request.clone()),
+        };
+        let id = cx.fx.read(Owner::Scanner, query);
+        self.reads.insert(id, (from, request));
+    }
+
+    pub(crate) fn on_read(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        id: ReadId,
+        result: Result<Found, StoreError>,
+    ) {
+        let Some((from, request)) = self.reads.remove(&id) else {
+            return;
+        };
+        // Under a newer ring, partitions may have been dropped during the read.
+        if from.ring != cx.topo.ring_version() {
+            return refuse(cx, &from, "scan", stale(cx));
+        }
+        if cx.now.mono >= from.deadline {
+            return refuse(cx, &from, "scan", Refusal::Expired);
+        }
+        match (result, cx.topo.index_origin(request.bucket)) {
+            (Ok(Found::Scan { page, orphans }), _) => {
+                if !orphans.is_empty() && !cx.topo.closing {
+                    let writes = orphans.into_iter().map(|key| Write::IndexSweep { key });
+                    cx.commit(Owner::Scanner, writes.collect(), Sync::Policy);
+                }
+                accept(cx, &from, "scan", ReplyKind::Scanned(page));
+            }
+            (Ok(Found::State(bytes)), Some(IndexOrigin::Added(version))) => {
+                match IndexState::decode(bytes).next_token(request.bucket, version) {
+                    None => {
+                        self.built
+                            .retain(|&id, _| cx.topo.index_origin(id).is_some());
+                        self.built.insert(request.bucket, version);
+                        self.scan(cx, from, request);
+                    }
+                    Some(token) => {
+                        let permille = ((u128::from(token.0) * 1_000) >> 64) as u16;
+                        accept(cx, &from, "scan", ReplyKind::Indexing { permille });
+                    }
+                }
+            }
+            (Ok(_), _) => refuse(cx, &from, "scan", Refusal::NotOwner),
+            (Err(error), _) => refuse(cx, &from, "scan", refusal_of(error)),
+        }
+    }
+
+    pub(super) fn watch(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: &From,
+        bucket: BucketId,
+        range: KeyRange,
+        watcher: u64,
+    ) {
+        let id = (bucket, from.node, watcher);
+        if self.watches.len() >= WATCHES_MAX && !self.watches.contains_key(&id) {
+            return refuse(cx, from, "watch", Refusal::Overloaded);
+        }
+        // The trace would keep the whole frame in memory.
+        let trace = Bytes::new();
+        self.watches.insert(id, (From { trace, ..*from }, range));
+    }
+
+    /// Notifies and removes the watches whose range holds a key that was written.
+    pub(super) fn fire(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey) {
+        if self.watches.is_empty() {
+            return;
+        }
+        let of_bucket = (key.bucket, NodeId(0), 0)..=(key.bucket, NodeId(u64::MAX), u64::MAX);
+        let watches = self.watches.range(of_bucket);
+        let fired = watches.filter(|(_, (_, range))| range.contains(&key.key));
+        let fired: Vec<_> = fired.map(|(id, _)| *id).collect();
+        for (from, _) in fired.iter().filter_map(|id| self.watches.remove(id)) {
+            cx.fx
+                .answer(from.node, from.op, from.ring, ReplyKind::Changed);
+        }
+    }
+
+    pub(super) fn expire_watches(&mut self, now: Mono) {
+        self.watches.retain(|_, (from, _)| from.deadline > now);
+    }
+}

@@ -1,0 +1,85 @@
+//! Messages of ordered scans.
+
+use bincode::de::{BorrowDecode, BorrowDecoder, Decode};
+use bincode::enc::{Encode, Encoder};
+use bincode::error::{DecodeError, EncodeError};
+use torc_ring::BucketId;
+
+use crate::conflict::Summary;
+use crate::types::key_range::{BOUND_LEN_MAX, KeyRange};
+use crate::types::record::Record;
+use crate::types::version::Digest;
+use crate::wire::{Blob, Frame};
+
+/// Asks a node for the first keys of a range, across all partitions that it holds.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub struct ScanRequest {
+    /// The bucket.
+    #[bincode(with_serde)]
+    pub bucket: BucketId,
+    /// The range.
+    pub range: KeyRange,
+    /// The maximum number of live keys and folders.
+    pub limit: u32,
+    /// Whether to include small values.
+    pub values: bool,
+    /// The coordinator's physical time, by which every replica judges expiry.
+    pub now_micros: u64,
+}
+
+/// One node's response to a [`ScanRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub struct ScanPage {
+    /// Records in scan order, tombstones included. The rest of a folder is skipped after its first live key.
+    pub entries: Vec<ScanEntry>,
+    /// The position at which the node stopped; `None` at the end of the range.
+    pub next: Option<Blob>,
+}
+
+/// A record in a [`ScanPage`].
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub struct ScanEntry {
+    /// The key.
+    pub key: Blob,
+    /// The digest of the stored record.
+    pub digest: Digest,
+    /// False for a register that has expired or has a higher promise: only consensus can read it.
+    pub is_vote: bool,
+    /// What a client sees; `None` if the key is deleted or expired.
+    pub live: Option<Summary>,
+    /// The live value, if it was requested and is small.
+    pub record: Option<Record>,
+}
+
+impl Encode for KeyRange {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        for part in [&self.prefix, &self.start, &self.end, &self.delimiter] {
+            part.as_ref().encode(encoder)?;
+        }
+        self.reverse.encode(encoder)
+    }
+}
+
+impl<'de> BorrowDecode<'de, Frame> for KeyRange {
+    fn borrow_decode<D: BorrowDecoder<'de, Context = Frame>>(
+        decoder: &mut D,
+    ) -> Result<Self, DecodeError> {
+        // Copied, because a range watch outlives its frame.
+        let mut part = || match <&'de [u8]>::borrow_decode(decoder)? {
+            bytes if bytes.len() > BOUND_LEN_MAX => {
+                Err(DecodeError::Other("key bound is too long"))
+            }
+            bytes => Ok(bytes.to_vec().into()),
+        };
+        Ok(Self {
+            prefix: part()?,
+            start: part()?,
+            end: part()?,
+            delimiter: part()?,
+            reverse: Decode::decode(decoder)?,
+        })
+    }
+}

@@ -1,0 +1,36 @@
+//! Worlds whose clients scan an ordered bucket. They have their own seeds, and the faults of any other world.
+
+use std::ops::Range;
+
+use super::Plan;
+
+/// The seeds that draw scans. Of every four, one has a `linearizable` and one a `siblings` bucket.
+pub const SCAN_SEEDS: Range<u64> = 4_000_000_000_000..5_000_000_000_000;
+
+impl Plan {
+    pub(super) fn draw_scans(&mut self) {
+        match self.seed % 4 {
+            2 => self.draw_registers(),
+            3 => self.draw_siblings(),
+            _ => self.keys = self.keys.max(20),
+        }
+        self.mix[2] = self.mix[2].max(2);
+        if self.toggles_index() {
+            self.faults.configs = self.faults.configs.max(3);
+            // Without it, the simulator withholds the signal that starts background work.
+            self.antientropy = true;
+        }
+    }
+
+    /// Returns whether clients scan.
+    #[must_use]
+    pub fn scans(&self) -> bool {
+        SCAN_SEEDS.contains(&self.seed)
+    }
+
+    /// Returns whether operators add and remove the bucket's index.
+    #[must_use]
+    pub fn toggles_index(&self) -> bool {
+        self.scans() && self.seed.is_multiple_of(3)
+    }
+}

@@ -5,15 +5,10 @@ mod aside {
     use torc_sim::{Plan, run};
 
     #[test]
-    #[allow(clippy::disallowed_methods)] // a test's own setting
     fn clusters_recover_from_long_clock_jumps_within_a_fixed_time() {
-        let seeds = if std::env::var_os("TORC_LONG").is_some() {
-            1_000
-        } else {
-            60
-        };
+        let seeds = crate::seeds(CLOCK_SEEDS.start, 60, 1_000);
         let (mut raised, mut failures) = (0, Vec::new());
-        for seed in CLOCK_SEEDS.take(seeds) {
+        for seed in seeds.clone() {
             let outcome = run(&Plan::draw(seed, 200), false);
             raised += usize::from(outcome.counts.contains_key("clock offset raised"));
             failures.extend(
@@ -23,6 +18,6 @@ mod aside {
             );
         }
         assert!(failures.is_empty(), "with ops=200: {failures:#?}");
-        assert!(raised > seeds / 4, "{raised}");
+        assert!(raised > seeds.count() / 4, "{raised}");
     }
 }

@@ -3,16 +3,11 @@
 mod aside {
     use torc_sim::{Counts, Plan, run};
 
-    #[allow(clippy::disallowed_methods)] // a test's own setting
     fn run_with(fault: &str) -> Counts {
-        let seeds = if std::env::var_os("TORC_LONG").is_some() {
-            1_000
-        } else {
-            100
-        };
+        let seeds = crate::seeds(0, 100, 1_000);
         let mut totals = Counts::new();
         let mut failures = Vec::new();
-        for seed in 0..seeds {
+        for seed in seeds {
             let mut plan = Plan::draw(seed, 200);
             plan.set(fault, 1).expect("a known fault");
             let outcome = run(&plan, false);

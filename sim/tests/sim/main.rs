@@ -7,6 +7,7 @@ mod minimise;
 mod mutants;
 mod registers;
 mod regressions;
+mod scans;
 mod siblings;
 mod swarm;
 
@@ -18,6 +19,15 @@ fn setting(name: &str) -> Option<u64> {
 
 fn is_long() -> bool {
     setting("TORC_LONG") == Some(1)
+}
+
+/// Returns the first `short` seeds from `first`, or in the long run `long` seeds chosen by `TORC_SEED`.
+fn seeds(first: u64, short: u64, long: u64) -> std::ops::Range<u64> {
+    if !is_long() {
+        return first..first + short;
+    }
+    let first = first + setting("TORC_SEED").unwrap_or(0) % 100_000_000 * long;
+    first..first + long
 }
 
 fn threads() -> usize {

@@ -7,8 +7,7 @@ mod aside {
 
     #[test]
     fn histories_are_linearizable_under_all_faults() {
-        let first = LINEARIZABLE_SEEDS.start;
-        let seeds = first..first + if crate::is_long() { 2_000 } else { 60 };
+        let seeds = crate::seeds(LINEARIZABLE_SEEDS.start, 60, 2_000);
         let summary = swarm(
             seeds,
             |seed| Plan::draw(seed, 500),

@@ -7,8 +7,7 @@ mod aside {
 
     #[test]
     fn writes_replace_exactly_what_was_seen_under_all_faults() {
-        let first = SIBLINGS_SEEDS.start;
-        let seeds = first..first + if crate::is_long() { 2_000 } else { 60 };
+        let seeds = crate::seeds(SIBLINGS_SEEDS.start, 60, 2_000);
         let summary = swarm(
             seeds,
             |seed| Plan::draw(seed, 500),

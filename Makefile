@@ -32,7 +32,7 @@ CARGO ?= cargo
 LOCKED := $(if $(CI),--locked)
 ENV := . scripts/env.sh &&
 PHASE := $(ENV) scripts/phase.sh
-RELEASE = scripts/release.sh $(LOCKED) -p torc && scripts/large-pieces.sh "$$CARGO_TARGET_DIR/release/torc"
+RELEASE = scripts/release.sh $(LOCKED) -p torc
 PARTS := fmt-check length purity script-lint deny clippy doc-check
 
 .PHONY: help deps services build install demo up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean

@@ -14,7 +14,6 @@ case "${1:-regress}" in
   regress)
     # By itself, as users build it: the examples bring other features of dependencies, which the profile does not fit.
     scripts/release.sh -p torc
-    scripts/large-pieces.sh "$CARGO_TARGET_DIR/release/torc"
     scripts/release.sh -p torc-node -p torc-storage --example bare_hyper --example peer_round_trips --example alone
     mkdir -p target
     exec scripts/bench/regress.py "$CARGO_TARGET_DIR/release" target/bench.json

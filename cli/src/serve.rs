@@ -36,11 +36,6 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        // Where that is not to be had the node works all the same.
-        .on_thread_start(|| drop(torc_timeslice::request(torc_timeslice::SHORTEST)))
-        // Where processors are busy, more has come for the thread when the others have had their turn, and it goes on
-        // without having to be woken up; where they are not, this takes less than a microsecond.
-        .on_thread_park(thread::yield_now)
         .event_interval(EVENT_INTERVAL)
         .build()
         .context("cannot start the runtime")?;

@@ -7,6 +7,8 @@ Requests that come together and alone, of every kind; a node that joins, and one
 to loopback only; everything started here is ended here.
 """
 
+import os
+import subprocess
 import sys
 import tempfile
 
@@ -14,6 +16,13 @@ from regress import Bench, Cluster
 
 # Requests a second at which most of them meet an idle node.
 ALONE = ["--rate", "1500"]
+
+
+def create(cluster: Cluster, name: str, conflict: str) -> str:
+    torc = os.path.join(cluster.bin, "torc")
+    command = [torc, "bucket", "create", name, "--conflict", conflict, "--admin", cluster.admin[0]]
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=60)
+    return name
 
 
 def work(bench, cluster):
@@ -29,6 +38,9 @@ def work(bench, cluster):
     load("get=6,put=3,delete=1", *ALONE, seconds=10)
     if cluster.durability == "os":
         load("scan=1")
+        load("get=1,put=1", "--value-size", "64KiB", "--bucket", create(cluster, "large", "lww"))
+        load("get=1,put=1", "--bucket", create(cluster, "siblings", "siblings"), seconds=2)
+        load("get=1,cas=1", "--bucket", create(cluster, "atomic", "linearizable"))
         cluster.nodes[1].stop()
         load("get=1,put=1", *ALONE)
         cluster.start(1)

@@ -58,9 +58,6 @@ fn step_back() -> bool {
         tracing::info!(kind, %error, "failed to lower the priority of background threads; SST \
             files are written at the priority of requests");
     }
-    // A thread that lets others go first may be charged for the rest of its slice, so there is to be no rest. Kernels
-    // that know no such slices charge nothing.
-    let _ = torc_timeslice::request(TURN);
     true
 }
 

@@ -289,10 +289,8 @@ impl Shared {
         }
     }
 
-    /// The committer's thread. Requests wait for what it does, which is short, so it asks for short slices; where
-    /// they are not to be had it works all the same.
+    /// The committer's thread.
     fn run(&self) {
-        let _ = torc_timeslice::request(torc_timeslice::SHORTEST);
         while self.wait() {
             if let Some(desk) = self.desk.lock().as_mut() {
                 desk.commit(self);

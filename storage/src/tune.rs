@@ -149,7 +149,8 @@ fn staggered(buffer: usize) -> usize {
 fn tables(family: &str, cache: &Cache) -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(cache);
-    tables.set_block_size(8 << 10);
+    // A read that misses the cache copies and checksums a whole block.
+    tables.set_block_size(4 << 10);
     tables.set_format_version(6);
     // A key that is not there costs no read.
     if family != INDEX {

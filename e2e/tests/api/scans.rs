@@ -218,10 +218,7 @@ fn an_index_is_added_to_an_existing_bucket_and_old_cursors_keep_working() {
         Request::delete("/kv/old?prefix=a"),
     ] {
         let text = expect(node, &request, 400).text();
-        assert!(
-            text.contains("torc bucket update old --ordered"),
-            "{text}"
-        );
+        assert!(text.contains("torc bucket update old --ordered"), "{text}");
     }
     node.assert_command("bucket update old --ordered --ttl 1d", 0, "100 % indexed");
     assert_eq!(listed(node, "/kv/old?r=all"), KEYS.join(" "));

@@ -242,10 +242,10 @@ fn a_full_disk_brings_the_collection_of_expired_values_forward() {
     // The other node leads half of the partitions.
     let full = &cluster.nodes[1];
     assert_eq!(load(&cluster.nodes[0], 100), 100);
-    assert!(sst_bytes(full) > 50 * VALUE_BYTES);
+    assert!(data_bytes(full) > 50 * VALUE_BYTES);
     wait::until("the expired values to be freed", TIMEOUT, || {
         disk.squeeze(15 << 20, || Ok(()));
-        let bytes = sst_bytes(full);
+        let bytes = data_bytes(full);
         (bytes < 10 * VALUE_BYTES).then_some(()).ok_or(bytes)
     });
 }

@@ -209,6 +209,15 @@ impl World {
         *offset += if self.rng.chance(500) { size } else { -size };
         let offset = *offset;
         self.ahead_max = self.ahead_max.max(u64::try_from(offset).unwrap_or(0));
+        let members = self
+            .agreed
+            .latest()
+            .map_or(0, |config| config.current.len());
+        let ahead = self
+            .nodes
+            .iter()
+            .filter(|node| node.offset > drift.cast_signed());
+        self.majority_was_ahead |= 2 * ahead.count() > members;
         self.note(format_args!("n{node} clock is now off by {offset}"));
         let span = self.rng.tailed(2 * SECOND);
         self.schedule(span, Ev::Mend(Mend::Clock(node)));

@@ -241,6 +241,8 @@ pub(crate) struct World {
     pub(crate) void: bool,
     /// The furthest that any clock ever was ahead of time, in microseconds.
     pub(crate) ahead_max: u64,
+    /// Whether a majority of the members has had clocks that were ahead by more than the allowed drift.
+    pub(crate) majority_was_ahead: bool,
     hash: u64,
     /// Messages are encoded here, one behind the other.
     buffer: BytesMut,
@@ -295,6 +297,7 @@ impl World {
             violation: None,
             void: false,
             ahead_max: 0,
+            majority_was_ahead: false,
             hash: 0,
             buffer: BytesMut::with_capacity(BUFFER),
             heard: VecDeque::new(),

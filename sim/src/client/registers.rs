@@ -72,6 +72,7 @@ impl World {
             // When a majority of the clocks jumps, so does the window.
             && (self.plan.faults.jumps == 0 || self.plan.nodes > 2)
             && self.plan.faults.long_jumps == 0
+            && !self.majority_was_ahead
         {
             self.count("rare: retry under an idempotency key");
             self.send_attempt(

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use torc_protocol::cluster_admin::{AdminRequest, RecoveryRequest};
+use torc_protocol::record::Kind;
 use torc_protocol::time::SECOND;
 use torc_protocol::version::Version;
 use torc_ring::{ClusterVersion, Config, NodeId};
@@ -88,17 +89,24 @@ impl World {
                 .iter()
                 .filter(|set| !set.id.target)
                 .flat_map(|set| set.nodes.iter());
+            // Nothing moves if all replicas survive, so a write that reached only one may stay there.
+            let survives = |&id| self.index_of(id).is_some_and(|at| !self.nodes[at].dormant);
+            if !self.plan.antientropy && owners.clone().all(survives) {
+                return None;
+            }
             let stored = |&id| {
-                Some(
-                    self.nodes[self.index_of(id)?]
-                        .disk
-                        .visible
-                        .records
-                        .get(&record_key)?
-                        .version(),
-                )
+                self.nodes[self.index_of(id)?]
+                    .disk
+                    .visible
+                    .records
+                    .get(&record_key)
             };
-            Some((key, owners.filter_map(stored).max()?))
+            let record = owners
+                .filter_map(stored)
+                .max_by_key(|record| record.version())?;
+            // A deleted or expiring register may be collected meanwhile, which `is_collected` does not track.
+            let may_vanish = record.kind() == Kind::Register && record.dead_at().is_some();
+            (!may_vanish).then(|| (key, record.version()))
         };
         (0..self.plan.keys).filter_map(newest).collect()
     }

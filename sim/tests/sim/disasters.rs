@@ -1,10 +1,18 @@
 //! Address changes and forced recovery, on top of the faults that each seed draws.
 
 mod aside {
+    use torc_sim::plan::{LINEARIZABLE_SEEDS, SCAN_SEEDS, SIBLINGS_SEEDS};
     use torc_sim::{Counts, Plan, run};
 
     fn run_with(fault: &str) -> Counts {
-        let seeds = crate::seeds(0, 100, 1_000);
+        let seeds = [
+            0,
+            LINEARIZABLE_SEEDS.start,
+            SIBLINGS_SEEDS.start,
+            SCAN_SEEDS.start,
+        ]
+        .into_iter()
+        .flat_map(|first| crate::seeds(first, 60, 1_000));
         let mut totals = Counts::new();
         let mut failures = Vec::new();
         for seed in seeds {

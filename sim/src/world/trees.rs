@@ -42,6 +42,11 @@ impl World {
         let store = &this.disk.visible;
         let key = TreeKey::new(&SECRET);
         encoded.try_for_each(|((bucket, partition), bytes)| {
+            // During a ring change, a deleted bucket's records may go before the shard hears of it.
+            let latest = self.agreed.latest();
+            if latest.is_some_and(|config| config.bucket_by_id(bucket).is_none()) {
+                return Ok(());
+            }
             let tree = Tree::decode(bytes).unwrap_or(Tree::blank(0));
             let (first, last) = (partition.first_token(bits), partition.last_token(bits));
             let floor = store.floor(bucket, partition);

@@ -161,8 +161,16 @@ pub(crate) fn names_and_keys() -> Vec<Case> {
         }
     }
     for method in KEYED {
+        // Reading this path lists the bucket.
+        if !matches!(method, "GET" | "HEAD") {
+            cases.push(case(
+                &request(method, "/kv/default/"),
+                &[400],
+                Shape::Problem,
+            ));
+        }
         cases.push(case(
-            &request(method, "/kv/default/"),
+            &request(method, "/kv/default/?colour=red"),
             &[400],
             Shape::Problem,
         ));
@@ -256,7 +264,12 @@ pub(crate) fn routes() -> Vec<Case> {
         let request = request(method, "/kv/default/k");
         cases.push(case(&request, &[405], Shape::ProblemWithAllow));
     }
-    for method in odd.iter().chain(&["PUT", "DELETE", "POST"]) {
+    cases.push(case(
+        &request("DELETE", "/kv/default"),
+        &[400],
+        Shape::Problem,
+    ));
+    for method in odd.iter().chain(&["PUT", "POST"]) {
         let request = request(method, "/kv/default");
         cases.push(case(&request, &[405], Shape::ProblemWithAllow));
     }

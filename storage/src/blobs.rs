@@ -11,6 +11,7 @@ use rocksdb::{DB, properties};
 use crate::compact::CompactError;
 use crate::rocks::Inner;
 use crate::schema::RECORDS;
+use crate::tune;
 
 /// Records of at least this size go to blob files. Range reads fetch each one separately, which would make repair
 /// and transfers of smaller records slow.
@@ -33,27 +34,43 @@ impl BlobBytes {
     }
 }
 
-/// Returns the numbers of the live blob files, oldest first. The C API lists them only in this property.
-fn file_numbers(db: &DB) -> Result<Vec<u64>, rocksdb::Error> {
+/// A live blob file.
+struct BlobFile {
+    number: u64,
+    live_bytes: u64,
+}
+
+/// Returns the live blob files, oldest first. The C API lists them only in this property.
+fn list(db: &DB) -> Result<Vec<BlobFile>, rocksdb::Error> {
     let Some(records) = db.cf_handle(RECORDS) else {
         return Ok(Vec::new());
     };
     let text = db.property_value_cf(records, properties::SSTABLES)?;
-    let number = |line: &str| {
-        let rest = line.strip_prefix("blob_file_number: ")?;
-        rest.split(' ').next()?.parse().ok()
+    let parse = |line: &str| {
+        let field = |name| {
+            line.split(' ')
+                .skip_while(|word| *word != name)
+                .nth(1)?
+                .parse::<u64>()
+                .ok()
+        };
+        Some(BlobFile {
+            number: field("blob_file_number:")?,
+            live_bytes: field("total_blob_bytes:")?.saturating_sub(field("garbage_blob_bytes:")?),
+        })
     };
+    let text = text.unwrap_or_default();
     Ok(text
-        .unwrap_or_default()
         .lines()
-        .filter_map(number)
+        .filter(|line| line.starts_with("blob_file_number:"))
+        .filter_map(parse)
         .collect())
 }
 
 /// Returns the paths of the live blob files.
 pub(crate) fn files(db: &DB) -> Result<Vec<PathBuf>, rocksdb::Error> {
-    let path = |number| db.path().join(format!("{number:06}.blob"));
-    Ok(file_numbers(db)?.into_iter().map(path).collect())
+    let path = |file: BlobFile| db.path().join(format!("{:06}.blob", file.number));
+    Ok(list(db)?.into_iter().map(path).collect())
 }
 
 impl Inner {
@@ -80,22 +97,24 @@ impl Inner {
         is_done: impl Fn(BlobBytes) -> bool,
         pause: impl Fn() -> bool,
     ) -> Result<(), CompactError> {
-        let Some(&newest) = file_numbers(&self.db)?.last() else {
+        let Some(newest) = list(&self.db)?.last().map(|file| file.number) else {
             return Ok(());
         };
         let (mut seen, mut progressed) = (None, Instant::now());
         let result = loop {
-            let numbers = match file_numbers(&self.db) {
-                Ok(numbers) => numbers,
+            let files = match list(&self.db) {
+                Ok(files) => files,
                 Err(error) => break Err(error.into()),
             };
-            let oldest = numbers.first().copied().unwrap_or(u64::MAX);
+            let oldest = files.first().map_or(u64::MAX, |file| file.number);
             if oldest > newest || is_done(self.blob_bytes()) {
                 break Ok(());
             }
-            if seen.replace((oldest, numbers.len())) != Some((oldest, numbers.len())) {
+            if seen.replace((oldest, files.len())) != Some((oldest, files.len())) {
                 progressed = Instant::now();
-                self.relocate_oldest(numbers.len());
+                if let Err(error) = self.relocate_oldest(&files) {
+                    break Err(error);
+                }
             }
             let running = self
                 .db
@@ -116,17 +135,32 @@ impl Inner {
         result
     }
 
-    /// Makes RocksDB rewrite up to a quarter of `count` blob files at a time, as free space allows.
-    fn relocate_oldest(&self, count: usize) {
-        let fitting = self.space.free_and_full().0 / 2 / self.options.write_buffer.max(1) as u64;
-        let files = fitting.min(count as u64 / 4).max(1);
+    /// Makes RocksDB rewrite the oldest files: up to a quarter of them, and no more bytes than an ordinary compaction.
+    fn relocate_oldest(&self, files: &[BlobFile]) -> Result<(), CompactError> {
+        // Deletes need the last quarter of the reserve.
+        let free = self
+            .space
+            .free_and_full()
+            .0
+            .saturating_sub(self.options.reserve / 4);
+        let needed = files[0].live_bytes;
+        if needed > free {
+            return Err(CompactError::NoSpaceForBlobs { needed, free });
+        }
+        let mut left = Some((free / 2).min(tune::compaction_bytes_max(&self.options)));
+        let fitting = files.iter().take_while(|file| {
+            left = left.and_then(|left| left.checked_sub(file.live_bytes));
+            left.is_some()
+        });
+        let count = fitting.count().min(files.len() / 4).max(1);
         // RocksDB rounds the number of files down.
-        let cutoff = ((files as f64 + 0.5) / count as f64).min(1.0);
+        let cutoff = ((count as f64 + 0.5) / files.len() as f64).min(1.0);
         self.set_blob_options(&[
             ("enable_blob_garbage_collection", "true"),
             ("blob_garbage_collection_force_threshold", "0"),
             ("blob_garbage_collection_age_cutoff", &cutoff.to_string()),
         ]);
+        Ok(())
     }
 
     /// RocksDB applies the options even if it cannot record them in its OPTIONS file, which torc never reads.

@@ -14,6 +14,8 @@ use crate::tune::{self, TABLES_SLOW};
 pub(crate) enum CompactError {
     #[error("flushing the memtables needs {needed} free bytes, and the disk has {free}")]
     NoSpace { needed: u64, free: u64 },
+    #[error("rewriting a blob file needs {needed} free bytes, and the disk can spare {free}")]
+    NoSpaceForBlobs { needed: u64, free: u64 },
     #[error("RocksDB aborted the compaction, usually for lack of disk space; see db/LOG")]
     Aborted,
     #[error("the node is shutting down")]
@@ -113,6 +115,7 @@ impl Inner {
         if self.write(tombstones, synced, true).is_err() {
             return;
         }
+        self.reclaimer.note_uncounted_blobs();
         for [first, last] in &ranges {
             if let Err(error) = self.db.delete_file_in_range_cf(records, first, last) {
                 tracing::warn!(%error, "failed to delete the SST files of a dropped range");

@@ -128,6 +128,11 @@ impl Garbage {
         self.range_drops > 0
     }
 
+    /// Returns whether a range drop awaits its assessment.
+    pub(crate) fn has_new_drops(&self) -> bool {
+        self.has_drops() && self.burst.is_some()
+    }
+
     /// Schedules another assessment.
     pub(crate) fn postpone(&mut self, now: Instant) {
         self.burst.get_or_insert([now; 2]);

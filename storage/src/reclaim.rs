@@ -20,6 +20,8 @@ const RETRY_FOR: Duration = Duration::from_secs(12);
 const BACKOFF: Duration = Duration::from_secs(60);
 /// The interval at which a running collection of blob files is checked.
 const BLOB_POLL: Duration = Duration::from_millis(100);
+/// Less garbage than one in this many bytes never justifies rewriting blob files.
+const NEGLIGIBLE_ONE_IN: u64 = 64;
 /// A compaction that may free nothing is followed by a pause of this many times its duration.
 const SPECULATION_PAUSE: u32 = 50;
 
@@ -52,6 +54,8 @@ struct State {
     compacting: bool,
     /// Until then, no compaction starts only because the deleted values might be in blob files.
     speculate_at: Option<Instant>,
+    /// Whether blob files may hold garbage that RocksDB has not counted.
+    has_uncounted_blobs: bool,
     stopping: bool,
 }
 
@@ -62,6 +66,11 @@ impl Reclaimer {
             let garbage = &mut self.state.lock().garbage;
             garbage.entry(scope).or_default().add(write, Instant::now());
         }
+    }
+
+    /// Records that SST files were deleted without a compaction.
+    pub(crate) fn note_uncounted_blobs(&self) {
+        self.state.lock().has_uncounted_blobs = true;
     }
 
     /// Queues a compaction. Returns false if the last request has not finished.
@@ -110,8 +119,9 @@ impl Reclaimer {
                     retry_at = Some(Instant::now() + BACKOFF);
                 }
             }
+            // Collecting overwritten values earlier would rewrite more live ones.
             if retry_at.is_none()
-                && let Err(error) = self.limit_blob_garbage(inner)
+                && let Err(error) = self.limit_blob_garbage(inner, 2, 3)
             {
                 tracing::warn!(%error, "failed to free the disk space of overwritten large values");
                 retry_at = Some(Instant::now() + BACKOFF);
@@ -121,7 +131,9 @@ impl Reclaimer {
                 let compact = |scope| {
                     self.compact(inner, scope, true)?;
                     match scope {
-                        Scope::Bucket(_) => self.collect_blobs(inner, |blobs| blobs.garbage == 0),
+                        Scope::Bucket(_) => self.collect_blobs(inner, |blobs| {
+                            !blobs.garbage_exceeds(NEGLIGIBLE_ONE_IN)
+                        }),
                         Scope::Family(RECORDS) => self.collect_blobs(inner, |_| false),
                         _ => Ok(()),
                     }
@@ -163,9 +175,7 @@ impl Reclaimer {
                 self.state.lock().speculate_at =
                     Some(Instant::now() + started.elapsed() * SPECULATION_PAUSE);
             }
-            if disk_full || inner.blob_bytes().garbage_exceeds(DELETED_ONE_IN) {
-                self.collect_blobs(inner, |blobs| blobs.garbage < BYTES_MIN)?;
-            }
+            self.limit_blob_garbage(inner, DELETED_ONE_IN, 2 * DELETED_ONE_IN)?;
         } else if !size.is_negligible() {
             // These deletes count towards the next assessment.
             return Ok(());
@@ -180,11 +190,24 @@ impl Reclaimer {
         Ok(())
     }
 
-    /// Keeps garbage below half of the blob files. Collecting earlier would rewrite more live values.
-    fn limit_blob_garbage(&self, inner: &Inner) -> Result<(), CompactError> {
-        let blobs = inner.blob_bytes();
-        if blobs.garbage >= BYTES_MIN && blobs.garbage_exceeds(2) {
-            self.collect_blobs(inner, |blobs| !blobs.garbage_exceeds(3))?;
+    /// Rewrites blob files if more than one in `start` bytes is garbage, until at most one in `stop` is. A full disk
+    /// lowers both. It gives way to drops and requests, which free space faster.
+    fn limit_blob_garbage(&self, inner: &Inner, start: u64, stop: u64) -> Result<(), CompactError> {
+        let exceeds = |blobs: BlobBytes, parts| {
+            let is_full = inner.space.free_and_full().1;
+            blobs.garbage >= BYTES_MIN
+                && blobs.garbage_exceeds(if is_full { NEGLIGIBLE_ONE_IN } else { parts })
+        };
+        let has_other_work = || {
+            let state = self.state.lock();
+            !state.requested.is_empty() || state.garbage.values().any(Garbage::has_new_drops)
+        };
+        if self.state.lock().has_uncounted_blobs {
+            self.collect_blobs(inner, |_| has_other_work())?;
+            let is_interrupted = has_other_work();
+            self.state.lock().has_uncounted_blobs = is_interrupted;
+        } else if exceeds(inner.blob_bytes(), start) {
+            self.collect_blobs(inner, |blobs| !exceeds(blobs, stop) || has_other_work())?;
         }
         Ok(())
     }

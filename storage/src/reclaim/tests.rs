@@ -193,3 +193,28 @@ fn overwritten_large_values_are_collected_without_a_request() {
         );
     }
 }
+
+#[test]
+fn blob_files_are_rewritten_after_their_sst_files_were_deleted() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory, ClusterVersion::LATEST);
+    let (inner, mut writer) = (store.inner(), Writer::new(&store));
+    // Two SST files in the last level. The older blob file stays in use, which keeps the newer one too.
+    for numbers in [0..1, 1..COUNT] {
+        writer.commit(numbers.map(put).collect()).unwrap();
+        inner.compact(Scope::Family(RECORDS), false).unwrap();
+    }
+    let [first, last] = crate::schema::record_bounds(key().bucket, Token(1), Token(COUNT));
+    inner
+        .db
+        .delete_file_in_range_cf(inner.family(RECORDS), first, last)
+        .unwrap();
+    let blobs = inner.blob_bytes();
+    assert!(blobs.total > COUNT << 15 && blobs.garbage == 0, "{blobs:?}");
+    inner.reclaimer.note_uncounted_blobs();
+    wait_until("space", || inner.blob_bytes().total < 2 << 15);
+    assert_eq!(
+        store.query(&Query::Record(numbered(0))),
+        Ok(Found::Record(Some(large(0))))
+    );
+}

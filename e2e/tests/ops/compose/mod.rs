@@ -8,6 +8,7 @@ mod launcher;
 mod limits;
 mod secure;
 pub(crate) mod stack;
+mod subnet;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -144,6 +144,7 @@ pub(crate) struct Stack {
     pub(crate) http: SocketAddr,
     pub(crate) prometheus: SocketAddr,
     grafana: SocketAddr,
+    side_net: String,
     /// Further variables of the scripts.
     pub(crate) variables: Vec<(&'static str, &'static str)>,
     down: bool,
@@ -161,6 +162,7 @@ impl Stack {
             http,
             prometheus: ports::free(),
             grafana: ports::free(),
+            side_net: super::subnet::free(http.port()),
             variables: Vec::new(),
             down: false,
             last_words: String::new(),
@@ -185,8 +187,7 @@ impl Stack {
             .env("TORC_HTTP_PORT", self.http.port().to_string())
             .env("TORC_PROMETHEUS_PORT", self.prometheus.port().to_string())
             .env("TORC_GRAFANA_PORT", self.grafana.port().to_string())
-            // Two of these at a time, or one beside a user's own, must not want the same addresses.
-            .env("TORC_SIDE_NET", format!("172.31.{}", self.http.port() % 250));
+            .env("TORC_SIDE_NET", &self.side_net);
         command
     }
 

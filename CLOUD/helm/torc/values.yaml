@@ -1,5 +1,5 @@
 # Your build of docker/Dockerfile, pinned by tag or digest.
-image: registry.example/torc:0.1.0
+image: registry.example/torc:0.3.0
 imagePullSecrets: []
 
 # Initial size. Upgrades keep the live count: change that with CLOUD/kubernetes/scale.sh.

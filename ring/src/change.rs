@@ -367,7 +367,8 @@ impl Config {
     #[must_use]
     pub fn with_buckets(&self, mut buckets: Vec<Bucket>, next_bucket: BucketId) -> Self {
         buckets.sort_by(|a, b| a.name.cmp(&b.name));
-        let stays = |bucket: &Bucket| buckets.iter().any(|other| other.id == bucket.id);
+        let ids: BTreeSet<BucketId> = buckets.iter().map(|bucket| bucket.id).collect();
+        let stays = |bucket: &Bucket| ids.contains(&bucket.id);
         let version = ConfigVersion(self.version.0 + 1);
         let ring_version = if self.target.is_some() || self.buckets.iter().all(stays) {
             self.ring_version

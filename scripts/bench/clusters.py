@@ -134,15 +134,15 @@ class Cluster(ABC):
     def counters(self) -> counters.Counters:
         return counters.read_counters(self.pids(), self.directory)
 
-    def wait_until(self, what: str, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + READY_SECONDS_MAX
+    def wait_until(self, what: str, condition: Callable[[], bool], seconds_max: float = READY_SECONDS_MAX) -> None:
+        deadline = time.monotonic() + seconds_max
         while time.monotonic() < deadline:
             self.pids()
             with contextlib.suppress(OSError, HTTPException):
                 if condition():
                     return
             time.sleep(0.2)
-        raise BenchError(f"timed out after {READY_SECONDS_MAX} s waiting for {what}")
+        raise BenchError(f"timed out after {seconds_max} s waiting for {what}")
 
     def settle(self, seconds_max: float) -> bool:
         """Waits for flushes and compactions to finish. Returns False on timeout."""

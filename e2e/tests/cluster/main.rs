@@ -5,6 +5,7 @@ mod certificates;
 mod disasters;
 mod floor;
 mod lifecycle;
+mod many_buckets;
 mod released_client;
 mod released_data;
 mod ring;

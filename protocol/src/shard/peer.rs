@@ -75,6 +75,12 @@ impl Shard {
         let Some(request) = self.keep_early(from, request) else {
             return;
         };
+        if !self.floors.inheriting.is_empty()
+            && let Some(tree) = request.kind.key().map(|key| self.topo.tree_of(key))
+            && self.floors.inheriting.contains(&tree)
+        {
+            self.gc.inherit_now(local!(self), tree);
+        }
         if let RequestKind::StandIn { .. } = request.kind {
             self.on_stand_in(from, request);
         } else if let RequestKind::Proposer { .. } = request.kind {
@@ -108,7 +114,7 @@ impl Shard {
                 (&request.kind, refusal)
             {
                 let tree = self.topo.tree_of(key);
-                self.gc.ask_role(local!(self), tree);
+                self.gc.inherit_now(local!(self), tree);
             }
             replica::refuse_request(local!(self), from, &request, refusal);
             return;

@@ -27,7 +27,6 @@ use crate::shard::repair::antientropy::Schedule;
 use crate::shard::repair::transfer::{Coverage, Young};
 use crate::shard::replica::Replica;
 use crate::shard::settings::ShardSettings;
-use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::merkle::TreeKey;
 use crate::types::time::{Mono, Now};
@@ -70,8 +69,6 @@ pub(crate) struct Repair {
     ring: RingVersion,
     pumping: Option<Mono>,
     saving: Saving,
-    /// Sessions for floors that may be held only later.
-    nothing: BTreeSet<TreeId>,
 }
 
 /// Writing the trees down for the next start.
@@ -148,8 +145,8 @@ enum Then {
 pub(crate) struct SessionCx<'a, 'b> {
     local: &'a mut LocalCx<'b>,
     shared: &'a mut Shared,
-    /// Copies that are still being brought over.
-    covering: &'a BTreeSet<TreeId>,
+    /// The transfer in progress.
+    coverage: Option<&'a Coverage>,
 }
 
 /// The context, without borrowing the sessions.
@@ -158,10 +155,7 @@ macro_rules! cx {
         &mut SessionCx {
             local: $cx,
             shared: &mut $self.shared,
-            covering: $self
-                .coverage
-                .as_ref()
-                .map_or(&$self.nothing, Coverage::open),
+            coverage: $self.coverage.as_ref(),
         }
     };
 }
@@ -183,7 +177,6 @@ impl Repair {
             ring: RingVersion(0),
             pumping: None,
             saving: Saving::No,
-            nothing: BTreeSet::new(),
         }
     }
 
@@ -397,8 +390,9 @@ impl Repair {
             .key
             .get_or_insert_with(|| TreeKey::new(&view.config.secret));
         let node = cx.topo.node();
-        cx.trees
-            .retain(|(bucket, partition)| view.keeps(node, bucket, partition));
+        cx.trees.retain(&cx.topo.own, |(bucket, partition)| {
+            view.keeps(node, bucket, partition)
+        });
         self.shared.refresher.drop_others(cx.trees);
         self.young.on_config(cx, &view, before);
         self.schedule.rebuild(cx);

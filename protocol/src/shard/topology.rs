@@ -15,6 +15,9 @@ use crate::types::time::Wall;
 use crate::wire::message::RecordKey;
 
 mod mutants;
+mod placement;
+
+pub(crate) use self::placement::{Placement, placement_groups, shard_partitions};
 
 /// Names a tree.
 pub(crate) type TreeId = (BucketId, PartitionId);
@@ -26,8 +29,8 @@ pub(crate) struct Topology {
     pub(crate) view: Option<Arc<View>>,
     /// The view before `view`.
     previous: Option<Arc<View>>,
-    /// Cached result of [`Self::own_trees`].
-    pub(crate) own: Arc<[TreeId]>,
+    /// This shard's trees under `view`.
+    pub(crate) own: Placement,
     /// Peers believed to be down.
     pub(crate) dead: BTreeSet<NodeId>,
     /// The clock may be used to mint versions and to admit new ones.
@@ -59,7 +62,7 @@ impl Topology {
             settings,
             view: None,
             previous: None,
-            own: Arc::default(),
+            own: Placement::default(),
             dead: BTreeSet::new(),
             clock_fit: true,
             physical: Wall(0),
@@ -227,14 +230,9 @@ impl Topology {
         steady.then_some(owners.current)
     }
 
-    /// This shard's trees that this node owns.
-    pub(crate) fn own_trees(&self) -> Arc<[TreeId]> {
-        Arc::clone(&self.own)
-    }
-
     /// Another config holds from now on; answers the one until now.
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Option<Arc<View>> {
-        self.own = self.trees_of(&view).into();
+        self.own = Placement::new(&self.settings, &view, self.view.as_deref());
         self.previous = self.view.replace(view);
         self.previous.clone()
     }
@@ -245,20 +243,5 @@ impl Topology {
         view.is_some_and(|view| {
             view.keeps(self.node(), tree.0, tree.1) && view.keeps(other, tree.0, tree.1)
         })
-    }
-
-    fn trees_of(&self, view: &View) -> Vec<TreeId> {
-        let (node, first) = (self.node(), u32::from(self.settings.index));
-        let step = usize::from(self.settings.count);
-        let mut trees = Vec::new();
-        for bucket in &view.config.buckets {
-            for index in (first..view.ring.partitions()).step_by(step) {
-                let partition = PartitionId(index as u16);
-                if view.ring.owners_of(bucket, partition).contains(node) {
-                    trees.push((bucket.id, partition));
-                }
-            }
-        }
-        trees
     }
 }

@@ -220,8 +220,14 @@ impl Tree {
 
     /// Memory that it takes when all leaves hold keys, in bytes, about.
     pub fn weight(&self) -> usize {
-        self.leaves() * (size_of::<u128>() + size_of::<u32>())
-            + self.flags.len() * size_of::<Flags>()
+        Self::weight_at(self.depth)
+    }
+
+    /// Returns [`Self::weight`] for a tree of this depth.
+    #[must_use]
+    pub fn weight_at(depth: u8) -> usize {
+        let leaves = 1_usize << depth;
+        leaves * (size_of::<u128>() + size_of::<u32>()) + leaves.div_ceil(64) * size_of::<Flags>()
     }
 
     /// Number of leaves that are out of date.

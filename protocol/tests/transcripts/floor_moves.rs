@@ -172,6 +172,7 @@ fn a_node_that_begins_to_stand_in_asks_how_far_the_owners_have_closed() {
     assert_eq!(ask(&late), Some(ReplyKind::Refused(Refusal::Closed)));
     let later = record(micros + SECOND, b"later");
     assert_eq!(ask(&later), Some(ReplyKind::StoodIn));
+    assert_eq!(cluster.mark(stand_in).promise, Hlc::from_micros(micros));
 }
 
 #[test]

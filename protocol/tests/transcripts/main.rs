@@ -14,6 +14,7 @@ mod floor;
 mod floor_moves;
 mod formation;
 mod joint;
+mod many_buckets;
 mod nodes;
 mod queued;
 mod recovery;

@@ -250,19 +250,26 @@ fn what_is_received_is_fsynced_before_it_counts() {
     cluster.advance(10 * SECOND);
     let version = cluster.ring(A);
     assert!(!covered(&cluster, version).contains(&D));
-    let mut fsynced = 0;
+    let (mut merged, mut fsynced) = (false, false);
     while !covered(&cluster, version).contains(&D) {
         let merges = cluster
             .waiting_writes(D)
             .iter()
             .any(|write| matches!(write, Write::Merge { .. }));
         match cluster.commit(D, Ok(())) {
-            Some(sync) => fsynced += usize::from(merges && sync == Sync::Fsync),
+            Some(sync) => {
+                merged |= merges;
+                let waiting = cluster.waiting_writes(D);
+                let more = waiting
+                    .iter()
+                    .any(|write| matches!(write, Write::Merge { .. }));
+                fsynced = !more && (sync == Sync::Fsync || (fsynced && !merges));
+            }
             None => cluster.advance(SECOND),
         }
         cluster.settle();
     }
-    assert!(fsynced > 0);
+    assert!(merged && fsynced, "an fsync follows the last record");
     assert!(cluster.value(D, b"k").is_some());
 }
 

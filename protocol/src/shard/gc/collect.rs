@@ -3,6 +3,8 @@
 //! Invariant: a key is dropped only when nothing was written to it since a barrier that lies before the
 //! reading that found it dead: so nothing newer is dropped with it.
 
+use std::collections::{BTreeSet, VecDeque};
+
 use bytes::Bytes;
 use torc_ring::Token;
 
@@ -42,11 +44,30 @@ impl Collect {
     }
 }
 
+/// Partitions that wait for collection, each once, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct CollectQueue {
+    order: VecDeque<TreeId>,
+    members: BTreeSet<TreeId>,
+}
+
+impl CollectQueue {
+    fn push(&mut self, tree: TreeId) {
+        if self.order.len() < WAITING_MAX && self.members.insert(tree) {
+            self.order.push_back(tree);
+        }
+    }
+
+    fn pop(&mut self) -> Option<TreeId> {
+        let tree = self.order.pop_front()?;
+        self.members.remove(&tree);
+        Some(tree)
+    }
+}
+
 impl Keeper {
     pub(super) fn want_collection(&mut self, tree: TreeId) {
-        if self.uncollected.len() < WAITING_MAX && !self.uncollected.contains(&tree) {
-            self.uncollected.push_back(tree);
-        }
+        self.uncollected.push(tree);
     }
 
     /// Gives up a collection of that partition.
@@ -88,8 +109,8 @@ impl Keeper {
 
     /// The next partition that waits and can be looked through now.
     fn next_uncollected(&mut self, cx: &LocalCx<'_>) -> Option<TreeId> {
-        for _ in 0..self.uncollected.len() {
-            let tree = self.uncollected.pop_front()?;
+        for _ in 0..self.uncollected.order.len() {
+            let tree = self.uncollected.pop()?;
             let view = cx.topo.view.as_ref();
             let keeps = view.is_some_and(|view| view.keeps(cx.topo.node(), tree.0, tree.1));
             // The end of a rebuild asks for it again.
@@ -99,7 +120,7 @@ impl Keeper {
             if !self.is_rising(cx, tree) {
                 return Some(tree);
             }
-            self.uncollected.push_back(tree);
+            self.uncollected.push(tree);
         }
         None
     }

@@ -9,7 +9,8 @@
 //! that any of them knows. A new owner asks a majority all the same, which nothing may depend on; a stand-in is
 //! needed when owners are down, and asks one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use torc_ring::NodeId;
 
@@ -25,8 +26,10 @@ use crate::wire::message::OpId;
 
 /// A question is repeated after so long, in microseconds.
 const ASK_EVERY: u64 = SECOND / 4;
-/// Partitions whose owners are asked because of a counted hint, at a time.
+/// Partitions whose replicas are asked at a time.
 const INHERITS_MAX: usize = 4_096;
+/// Gained partitions whose first request is in flight. A ring change can bring a million.
+const WINDOW: usize = 256;
 /// Questions that may wait for this node to apply their ring version; others are asked again.
 const EARLY_MAX: usize = 4_096;
 
@@ -42,27 +45,52 @@ pub(super) struct Inherit {
     storing: bool,
 }
 
+/// Progress through the partitions that a ring change brings.
+#[derive(Debug, Default)]
+pub(super) struct InheritWindow {
+    /// The last partition that was started.
+    cursor: Option<TreeId>,
+    /// Started, and neither finished nor resent yet. A partition with dead replicas thus holds up no other.
+    in_flight: BTreeSet<TreeId>,
+}
+
 impl Keeper {
     /// In a joint phase: asks about every partition that this node gains.
     pub(super) fn begin_inheriting(&mut self, cx: &mut LocalCx<'_>) {
-        let Some(view) = cx.topo.view.clone() else {
-            return;
-        };
-        let node = cx.topo.node();
-        let mut gained = BTreeMap::new();
-        for &tree in cx.topo.own_trees().iter() {
-            let Some(bucket) = view.bucket(tree.0) else {
-                continue;
+        let topo = cx.topo;
+        let mut gained = BTreeSet::new();
+        if let Some(view) = topo
+            .view
+            .as_ref()
+            .filter(|view| view.config.target.is_some())
+        {
+            let is_gained = |&(bucket, partition): &TreeId| {
+                view.bucket(bucket).is_some_and(|bucket| {
+                    let owners = view.ring.owners_of(bucket, partition);
+                    !owners.current.contains(&topo.node())
+                })
             };
-            let owners = view.ring.owners_of(bucket, tree.1);
-            if owners.target.is_some() && !owners.current.contains(&node) {
-                gained.insert(tree, owners.current.to_vec());
-            }
+            gained = topo.own.iter().filter(is_gained).collect();
         }
-        cx.floors.inherit_only(gained.keys().copied().collect());
-        for (tree, owners) in gained {
-            let need = owners.len() / 2 + 1;
-            self.begin_inherit(cx, tree, owners, need);
+        cx.floors.inherit_only(gained);
+        self.fill_window(cx);
+    }
+
+    fn fill_window(&mut self, cx: &mut LocalCx<'_>) {
+        while self.inherit_window.in_flight.len() < WINDOW && self.inherits.len() < INHERITS_MAX {
+            let start = self.inherit_window.cursor;
+            let rest = (
+                start.map_or(Bound::Unbounded, Bound::Excluded),
+                Bound::Unbounded,
+            );
+            let Some(&tree) = cx.floors.inheriting.range(rest).next() else {
+                return;
+            };
+            self.inherit_window.cursor = Some(tree);
+            if !self.inherits.contains_key(&tree) {
+                self.inherit_window.in_flight.insert(tree);
+                self.inherit_now(cx, tree);
+            }
         }
     }
 
@@ -91,8 +119,9 @@ impl Keeper {
         self.ask_owners(cx, tree);
     }
 
-    /// Somebody wants this node to stand in for an owner, and it does not know yet how far they have closed.
-    pub(crate) fn ask_role(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
+    /// Asks how far the replicas have closed: a majority for a gained partition, one for a fallback replica.
+    /// A request that waits for the result calls this, to skip the queue.
+    pub(crate) fn inherit_now(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         if self.inherits.contains_key(&tree) || self.inherits.len() >= INHERITS_MAX {
             return;
         }
@@ -103,7 +132,9 @@ impl Keeper {
             return;
         };
         let owners = view.ring.owners_of(bucket, tree.1).current.to_vec();
-        self.begin_inherit(cx, tree, owners, 1);
+        let is_gained = cx.floors.inheriting.contains(&tree);
+        let need = if is_gained { owners.len() / 2 + 1 } else { 1 };
+        self.begin_inherit(cx, tree, owners, need);
     }
 
     /// Says how far this node has closed: under this ring version no raise of an older one closes any more.
@@ -142,10 +173,13 @@ impl Keeper {
             .filter(|(_, inherit)| due(inherit))
             .map(|(&tree, _)| tree)
             .collect();
+        let (inherits, in_flight) = (&self.inherits, &mut self.inherit_window.in_flight);
+        in_flight.retain(|tree| inherits.get(tree).is_some_and(|inherit| !due(inherit)));
         for tree in trees {
             self.ask_owners(cx, tree);
             self.store_inherited(cx, tree);
         }
+        self.fill_window(cx);
     }
 
     pub(super) fn on_inherited(
@@ -180,6 +214,10 @@ impl Keeper {
         }
         inherit.storing = true;
         let close = inherit.close;
+        if close == Hlc(0) {
+            // The partition was never closed, so there is nothing to persist.
+            return self.on_inherit_stored(cx, tree, true);
+        }
         if !cx.topo.has(Mutant::CloseNotInherited) {
             cx.floors.close(tree, close);
             cx.floors.promise(tree, close);
@@ -194,7 +232,9 @@ impl Keeper {
         };
         if ok {
             self.inherits.remove(&tree);
+            self.inherit_window.in_flight.remove(&tree);
             cx.floors.inherited(tree);
+            self.fill_window(cx);
         } else {
             inherit.storing = false;
         }

@@ -3,13 +3,13 @@
 //! Bounds: [`RAISES_MAX`] raises and [`REBUILDS_MAX`] rebuilds at a time, one collection; every step has a
 //! deadline, every failure a pause.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::{NodeId, PartitionId};
+use torc_ring::NodeId;
 
-use super::collect::Collect;
-use super::inherit::Inherit;
+use super::collect::{Collect, CollectQueue};
+use super::inherit::{Inherit, InheritWindow};
 use super::owner::{Asker, Compare, Scan};
 use super::raise::Raise;
 use super::rebuild::Rebuild;
@@ -22,7 +22,7 @@ use crate::shard::handoff::Hints;
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::{Over, Why};
 use crate::shard::settings::ShardSettings;
-use crate::shard::topology::TreeId;
+use crate::shard::topology::{TreeId, shard_partitions};
 use crate::types::hlc::Hlc;
 use crate::types::rng::Rng;
 use crate::types::time::{Mono, Now, SECOND};
@@ -51,11 +51,14 @@ pub(crate) struct Keeper {
     /// After a failed rebuild it is tried again then.
     pub(super) pauses: BTreeMap<TreeId, Mono>,
     pub(super) inherits: BTreeMap<TreeId, Inherit>,
+    pub(super) inherit_window: InheritWindow,
     /// Questions about closes of a ring version that this node has not applied yet.
     pub(super) early: Vec<Asker>,
     pub(super) collect: Option<Collect>,
-    pub(super) uncollected: VecDeque<TreeId>,
+    pub(super) uncollected: CollectQueue,
     pub(super) pending: BTreeMap<CommitId, Pending>,
+    /// Commits that reset or delete the floor of a partition that this node no longer holds.
+    falling: BTreeSet<CommitId>,
     pub(super) budget: crate::shard::budget::Budget,
     pub(super) rng: Rng,
     reported: Mono,
@@ -69,8 +72,6 @@ pub(super) enum Pending {
     Promise(Asker, Hlc),
     Close(Asker),
     Raise(Asker, Hlc),
-    /// A partition is not this node's any more.
-    Cleared,
     Inherit(TreeId),
     Barrier(TreeId),
     Rebuild(TreeId, Hlc, Vec<crate::wire::message::RecordKey>),
@@ -80,23 +81,20 @@ pub(super) enum Pending {
 
 impl Pending {
     /// The partition whose mark it is.
-    pub(super) fn tree(&self) -> Option<TreeId> {
+    pub(super) fn tree(&self) -> TreeId {
         match self {
-            Self::Promise(asker, _) | Self::Close(asker) | Self::Raise(asker, _) => {
-                Some(asker.tree)
-            }
+            Self::Promise(asker, _) | Self::Close(asker) | Self::Raise(asker, _) => asker.tree,
             Self::Inherit(tree)
             | Self::Barrier(tree)
             | Self::CollectBarrier(tree)
             | Self::Rebuild(tree, ..)
-            | Self::Remove(tree, _) => Some(*tree),
-            Self::Cleared => None,
+            | Self::Remove(tree, _) => *tree,
         }
     }
 
     /// Whether it raises a floor.
     fn raises(&self, tree: TreeId) -> bool {
-        matches!(self, Self::Raise(..) | Self::Rebuild(..)) && self.tree() == Some(tree)
+        matches!(self, Self::Raise(..) | Self::Rebuild(..)) && self.tree() == tree
     }
 }
 
@@ -111,10 +109,12 @@ impl Keeper {
             rebuilds: BTreeMap::new(),
             pauses: BTreeMap::new(),
             inherits: BTreeMap::new(),
+            inherit_window: InheritWindow::default(),
             early: Vec::new(),
             collect: None,
-            uncollected: VecDeque::new(),
+            uncollected: CollectQueue::default(),
             pending: BTreeMap::new(),
+            falling: BTreeSet::new(),
             budget: crate::shard::budget::Budget::new(settings.repair_rate),
             rng: Rng::new(settings.seed ^ 0x666c_6f6f),
             reported: now.mono,
@@ -236,6 +236,8 @@ impl Keeper {
         id: CommitId,
         ok: bool,
     ) {
+        // If this commit failed, the floor is right in memory, and is written with the next mark.
+        self.falling.remove(&id);
         let Some(pending) = self.pending.remove(&id) else {
             return;
         };
@@ -246,8 +248,6 @@ impl Keeper {
                 asker.refuse(cx, FloorRefusal::Failed);
             }
             Pending::Raise(asker, to) => self.on_raised(cx, asker, to, ok),
-            // What could not be written now is written with the next mark; it is right in memory.
-            Pending::Cleared => {}
             Pending::Inherit(tree) => self.on_inherit_stored(cx, tree, ok),
             Pending::Barrier(tree) => self.on_barrier(cx, tree, ok),
             Pending::Rebuild(tree, floor, keys) => self.on_rebuilt(cx, tree, floor, &keys, ok),
@@ -284,6 +284,7 @@ impl Keeper {
             self.compares.clear();
             self.scans.clear();
             self.inherits.clear();
+            self.inherit_window = InheritWindow::default();
             self.pauses.clear();
             let rebuilding: Vec<TreeId> = self.rebuilds.keys().copied().collect();
             for tree in rebuilding {
@@ -294,6 +295,13 @@ impl Keeper {
             cx.floors.unhear_all();
         }
         Self::take_roles(cx, before);
+        let deleted = before.is_some_and(|before| {
+            let mut buckets = before.config.buckets.iter();
+            buckets.any(|bucket| view.bucket(bucket.id).is_none())
+        });
+        if deleted {
+            self.forget_deleted(cx, &view);
+        }
         self.clear_lost(cx, &view);
         if !same {
             self.begin_inheriting(cx);
@@ -301,12 +309,12 @@ impl Keeper {
                 self.on_inherit(cx, asker);
             }
         }
-        self.lead(cx);
+        self.lead(cx, deleted || !same);
     }
 
-    /// Looks from time to time at the partitions of which this node is the first owner. What it has led before keeps
-    /// its moment: configs may come more often than such moments do.
-    fn lead(&mut self, cx: &LocalCx<'_>) {
+    /// Schedules checks of the partitions whose first replica this node is. One that it already led keeps its time,
+    /// because configs may come more often than checks. Unless `may_lose`, the config only added buckets.
+    fn lead(&mut self, cx: &LocalCx<'_>, may_lose: bool) {
         if cx.topo.settings.floor_interval == 0 {
             return;
         }
@@ -314,9 +322,12 @@ impl Keeper {
             let owners = cx.topo.steady_owners(*tree);
             owners.is_some_and(|owners| owners.first() == Some(&cx.topo.node()))
         };
-        let all = cx.topo.own_trees();
-        let mut new: BTreeSet<TreeId> = all.iter().copied().filter(leads).collect();
-        self.due.retain(|(_, tree)| new.remove(tree));
+        let own = &cx.topo.own;
+        let mut new: BTreeSet<TreeId> = own.moved_trees().filter(leads).collect();
+        if may_lose {
+            self.due
+                .retain(|(_, tree)| !own.has_changed(tree.0) || new.remove(tree));
+        }
         for tree in new {
             self.look_again(cx, tree);
         }
@@ -328,11 +339,9 @@ impl Keeper {
             return;
         };
         let since = cx.fx.clock.peek(cx.now.wall);
-        let (node, first) = (cx.topo.node(), u32::from(cx.topo.settings.index));
-        let step = usize::from(cx.topo.settings.count);
-        for bucket in &view.config.buckets {
-            for index in (first..view.ring.partitions()).step_by(step) {
-                let partition = PartitionId(index as u16);
+        let (node, buckets) = (cx.topo.node(), view.config.buckets.iter());
+        for bucket in buckets.filter(|bucket| cx.topo.own.has_changed(bucket.id)) {
+            for partition in shard_partitions(&cx.topo.settings, &view) {
                 let stands_in =
                     |view: &View, n: u8| view.ring.stand_ins(n, partition).contains(&node);
                 if !stands_in(&view, bucket.n) {
@@ -350,15 +359,18 @@ impl Keeper {
         }
     }
 
-    /// What this node does not own, or may lack records of, has no floor here; its closes and promises stay.
-    fn clear_lost(&mut self, cx: &mut LocalCx<'_>, view: &View) {
-        let node = cx.topo.node();
-        let lost = std::mem::take(&mut self.lost);
+    fn forget_deleted(&mut self, cx: &mut LocalCx<'_>, view: &View) {
         let exists = |tree: &TreeId| view.bucket(tree.0).is_some();
         cx.floors.inheriting.retain(exists);
         self.inherits.retain(|tree, _| exists(tree));
         self.held.retain(|tree, _| exists(tree));
-        for tree in cx.floors.trees() {
+    }
+
+    /// What this node does not own, or may lack records of, has no floor here; its closes and promises stay.
+    fn clear_lost(&mut self, cx: &mut LocalCx<'_>, view: &View) {
+        let node = cx.topo.node();
+        let lost = std::mem::take(&mut self.lost);
+        for tree in cx.floors.changed_trees(&cx.topo.own) {
             let exists = view.bucket(tree.0).is_some();
             if !exists {
                 // It would store the mark again.
@@ -368,12 +380,12 @@ impl Keeper {
                 let id = cx
                     .fx
                     .commit(Owner::Gc, Write::StateDelete { key }, Sync::Fsync);
-                self.pending.insert(id, Pending::Cleared);
+                self.falling.insert(id);
             } else if (lost || !view.keeps(node, tree.0, tree.1))
                 && (cx.floors.fall(tree) || self.pending.values().any(|p| p.raises(tree)))
             {
                 let id = cx.store_mark(tree);
-                self.pending.insert(id, Pending::Cleared);
+                self.falling.insert(id);
             }
         }
     }
@@ -381,9 +393,7 @@ impl Keeper {
     /// Whether a floor that has fallen is still on its way to disk: until then the node may not say that it
     /// has drained, since it could find the old floor again after it has gained the partition anew.
     pub(crate) fn has_falling(&self) -> bool {
-        self.pending
-            .values()
-            .any(|pending| matches!(pending, Pending::Cleared))
+        !self.falling.is_empty()
     }
 
     /// Whether a higher floor of that partition is on its way to disk. Until it is there the mark in memory has the
@@ -395,7 +405,7 @@ impl Keeper {
 
     /// Whether a floor is on its way to disk.
     pub(crate) fn has_writes(&self) -> bool {
-        !self.pending.is_empty()
+        !self.pending.is_empty() || self.has_falling()
     }
 
     /// What has come to be possible: called whenever something happened.
@@ -427,13 +437,13 @@ impl Keeper {
     }
 
     fn report(&mut self, cx: &mut LocalCx<'_>) {
-        let (now, trees) = (cx.now.mono, cx.topo.own_trees());
+        let (now, trees) = (cx.now.mono, &cx.topo.own);
         let every = REPORT_EVERY * (1 + (trees.len() / REPORT_TREES) as u64);
         if now.since(self.reported) < every {
             return;
         }
         self.reported = now;
-        for &tree in trees.iter() {
+        for tree in trees.iter() {
             // It was written to while the rest was collected, or a crash came between raise and collection.
             let floor = cx.floors.floor(tree);
             if floor == Hlc(0) {

@@ -40,11 +40,9 @@ impl Keeper {
             let busy = self.rebuilds.contains_key(&tree)
                 || self.pauses.contains_key(&tree)
                 || self.inherits.contains_key(&tree)
+                || cx.floors.inheriting.contains(&tree)
                 || cx.floors.covering.contains(&tree)
-                || self
-                    .pending
-                    .values()
-                    .any(|pending| pending.tree() == Some(tree));
+                || self.pending.values().any(|pending| pending.tree() == tree);
             let keeps = |node| {
                 let view = cx.topo.view.as_ref();
                 view.is_some_and(|view| view.keeps(node, tree.0, tree.1))

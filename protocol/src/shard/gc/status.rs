@@ -42,7 +42,8 @@ impl Keeper {
 
     pub(crate) fn status(&self, floors: &Floors, topo: &Topology, now: Now) -> FloorStatus {
         let mut status = FloorStatus::default();
-        for &tree in topo.own_trees().iter() {
+        for tree in topo.own.iter() {
+            status.behind += u64::from(floors.is_behind(tree));
             let Some(place) = floors.place(tree) else {
                 status.uncounted += 1;
                 continue;
@@ -61,8 +62,6 @@ impl Keeper {
                 status.young += ages.all() - old;
             }
             status.uncounted += u64::from(!dying.known);
-            // Another owner is known to have a higher floor.
-            status.behind += u64::from(place.heard.is_some());
             if let Some(earliest) = dying.earliest.filter(|&at| at <= limit && at > floor) {
                 status.partitions_due += 1;
                 let lag = limit.micros() - earliest.micros();

@@ -11,7 +11,7 @@ use crate::io::store::{CommitId, StateKey, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
-use crate::shard::topology::{Topology, TreeId};
+use crate::shard::topology::{Placement, Topology, TreeId};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::time::{Mono, Now};
@@ -110,6 +110,8 @@ pub(crate) struct Over {
 #[derive(Debug, Default)]
 pub(crate) struct Floors {
     places: BTreeMap<TreeId, Place>,
+    /// Partitions for which another replica has reported a higher floor: the highest, and that replica.
+    behind: BTreeMap<TreeId, (Hlc, NodeId)>,
     /// Gained partitions of which the closes of the owners before are not known yet: nothing of them is
     /// complete.
     pub(crate) inheriting: BTreeSet<TreeId>,
@@ -132,8 +134,6 @@ pub(crate) struct Place {
     /// Versions up to here are taken only from owners with at least such a floor: the floor, or the one that
     /// a rebuild is going to have.
     intake: Hlc,
-    /// The greatest floor of another owner that was heard of, and whose.
-    pub(crate) heard: Option<(Hlc, NodeId)>,
     rebuilding: bool,
     /// This node has been able to stand in for an owner since then.
     role_since: Hlc,
@@ -214,9 +214,9 @@ impl Floors {
     /// An owner has said which floor it has.
     pub(crate) fn hear(&mut self, tree: TreeId, from: NodeId, floor: Hlc) {
         if floor > self.floor(tree) {
-            let heard = &mut self.place_mut(tree).heard;
-            if heard.is_none_or(|(known, _)| known <= floor) {
-                *heard = Some((floor, from));
+            let known = self.behind.entry(tree).or_insert((floor, from));
+            if known.0 <= floor {
+                *known = (floor, from);
             }
         }
     }
@@ -228,19 +228,23 @@ impl Floors {
 
     // ---- what changes
 
-    pub(crate) fn trees(&self) -> Vec<TreeId> {
-        self.places.keys().copied().collect()
+    /// Returns the trees with any state whose bucket the latest config moved or deleted.
+    pub(crate) fn changed_trees(&self, placement: &Placement) -> BTreeSet<TreeId> {
+        let places = placement.changed_keys(&self.places).into_iter();
+        places.chain(placement.changed_keys(&self.behind)).collect()
     }
 
     pub(crate) fn forget(&mut self, tree: TreeId) {
         self.places.remove(&tree);
+        self.unhear(tree);
     }
 
     /// The node does not own it any more, or may lack records of it: answers whether it had a floor.
     pub(crate) fn fall(&mut self, tree: TreeId) -> bool {
+        self.unhear(tree);
         let place = self.place_mut(tree);
         let had = place.mark.floor > Hlc(0);
-        (place.mark.floor, place.intake, place.heard) = (Hlc(0), Hlc(0), None);
+        (place.mark.floor, place.intake) = (Hlc(0), Hlc(0));
         (place.dying, place.watch) = (Dying::default(), None);
         (place.ages, place.ages_before) = (Ages::default(), None);
         had
@@ -287,21 +291,24 @@ impl Floors {
         mark.floor = mark.floor.max(to);
         mark.close = mark.close.max(to);
         place.intake = place.intake.max(mark.floor);
-        if place.heard.is_some_and(|(floor, _)| floor <= mark.floor) {
-            place.heard = None;
+        let floor = mark.floor;
+        if self.behind.get(&tree).is_some_and(|known| known.0 <= floor) {
+            self.unhear(tree);
         }
     }
 
     /// Partitions of which another owner has a higher floor.
     pub(crate) fn behind(&self) -> Vec<(TreeId, (Hlc, NodeId))> {
-        let behind = self.places.iter();
-        behind
-            .filter_map(|(&tree, place)| Some((tree, place.heard?)))
-            .collect()
+        let behind = self.behind.iter();
+        behind.map(|(&tree, &known)| (tree, known)).collect()
+    }
+
+    pub(crate) fn is_behind(&self, tree: TreeId) -> bool {
+        self.behind.contains_key(&tree)
     }
 
     pub(crate) fn unhear(&mut self, tree: TreeId) {
-        self.place_mut(tree).heard = None;
+        self.behind.remove(&tree);
     }
 
     pub(crate) fn begin_rebuild(&mut self, tree: TreeId, floor: Hlc) {
@@ -326,14 +333,14 @@ impl Floors {
 
     pub(crate) fn inherited(&mut self, tree: TreeId) {
         self.inheriting.remove(&tree);
-        self.place_mut(tree).role_unasked = false;
+        if let Some(place) = self.places.get_mut(&tree) {
+            place.role_unasked = false;
+        }
     }
 
     /// What others have said of their floors belongs to an older ring.
     pub(crate) fn unhear_all(&mut self) {
-        for place in self.places.values_mut() {
-            place.heard = None;
-        }
+        self.behind.clear();
     }
 
     /// What will be dead one day is counted from here on, while the records are looked at.

@@ -10,14 +10,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{Bucket, BucketId, NodeId, PartitionId, RingVersion};
+use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use crate::io::shard::Event;
 use crate::shard::budget::Budget;
 use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{Ended, Refresher};
 use crate::shard::settings::ShardSettings;
-use crate::shard::topology::TreeId;
+use crate::shard::topology::{TreeId, placement_groups, shard_partitions};
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::message::{OpId, PeerBody};
@@ -122,18 +122,9 @@ impl Schedule {
         };
         let (node, now) = (cx.topo.node(), cx.now.mono);
         let mut before = std::mem::take(&mut self.pairs);
-        let shard = u32::from(cx.topo.settings.index);
-        let step = usize::from(cx.topo.settings.count);
-        // One of those that have the same owners everywhere.
-        let kinds: BTreeMap<(u8, u8), &Bucket> = view
-            .config
-            .buckets
-            .iter()
-            .map(|bucket| ((bucket.n, view.config.target_replicas(bucket)), bucket))
-            .collect();
-        for index in (shard..view.ring.partitions()).step_by(step) {
-            let partition = PartitionId(index as u16);
-            for bucket in kinds.values() {
+        let groups = placement_groups(&view.config);
+        for partition in shard_partitions(&cx.topo.settings, view) {
+            for bucket in groups.iter().map(|group| group[0]) {
                 let owners = view.ring.owners_of(bucket, partition);
                 if !owners.current.contains(&node) || owners.target.is_some() {
                     continue;

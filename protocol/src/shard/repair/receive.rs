@@ -29,7 +29,8 @@ impl SessionCx<'_, '_> {
     pub(super) fn root(&self, tree: TreeId) -> Option<Root> {
         let mut root = self.local.trees.root(tree)?;
         root.floor = self.local.floors.floor(tree);
-        root.whole = !self.covering.contains(&tree) && !self.local.floors.is_rebuilding(tree);
+        let in_transfer = self.coverage.is_some_and(|coverage| coverage.is_open(tree));
+        root.whole = !in_transfer && !self.local.floors.is_rebuilding(tree);
         Some(root)
     }
 

@@ -400,8 +400,6 @@ impl Asker {
 mod tests {
     use super::*;
 
-    use std::collections::BTreeSet;
-
     use crate::fixture::{local_cx, tombstone};
     use crate::io::store::ReadId;
     use crate::shard::repair::Repair;
@@ -432,7 +430,7 @@ mod tests {
         let mut cx = SessionCx {
             local: &mut cx,
             shared: &mut shared,
-            covering: &BTreeSet::new(),
+            coverage: None,
         };
         admit(&mut cx, &question).err()
     }

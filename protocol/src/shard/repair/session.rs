@@ -540,7 +540,7 @@ impl Session {
             Stage::Bulk(bulk) => bulk.bucket,
             _ => return Flow::Failed("peer"),
         };
-        if entries.is_empty() && matches!(self.stage, Stage::Diff(_)) {
+        if entries.is_empty() {
             return self.on_stored(cx, Ok(()));
         }
         let tree = (bucket, self.partition);

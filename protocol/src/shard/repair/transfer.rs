@@ -30,7 +30,7 @@ use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{self};
 use crate::shard::repair::antientropy::PairId;
 use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR};
-use crate::shard::topology::TreeId;
+use crate::shard::topology::{TreeId, placement_groups, shard_partitions};
 use crate::types::time::{Mono, SECOND};
 
 /// After a failed session its source waits so long, in microseconds.
@@ -41,9 +41,11 @@ const REPORT_EVERY: u64 = SECOND;
 #[derive(Debug)]
 pub(crate) struct Coverage {
     ring: RingVersion,
-    items: BTreeMap<(PartitionId, BucketId), Item>,
-    /// The same, by their trees.
-    open: BTreeSet<TreeId>,
+    /// Buckets with the same replicas. They share their sessions, so they make progress together.
+    groups: Vec<BTreeSet<BucketId>>,
+    /// By partition and index into `groups`.
+    items: BTreeMap<(PartitionId, usize), Item>,
+    /// Partitions of buckets that had to be transferred at the start.
     total: u64,
     backoff: BTreeMap<PairId, Mono>,
     /// Partitions that no session is held about until then, whatever the source.
@@ -68,7 +70,7 @@ enum End {
     Announced,
 }
 
-/// A partition of a bucket that is not complete.
+/// A partition that is not complete in a group of buckets.
 #[derive(Debug)]
 struct Item {
     /// Sources that are still missing.
@@ -92,13 +94,11 @@ impl Coverage {
             return None;
         }
         let mut items = BTreeMap::new();
-        let shard = u32::from(cx.topo.settings.index);
-        let step = usize::from(cx.topo.settings.count);
-        for index in (shard..view.ring.partitions()).step_by(step) {
-            let partition = PartitionId(index as u16);
-            for bucket in &view.config.buckets {
+        let groups = placement_groups(&view.config);
+        for partition in shard_partitions(&cx.topo.settings, &view) {
+            for (group, buckets) in groups.iter().enumerate() {
                 // There are target owners only where it moves.
-                let owners = view.ring.owners_of(bucket, partition);
+                let owners = view.ring.owners_of(buckets[0], partition);
                 let gains = owners.target.is_some_and(|target| target.contains(&node));
                 let lacks = recovers && owners.current.contains(&node);
                 if !(gains || lacks) {
@@ -106,14 +106,17 @@ impl Coverage {
                 }
 
                 if let Some(item) = Item::new(cx, owners, &view.config, usize::from(partition.0)) {
-                    items.insert((partition, bucket.id), item);
+                    items.insert((partition, group), item);
                 }
             }
         }
         let mut coverage = Self {
             ring: view.config.ring_version,
-            total: items.len() as u64,
-            open: items.keys().map(|&(p, bucket)| (bucket, p)).collect(),
+            total: 0,
+            groups: groups
+                .iter()
+                .map(|buckets| buckets.iter().map(|bucket| bucket.id).collect())
+                .collect(),
             items,
             backoff: BTreeMap::new(),
             pauses: BTreeMap::new(),
@@ -122,13 +125,29 @@ impl Coverage {
             end: End::Open,
             sync_at: cx.now.mono,
         };
+        coverage.total = coverage.remaining();
         coverage.announce(cx);
         Some(coverage)
     }
 
-    /// Copies that are not complete.
-    pub(crate) fn open(&self) -> &BTreeSet<TreeId> {
-        &self.open
+    /// Returns whether this partition of the bucket is still incomplete.
+    pub(crate) fn is_open(&self, (bucket, partition): TreeId) -> bool {
+        self.items_of(partition)
+            .any(|(buckets, _)| buckets.contains(&bucket))
+    }
+
+    fn items_of(
+        &self,
+        partition: PartitionId,
+    ) -> impl Iterator<Item = (&BTreeSet<BucketId>, &Item)> {
+        let items = self.items.range((partition, 0)..=(partition, usize::MAX));
+        items.map(|(&(_, group), item)| (&self.groups[group], item))
+    }
+
+    /// Returns the number of incomplete partitions of buckets.
+    fn remaining(&self) -> u64 {
+        let groups = self.items.keys().map(|&(_, group)| &self.groups[group]);
+        groups.map(|buckets| buckets.len() as u64).sum()
     }
 
     /// A config of the same ring version holds: nothing has to come of buckets that are gone. (One that is new
@@ -137,8 +156,11 @@ impl Coverage {
         let Some(view) = cx.topo.view.clone() else {
             return;
         };
+        for buckets in &mut self.groups {
+            buckets.retain(|&bucket| view.bucket(bucket).is_some());
+        }
         self.items
-            .retain(|(_, bucket), _| view.bucket(*bucket).is_some());
+            .retain(|&(_, group), _| !self.groups[group].is_empty());
         self.announce(cx);
     }
 
@@ -164,43 +186,26 @@ impl Coverage {
             !cx.topo.dead.contains(&pair.1) && self.backoff.get(&pair).is_none_or(|&at| at <= now)
         };
         let rebuilding = |partition: PartitionId| {
-            let all = (partition, BucketId(0))..=(partition, BucketId(u32::MAX));
-            let mut items = self.items.range(all);
-            items.any(|(&(_, bucket), _)| cx.floors.is_rebuilding((bucket, partition)))
+            let mut buckets = self.items_of(partition).flat_map(|(buckets, _)| buckets);
+            buckets.any(|&bucket| cx.floors.is_rebuilding((bucket, partition)))
         };
         let pauses = |partition| self.pauses.get(&partition).is_some_and(|&at| at > now);
-        let is_free =
-            |partition| !busy.contains(&partition) && !pauses(partition) && !rebuilding(partition);
-        // The buckets of a partition come one after the other: it is looked at once.
-        let mut last = None;
-        let all = self.items.iter();
-        let wanted = all.filter(|&(&(partition, _), item)| {
-            if item.urgent != urgent {
-                return false;
+        let (partition, source) = self.items.iter().find_map(|(&(partition, _), item)| {
+            if item.urgent != urgent || busy.contains(&partition) || pauses(partition) {
+                return None;
             }
-            let free = match last {
-                Some((same, free)) if same == partition => free,
-                _ => is_free(partition),
-            };
-            last = Some((partition, free));
-            free
-        });
-        for (&(partition, _), item) in wanted {
-            let source = item
-                .sources
-                .iter()
-                .find(|&&source| may((partition, source)));
-            let Some(&source) = source else { continue };
-            let all = (partition, BucketId(0))..=(partition, BucketId(u32::MAX));
-            let buckets = self
-                .items
-                .range(all)
-                .filter(|(_, item)| item.sources.contains(&source))
-                .map(|(&(_, bucket), _)| bucket)
-                .collect();
-            return Some(((partition, source), buckets));
-        }
-        None
+            let mut pairs = item.sources.iter().map(|&source| (partition, source));
+            pairs
+                .find(|&pair| may(pair))
+                .filter(|_| !rebuilding(partition))
+        })?;
+        let mut buckets: Vec<BucketId> = self
+            .items_of(partition)
+            .filter(|(_, item)| item.sources.contains(&source))
+            .flat_map(|(buckets, _)| buckets.iter().copied())
+            .collect();
+        buckets.sort_unstable();
+        Some(((partition, source), buckets))
     }
 
     /// A session with a source ended.
@@ -212,13 +217,15 @@ impl Coverage {
         flow: Flow,
     ) {
         let (partition, source) = pair;
+        let in_session = |&group: &usize| {
+            let first = self.groups[group].first();
+            first.is_some_and(|bucket| buckets.contains(bucket))
+        };
+        let groups: Vec<usize> = (0..self.groups.len()).filter(in_session).collect();
         if flow == Flow::Failed(FULL) {
-            let items = &mut self.items;
-            items.retain(|&(of, bucket), item| {
-                of != partition || !item.may_lack || !buckets.contains(&bucket)
+            self.items.retain(|&(of, group), item| {
+                of != partition || !item.may_lack || !groups.contains(&group)
             });
-            self.open
-                .retain(|&(bucket, of)| items.contains_key(&(of, bucket)));
             self.announce(cx);
         }
         if let Flow::Failed(reason) = flow {
@@ -230,8 +237,8 @@ impl Coverage {
             }
             return;
         }
-        for &bucket in buckets {
-            let at = (partition, bucket);
+        for group in groups {
+            let at = (partition, group);
             let Some(item) = self.items.get_mut(&at) else {
                 continue;
             };
@@ -240,7 +247,6 @@ impl Coverage {
             item.missing = item.missing.saturating_sub(before - item.sources.len());
             if item.missing == 0 {
                 self.items.remove(&at);
-                self.open.remove(&(bucket, partition));
             }
         }
         self.announce(cx);
@@ -299,7 +305,7 @@ impl Coverage {
     fn tell(&self, cx: &mut LocalCx<'_>) {
         cx.fx.event(Event::Progress {
             ring: self.ring,
-            done: self.total - self.items.len() as u64,
+            done: self.total - self.remaining(),
             total: self.total,
             bytes: self.bytes,
         });
@@ -354,7 +360,7 @@ impl Item {
 /// Copies that began empty with a config of this life, and of which no other owner was asked for all records yet.
 #[derive(Debug, Default)]
 pub(crate) struct Young {
-    trees: BTreeSet<TreeId>,
+    trees: BTreeMap<BucketId, BTreeSet<PartitionId>>,
     /// An earlier life may have served under the next config already, and not have stored that it applied it: what
     /// is gained by it may hold records.
     begun: bool,
@@ -374,19 +380,22 @@ impl Young {
         let found = before.is_none() && !cx.topo.settings.store_empty;
         let begun =
             std::mem::replace(&mut self.begun, found) && !cx.topo.has(Mutant::BlankAfterCrash);
-        self.trees.retain(|&tree| keeps(view, tree));
         if view.config.target.is_none() {
             // Of a bucket that was made while the ring changed nothing had to be copied.
             self.trees.clear();
             return;
         }
+        for (&bucket, partitions) in &mut self.trees {
+            if cx.topo.own.has_changed(bucket) {
+                partitions.retain(|&partition| keeps(view, (bucket, partition)));
+            }
+        }
         if found || begun {
             return;
         }
         let had = |tree| before.is_some_and(|before| keeps(before, tree));
-        let own = cx.topo.own_trees();
-        for &tree in own.iter().filter(|&&tree| !had(tree)) {
-            self.trees.insert(tree);
+        for tree in cx.topo.own.moved_trees().filter(|&tree| !had(tree)) {
+            self.trees.entry(tree.0).or_default().insert(tree.1);
             trees::expect(cx, tree);
         }
     }
@@ -398,9 +407,11 @@ impl Young {
         partition: PartitionId,
         buckets: &[BucketId],
     ) -> BTreeSet<BucketId> {
-        let all = buckets.iter().copied();
-        all.filter(|&bucket| self.trees.remove(&(bucket, partition)))
-            .collect()
+        let take = |bucket: &BucketId| {
+            let partitions = self.trees.get_mut(bucket);
+            partitions.is_some_and(|partitions| partitions.remove(&partition))
+        };
+        buckets.iter().copied().filter(take).collect()
     }
 }
 
@@ -419,13 +430,13 @@ mod tests {
                 may_lack: false,
                 urgent,
             };
-            ((PartitionId(partition), BucketId(bucket)), item)
+            ((PartitionId(partition), bucket as usize), item)
         };
         let items: BTreeMap<_, _> = items.iter().map(item).collect();
         Coverage {
             ring: RingVersion(1),
             total: items.len() as u64 + 2,
-            open: items.keys().map(|&(p, bucket)| (bucket, p)).collect(),
+            groups: (0..3).map(|id| [BucketId(id)].into()).collect(),
             items,
             backoff: BTreeMap::new(),
             pauses: BTreeMap::new(),

@@ -236,8 +236,7 @@ fn a_stand_in_counts_once_its_hint_is_durable_and_hands_it_over() {
     let write = cluster.client(coordinator, sloppy(KEY, b"v", Quorum::All));
     cluster.settle();
     assert_eq!(cluster.hints_on_disk(stand_in), 0);
-    // What the owners had closed before it could stand in is on disk first.
-    assert_eq!(cluster.commit(stand_in, Ok(())), Some(Sync::Fsync));
+    // It asks first how far the replicas have closed. They never have, so it has nothing to persist.
     cluster.advance(50 * MS);
     assert_eq!(cluster.reply(write), None);
     assert_eq!(cluster.commit(stand_in, Ok(())), Some(Sync::Fsync));

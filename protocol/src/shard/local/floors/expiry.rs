@@ -44,7 +44,7 @@ impl LocalCx<'_> {
         if std::mem::replace(&mut self.floors.clock_offset, offset) == offset || !had_config {
             return;
         }
-        for &tree in self.topo.own_trees().iter() {
+        for tree in self.topo.own.iter() {
             if self.floors.floor(tree) > Hlc(0) {
                 for leaf in 0..self.trees.leaves(tree) {
                     self.trees.distrust(tree, leaf);

@@ -52,8 +52,8 @@ fn a_floor_falls_when_there_is_one() {
     assert_eq!(floors.mark(TREE).close, Hlc(1), "what is closed stays so");
     floors.forget(TREE);
     assert_eq!(
-        (floors.mark(TREE), floors.trees()),
-        (Mark::default(), vec![])
+        (floors.mark(TREE), floors.places.len()),
+        (Mark::default(), 0)
     );
 }
 

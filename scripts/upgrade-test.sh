@@ -1,26 +1,36 @@
 #!/bin/bash
-# Tests a rolling upgrade from the released commit, which is built once into the cache.
-# TORC_OLD_BIN names a prebuilt binary of that commit instead. Arguments go to cargo.
+# Tests a rolling upgrade from each release in RELEASES, which is built once into the cache.
+# With a single release, TORC_OLD_BIN names a prebuilt binary of it. Arguments go to cargo.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
-release=bc58bc0
 cargo=${CARGO:-cargo}
-old=${TORC_OLD_BIN:-$TORC_CACHE_DIR/releases/torc-$release}
+declare -A commits=([0.1.0]=bc58bc0 [0.2.0]=bb9fbf8)
+declare -A cluster_versions=([0.1.0]=1 [0.2.0]=8)
+read -ra releases <<<"${RELEASES:-0.1.0 0.2.0}"
 
-if [[ -z ${TORC_OLD_BIN:-} && ! -x $old ]]; then
-  if ! git cat-file -e "$release^{commit}"; then
-    echo "commit $release is missing: run 'git fetch --unshallow', or set TORC_OLD_BIN" >&2
-    exit 1
-  fi
-  mkdir -p "$old.build"
-  git archive "$release" | tar -x -C "$old.build"
+fail() { echo "$*" >&2 && exit 1; }
+
+build() {
+  local commit=$1 binary=$2
+  git cat-file -e "$commit^{commit}" || fail "commit $commit is missing: run 'git fetch --unshallow', or set TORC_OLD_BIN"
+  mkdir -p "$binary.build"
+  git archive "$commit" | tar -x -C "$binary.build"
   # In a shared target directory, cargo would mistake one commit's crates for the other's.
-  (cd "$old.build" && CARGO_TARGET_DIR=target cargo build --locked -p torc)
-  mv "$old.build/target/debug/torc" "$old"
-  rm -r "$old.build"
-fi
+  (cd "$binary.build" && CARGO_TARGET_DIR=target cargo build --locked -p torc)
+  mv "$binary.build/target/debug/torc" "$binary"
+  rm -r "$binary.build"
+}
 
-old=$(realpath -e "$old")
+[[ -z ${TORC_OLD_BIN:-} || ${#releases[@]} == 1 ]] || fail "TORC_OLD_BIN needs one release, such as RELEASES=0.2.0"
 "$cargo" build "$@" -p torc
-TORC_OLD_BIN=$old "$cargo" test "$@" -p torc-e2e --test rolling_upgrade -- --nocapture
+for release in "${releases[@]}"; do
+  commit=${commits[$release]:-}
+  [[ -n $commit ]] || fail "unknown release $release; choose from ${!commits[*]}"
+  old=${TORC_OLD_BIN:-$TORC_CACHE_DIR/releases/torc-$commit}
+  [[ -n ${TORC_OLD_BIN:-} || -x $old ]] || build "$commit" "$old"
+  old=$(realpath -e "$old")
+  echo "Upgrading from $release"
+  TORC_OLD_BIN=$old TORC_OLD_CLUSTER_VERSION=${cluster_versions[$release]} \
+    "$cargo" test "$@" -p torc-e2e --test rolling_upgrade -- --nocapture
+done

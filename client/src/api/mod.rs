@@ -1,8 +1,8 @@
 //! The JSON bodies of the HTTP API. The server sends them, the client reads them, and the OpenAPI document is
 //! derived from them.
 //!
-//! The types in this module gain fields as the API grows. Those at the crate's root do not; where a response has
-//! more than one of them holds, it is flattened into a type here.
+//! A released type gains no fields, because programs may build or destructure it. When a response grows, the old
+//! type is flattened into a new one.
 
 mod auth;
 mod buckets;

@@ -70,3 +70,8 @@ mod heavy {
         }
     }
 }
+
+#[test]
+fn the_python_client_keeps_its_released_interface() {
+    pytest("python_interface.py", "test_released", None);
+}

@@ -1,7 +1,11 @@
 //! A program written against the first release of `torc-client`. It is frozen: if it stops compiling or
 //! passing, fix the client.
 
+#[macro_use]
+mod macros;
 mod shapes;
+mod v0_2_methods;
+mod v0_2_types;
 
 use std::time::Duration;
 

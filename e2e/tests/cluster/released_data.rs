@@ -1,4 +1,6 @@
-//! Data directories written by the first release (`released/generate.sh`) open whole and can be upgraded.
+//! Data directories written by each release (`released/generate*.sh`) open whole and can be upgraded.
+
+mod v0_2;
 
 use std::path::Path;
 use std::process::Command;
@@ -22,6 +24,11 @@ fn lock_addresses() -> std::fs::File {
 }
 
 fn released_cluster(now: i128) -> Cluster {
+    unpack("format-1.tar.gz", 25, now)
+}
+
+/// Returns the archive's two nodes, at 127.`network`.0.x and with their clocks set to `now`.
+fn unpack(archive: &str, network: u8, now: i128) -> Cluster {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/released");
     let config = Some("[floor]\ninterval = \"0s\"\n".to_owned());
     let mut cluster = Cluster::empty(Options {
@@ -37,9 +44,7 @@ fn released_cluster(now: i128) -> Cluster {
                 .success()
         );
     };
-    run(Command::new("tar")
-        .arg("-xzf")
-        .arg(fixture.join("format-1.tar.gz")));
+    run(Command::new("tar").arg("-xzf").arg(fixture.join(archive)));
     run(Command::new("cc")
         .args(["-shared", "-fPIC", "-o", "machine.so"])
         .arg(fixture.join("machine.c")));
@@ -48,7 +53,7 @@ fn released_cluster(now: i128) -> Cluster {
     for host in 1..=2 {
         let node = cluster.add();
         // The peer addresses are those in the stored config. The HTTP addresses change.
-        node.peer = ([127, 25, 0, host], 7125).into();
+        node.peer = ([127, network, 0, host], 7125).into();
         node.options.environment = vec![
             ("LD_PRELOAD".into(), library.clone()),
             ("CLOCK_SHIFT".into(), shift.to_string()),

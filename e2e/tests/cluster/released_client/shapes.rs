@@ -16,35 +16,6 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 use torc_client::*;
 
-/// Builds each struct from a literal with exactly these fields.
-macro_rules! structs {
-    ($($name:ident { $($field:ident: $type:ty),+ })+) => {$(
-        const _: fn($($type),+) -> $name = |$($field),+| $name { $($field),+ };
-    )+};
-}
-
-/// Matches each enum with exactly these variants and fields.
-macro_rules! enums {
-    ($($name:ident { $($variant:ident $(($inner:ty))? $({ $($field:ident: $type:ty),+ })?),+ })+) => {$(
-        const _: fn($name) = |value| match value {$(
-            $name::$variant $((enums!(@any $inner)))? $({ $($field),+ })? => {
-                $(let _: fn($inner) -> $name = $name::$variant;)?
-                $($(let _: &$type = &$field;)+)?
-            }
-        )+};
-    )+};
-    (@any $type:ty) => { _ };
-}
-
-macro_rules! traits {
-    ($($bound:path: $($type:ty),+;)+) => {$(
-        const _: () = {
-            const fn implements<T: $bound + Send + Sync>() {}
-            $(implements::<$type>();)+
-        };
-    )+};
-}
-
 structs! {
     Agreement { node: String, pairs: u64, doubts: u64, age_seconds: f64, target_seconds: f64 }
     BatchReply { status: u16, value: Option<String>, encoding: Option<String>, more: Map<String, Json> }

@@ -19,8 +19,8 @@ def put(port: int, path: str, body: object) -> None:
         raise BenchError(f"PUT {path}: {status} {response.decode()}")
 
 
-def measure(binary: str, directory: Path, buckets: int) -> str:
-    cluster = Torc(binary, directory, 3, [], {})
+def measure(binary: str, directory: Path, buckets: int, partition_bits: int) -> str:
+    cluster = Torc(binary, directory, 3, [f"partition_bits={partition_bits}"], {})
     try:
         cluster.start()
         first, before = cluster.nodes[0], cluster.counters()
@@ -44,11 +44,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary")
     parser.add_argument("--buckets", type=int, nargs="+", default=[100, 1000])
+    parser.add_argument("--partition-bits", type=int, default=10)
     arguments = parser.parse_args()
     print("| Buckets | Creating them, CPU s | Join, CPU s | Peak memory per node, MiB |\n|---|---|---|---|")
     for buckets in arguments.buckets:
         with tempfile.TemporaryDirectory(prefix="torc-bench-") as directory:
-            print(measure(arguments.binary, Path(directory), buckets), flush=True)
+            print(measure(arguments.binary, Path(directory), buckets, arguments.partition_bits), flush=True)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ use crate::types::record::{
 use crate::types::siblings;
 use crate::types::version::Digest;
 
+mod expiry;
 pub(crate) mod lww;
 pub(crate) mod register;
 pub(crate) mod sibling_set;

@@ -41,7 +41,7 @@ impl fmt::Display for ClusterVersion {
 macro_rules! features {
     ($($name:ident => $description:literal,)+) => {
         /// A format change. Each has its own cluster version.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Feature {
             $(#[doc = $description] $name,)+
         }
@@ -70,6 +70,7 @@ features! {
     Siblings => "the `siblings` conflict mode",
     OrderedKeys => "the bucket settings `ordered` and `colocate`",
     BlobFiles => "storing large values in blob files",
+    ExpiryUpdates => "`keep_ttl` and `expire`",
 }
 
 impl Feature {
@@ -81,7 +82,7 @@ impl Feature {
 }
 
 /// A feature was used before the upgrade that brings it was finalized.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error(
     "cluster version {} is required for {}, and this cluster is at version {active}: upgrade every node, then finalize the upgrade with `torc upgrade finalize --yes`",
     .feature.version(),

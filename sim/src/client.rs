@@ -677,6 +677,7 @@ fn refusal(error: ClientError) -> &'static str {
         ClientError::NotOrdered => "op: not ordered",
         ClientError::Indexing { .. } => "op: index not built",
         ClientError::Mode => "refused: mode",
+        ClientError::NotFinalized(_) => "refused: not finalized",
         ClientError::NoBucket => "refused: no bucket",
         ClientError::DiskFull { .. } => "refused: disk full",
         ClientError::ClockDrift => "refused: clock drift",

@@ -4,8 +4,9 @@
 //! It is no transaction, and every answer says so in `X-Torc-Batch`: operations succeed and fail one by
 //! one. Those on different keys run side by side, a few at a time; those on the same key one after the
 //! other, in the order of their lines.
+//!
+//! A batch holds its body, the values decoded from it, a bounded number of read values, and one rendered line.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,27 +18,27 @@ use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Response};
 use hyper::body::Incoming;
-use serde::Deserialize;
 use serde_json::{Value as Json, json};
-use torc_client::api::QuorumSetting;
-use torc_protocol::client::{ClientOp, ClientReply, Value};
-use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX, Record};
+use torc_protocol::client::{ClientOp, ClientReply};
+use torc_protocol::record::Record;
 use torc_protocol::register::{Outcome, revision};
 use torc_protocol::version::Digest;
 use torc_ring::auth::Role;
-use torc_ring::{Bucket, BucketId, Quorum};
+use torc_ring::{Bucket, BucketId};
 
+use self::line::{Planned, Rules, plan};
 use super::admin::put_text;
 use super::body::{self, Body};
 use super::openapi::{Binary, params};
 use super::path::parse_bucket;
 use super::problem::{Access, Problem, Refused};
-use super::query::{self, KeyQuery};
-use super::registers::{self, WriteGuard};
+use super::query::KeyQuery;
 use super::siblings::{self, Contexts};
 use super::{Call, keys, submit, tags};
 use crate::room::{self, Room};
 use crate::service::Handle;
+
+mod line;
 
 const NDJSON: &str = "application/x-ndjson";
 const LINES_MAX: usize = 1_000;
@@ -45,64 +46,14 @@ const LINES_MAX: usize = 1_000;
 pub(super) const BYTES_MAX: usize = room::BATCH_BYTES_MAX;
 /// Operations in work at a time.
 const IN_FLIGHT: usize = 32;
-const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
+/// Expected size of the values that one batch has read and not yet sent, in bytes.
+const READ_AHEAD_BYTES: usize = 8 << 20;
 const BATCH: HeaderName = HeaderName::from_static("x-torc-batch");
-
-/// One line.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Line<'a> {
-    op: Op,
-    #[serde(borrow)]
-    key: Cow<'a, str>,
-    #[serde(borrow)]
-    value: Option<Text<'a>>,
-    /// `base64` when key and value are.
-    encoding: Option<Encoding>,
-    content_type: Option<String>,
-    ttl: Option<Json>,
-    /// Absolute expiry in milliseconds since 1970; 0 for never.
-    expires_ms: Option<u64>,
-    r: Option<QuorumSetting>,
-    w: Option<QuorumSetting>,
-    context: Option<String>,
-    by: Option<i64>,
-    if_match: Option<String>,
-    if_none_match: Option<String>,
-    idempotency_key: Option<String>,
-}
-
-/// A text in the memory of its line, where it stands there as it is. (Inside an `Option` serde copies a bare `Cow`.)
-#[derive(Deserialize)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
-
-#[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
-#[serde(rename_all = "lowercase")]
-enum Op {
-    Put,
-    Get,
-    Delete,
-    Incr,
-}
-
-#[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Encoding {
-    Base64,
-}
-
-/// Accepts a string or a number of seconds.
-fn parse_ttl(ttl: &Json) -> Result<Duration, Refused> {
-    match ttl {
-        Json::String(text) => query::ttl(text),
-        other => query::ttl(&other.to_string()),
-    }
-}
 
 /// Run a batch of operations
 ///
-/// Up to 1,000 lines such as `{"op":"put","key":"k","value":"v"}`; `op` may also be `get`, `delete`
-/// or `incr`. Not a transaction. Clients that cannot send NDJSON may label the same bytes
+/// Up to 1,000 lines such as `{"op":"put","key":"k","value":"v"}`; `op` may also be `get`, `delete`,
+/// `incr` or `expire`. Not a transaction. Clients that cannot send NDJSON may label the same bytes
 /// `application/octet-stream`, and get that type back.
 #[utoipa::path(post, path = "/kv/{bucket}/_batch", tag = "keys",
     params(params::Deadline),
@@ -148,9 +99,10 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
             "the body is a JSON array; send one object per line",
         ));
     }
-    let lines = split(&text);
-    if lines.len() > LINES_MAX {
-        return Err(Problem::too_many_lines(lines.len(), LINES_MAX));
+    let mut rest = split(&text);
+    let lines: Vec<&[u8]> = rest.by_ref().take(LINES_MAX).collect();
+    if let excess @ 1.. = rest.count() {
+        return Err(Problem::too_many_lines(LINES_MAX + excess, LINES_MAX));
     }
     let has_registers = call.handle().has_registers(bucket);
     let contexts = call.handle().has_siblings(bucket).then(|| Contexts {
@@ -163,7 +115,9 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         n,
         value_bytes: limits.value_bytes,
     };
-    let planned: Vec<Planned> = lines.into_iter().map(|line| plan(&line, &rules)).collect();
+    let planned = lines
+        .into_iter()
+        .map(|line| plan(&text.slice_ref(line), &rules));
     let authorize = |planned: Planned| {
         let (key, op) = planned?;
         let role = match op {
@@ -173,7 +127,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         call.permit_line(role, &name, &key)?;
         Ok((key, op))
     };
-    let planned = planned.into_iter().map(authorize).collect();
+    let planned = planned.map(authorize).collect();
     let worker = Worker {
         contexts: rules.contexts,
         has_registers,
@@ -196,163 +150,11 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     Ok(response)
 }
 
-/// Lines that hold anything, sharing the body's memory.
-fn split(text: &Bytes) -> Vec<Bytes> {
-    let lines = text
-        .split(|&b| b == b'\n')
+/// Returns the lines that are not blank.
+fn split(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    text.split(|&byte| byte == b'\n')
         .map(<[u8]>::trim_ascii)
-        .filter(|line| !line.is_empty());
-    lines.map(|line| text.slice_ref(line)).collect()
-}
-
-/// What a line comes to before the core is asked.
-type Planned = Result<(Bytes, ClientOp), Refused>;
-
-struct Rules {
-    /// Only in a `siblings` bucket.
-    contexts: Option<Contexts>,
-    n: u8,
-    value_bytes: usize,
-    has_registers: bool,
-}
-
-fn plan(text: &Bytes, rules: &Rules) -> Planned {
-    const FORM: &str = "each line must be {\"op\":\"put\"|\"get\"|\"delete\",\"key\":…} with \
-        \"value\" for put, and optionally \"encoding\":\"base64\", \"content_type\", \"ttl\", \
-        \"expires_ms\", \"r\", \"w\"";
-    let line: Line<'_> = serde_json::from_slice(text).map_err(|error| {
-        // Its lines are not those of the batch.
-        let what = error
-            .to_string()
-            .replace(" at line 1 column ", " at column ");
-        Problem::bad_json(format!("{what}; {FORM}"))
-    })?;
-    // A copy: a few bytes that stay somewhere for a while would keep the whole batch.
-    let key = Bytes::copy_from_slice(&bytes(text, line.key, line.encoding)?);
-    match key.len() {
-        0 => return Err(Problem::empty_key()),
-        len if len > KEY_LEN_MAX => return Err(Problem::key_too_long(len)),
-        _ => {}
-    }
-    let guard = WriteGuard::parse(
-        line.if_match.as_deref(),
-        line.if_none_match.as_deref(),
-        line.idempotency_key.as_deref(),
-    )?;
-    if line.by.is_some() && line.op != Op::Incr {
-        return Err(Problem::bad_json("\"by\" is only allowed for incr"));
-    }
-    let op = match (line.op, line.value) {
-        (Op::Incr, None) if line.expires_ms.is_some() => {
-            return Err(Problem::bad_json(
-                "incr accepts \"ttl\", not \"expires_ms\"",
-            ));
-        }
-        (Op::Incr, None) => {
-            registers::check_quorum(quorum("w", line.w, rules.n)?, rules.n)?;
-            let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
-            ClientOp::Update {
-                key: key.clone(),
-                update: Box::new(registers::increment(line.by.unwrap_or(1), ttl)),
-            }
-        }
-        (Op::Get, None) => ClientOp::Get {
-            key: key.clone(),
-            r: quorum("r", line.r, rules.n)?,
-        },
-        (Op::Put, Some(Text(value))) => {
-            let value = bytes(text, value, line.encoding)?;
-            if value.len() > rules.value_bytes {
-                return Err(Problem::body_too_large(rules.value_bytes));
-            }
-            let content_type = Bytes::from(line.content_type.unwrap_or_default());
-            if content_type.len() > CONTENT_TYPE_MAX {
-                return Err(Problem::content_type_too_long(content_type.len()));
-            }
-            HeaderValue::from_bytes(&content_type)
-                .map_err(|_| Problem::bad_json("content_type is not a valid header value"))?;
-            let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
-            if line
-                .expires_ms
-                .is_some_and(|at| ttl.is_some() || at > EXPIRES_MS_MAX)
-            {
-                return Err(Problem::bad_json(
-                    "expires_ms must be in milliseconds since 1970, before the year 10000, and \
-                     cannot be combined with ttl",
-                ));
-            }
-            let value = Value {
-                bytes: value,
-                content_type,
-                expires_ms: line.expires_ms,
-                ttl_ms: ttl.map(|ttl| ttl.as_millis() as u64),
-            };
-            write(key.clone(), Some(value), quorum("w", line.w, rules.n)?)
-        }
-        (Op::Delete, None) => write(key.clone(), None, quorum("w", line.w, rules.n)?),
-        (Op::Put, None) => return Err(Problem::bad_json("put requires a \"value\"")),
-        (Op::Get | Op::Delete | Op::Incr, Some(_)) => {
-            return Err(Problem::bad_json("\"value\" is only allowed for put"));
-        }
-    };
-    let op = guard.protect_line(op, rules.has_registers, rules.n)?;
-    let op = with_context(op, line.context.as_deref(), rules)?;
-    Ok((key, op))
-}
-
-fn with_context(op: ClientOp, context: Option<&str>, rules: &Rules) -> Result<ClientOp, Refused> {
-    let Some(context) = context else {
-        return Ok(op);
-    };
-    let (ClientOp::Put { key, .. }, Some(contexts)) = (&op, &rules.contexts) else {
-        return Err(Problem::bad_json(
-            "\"context\" is only allowed for put and delete in a `siblings` bucket",
-        ));
-    };
-    let seen = contexts.decode(key, context.as_bytes())?;
-    Ok(op.replacing(seen))
-}
-
-fn write(key: Bytes, value: Option<Value>, w: Option<Quorum>) -> ClientOp {
-    ClientOp::Put {
-        key,
-        value,
-        w,
-        sloppy: None,
-        fsync: false,
-        context: None,
-    }
-}
-
-/// Key or value of a line, in the line's own memory where it stands there as it is.
-fn bytes(line: &Bytes, text: Cow<'_, str>, encoding: Option<Encoding>) -> Result<Bytes, Refused> {
-    match encoding {
-        None => Ok(match text {
-            Cow::Borrowed(text) => line.slice_ref(text.as_bytes()),
-            Cow::Owned(text) => Bytes::from(text),
-        }),
-        Some(Encoding::Base64) => STANDARD.decode(&*text).map(Bytes::from).map_err(|_| {
-            Problem::bad_json("\"encoding\" is base64, but the key or value is not valid base64")
-        }),
-    }
-}
-
-fn quorum(
-    name: &'static str,
-    given: Option<QuorumSetting>,
-    n: u8,
-) -> Result<Option<Quorum>, Refused> {
-    let text = match given {
-        None => return Ok(None),
-        Some(QuorumSetting::Number(number)) => number.to_string(),
-        Some(QuorumSetting::Word(word)) => word,
-    };
-    let quorum = query::quorum(name, &text)?;
-    if quorum.fits(n) {
-        Ok(Some(quorum))
-    } else {
-        Err(Problem::quorum_too_large(name, quorum, n))
-    }
+        .filter(|line| !line.is_empty())
 }
 
 /// What every operation of a batch has in common.
@@ -373,7 +175,15 @@ struct Worker {
     text: Bytes,
 }
 
-/// Does the operations and hands out their answers in order, each as soon as those before it are done.
+/// The result of a line. A value in it counts against the memory budget from the moment it is read.
+enum Completed {
+    Replied(Bytes, Access, ClientReply),
+    /// The batch's deadline passed before the operation on this key started.
+    Skipped(Bytes),
+    Invalid(Refused),
+}
+
+/// Runs the operations, and yields their response lines in order. A line is rendered only when the client is ready for it.
 fn run(
     worker: Arc<Worker>,
     planned: Vec<Planned>,
@@ -383,11 +193,14 @@ fn run(
         working: FuturesOrdered<F>,
         /// Keys of what is in work: the next line on one of them waits until all of that is done.
         busy: BTreeSet<Bytes>,
+        /// The expected size of a read value: the limit at first, then a decaying maximum of those seen.
+        value_bytes: usize,
     }
     let start = Running {
         ahead: planned.into_iter().peekable(),
         working: FuturesOrdered::new(),
         busy: BTreeSet::new(),
+        value_bytes: worker.handle.settings().limits.value_bytes,
     };
     futures_util::stream::unfold(start, move |mut running| {
         let worker = Arc::clone(&worker);
@@ -396,10 +209,13 @@ fn run(
                 running.busy.clear();
             }
             while running.working.len() < IN_FLIGHT {
+                let is_read_ahead_full =
+                    running.working.len() * running.value_bytes >= READ_AHEAD_BYTES;
                 let waits = |planned: &Planned| {
-                    planned
-                        .as_ref()
-                        .is_ok_and(|(key, _)| running.busy.contains(key))
+                    planned.as_ref().is_ok_and(|(key, op)| {
+                        running.busy.contains(key)
+                            || (is_read_ahead_full && matches!(op, ClientOp::Get { .. }))
+                    })
                 };
                 let Some(planned) = running.ahead.next_if(|planned| !waits(planned)) else {
                     break;
@@ -409,19 +225,62 @@ fn run(
                 }
                 running
                     .working
-                    .push_back(line(Arc::clone(&worker), planned));
+                    .push_back(execute(Arc::clone(&worker), planned));
             }
-            let line = running.working.next().await?;
-            Some((line, running))
+            let completed = running.working.next().await?;
+            if let Completed::Replied(_, _, ClientReply::Found { record, .. }) = &completed {
+                let len = record.as_ref().map_or(0, Record::len);
+                running.value_bytes = len.max(running.value_bytes / 2);
+            }
+            Some((render(&worker, completed), running))
         }
     })
 }
 
-/// The line that answers an operation. It waits for those before it, and for the client: a large one counts as
-/// memory, and says so where there is none.
-async fn line(worker: Arc<Worker>, planned: Planned) -> Bytes {
-    let text = |answer: &Json| Bytes::from(answer.to_string() + "\n");
-    let answer = answer(&worker, planned).await;
+async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
+    let (key, op) = match planned {
+        Ok(planned) => planned,
+        Err(refused) => return Completed::Invalid(refused),
+    };
+    let access = if matches!(op, ClientOp::Get { .. }) {
+        Access::Read
+    } else {
+        Access::Write
+    };
+    let time = worker.until.map_or(worker.time, |until| {
+        until.saturating_duration_since(Instant::now())
+    });
+    if worker.until.is_some() && time.is_zero() {
+        return Completed::Skipped(key);
+    }
+    let reply = submit(
+        &worker.handle,
+        worker.trace.clone(),
+        worker.bucket,
+        op,
+        time,
+    )
+    .await;
+    Completed::Replied(key, access, reply)
+}
+
+/// Returns a response line. A large one counts against the memory budget, and becomes an error if that is full.
+fn render(worker: &Worker, completed: Completed) -> Bytes {
+    let text = |answer: &Json| {
+        let mut text = serde_json::to_vec(answer).expect("JSON values serialize");
+        text.push(b'\n');
+        // The budget counts only the length.
+        Bytes::from(text.into_boxed_slice())
+    };
+    let answer = match completed {
+        Completed::Replied(key, access, reply) => reply_line(worker, &key, access, reply),
+        Completed::Skipped(key) => {
+            let mut line = failed(&Problem::batch_over());
+            put_text(&mut line, "key", &key);
+            line
+        }
+        Completed::Invalid(refused) => failed(&refused),
+    };
     let line = text(&answer);
     if line.len() <= room::SMALL {
         return line;
@@ -438,34 +297,7 @@ async fn line(worker: Arc<Worker>, planned: Planned) -> Bytes {
     text(&refused)
 }
 
-async fn answer(worker: &Worker, planned: Planned) -> Json {
-    let (key, op) = match planned {
-        Ok(planned) => planned,
-        Err(refused) => {
-            return json!({ "status": refused.status.as_u16(), "error": refused.to_json() });
-        }
-    };
-    let access = if matches!(op, ClientOp::Get { .. }) {
-        Access::Read
-    } else {
-        Access::Write
-    };
-    let left = worker
-        .until
-        .map(|until| until.saturating_duration_since(Instant::now()));
-    if left.is_some_and(|left| left.is_zero()) {
-        let mut line = failed(&Problem::batch_over());
-        put_text(&mut line, "key", &key);
-        return line;
-    }
-    let reply = submit(
-        &worker.handle,
-        worker.trace.clone(),
-        worker.bucket,
-        op,
-        left.unwrap_or(worker.time),
-    )
-    .await;
+fn reply_line(worker: &Worker, key: &[u8], access: Access, reply: ClientReply) -> Json {
     if let (
         ClientReply::Found {
             record: Some(set),
@@ -474,8 +306,8 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
         Some(contexts),
     ) = (&reply, &worker.contexts)
     {
-        let mut line = siblings_line(worker, &key, set, *now_micros);
-        line["context"] = json!(contexts.encode(&key, set));
+        let mut line = siblings_line(worker, key, set, *now_micros);
+        line["context"] = json!(contexts.encode(key, set));
         return line;
     }
     let mut line = match reply {
@@ -490,11 +322,11 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
             record: Some(record),
             now_micros,
         } if record.is_visible(now_micros) => {
-            return value_line(worker, &key, &record, record.digest());
+            return value_line(worker, key, &record, record.digest());
         }
         ClientReply::Updated(Outcome::Counted(digest, number)) => {
             let line = tagged(worker, json!({ "status": 200 }), digest);
-            return with_texts(line, &key, number.to_string().as_bytes());
+            return with_texts(line, key, number.to_string().as_bytes());
         }
         ClientReply::Updated(outcome @ Outcome::ConditionFailed(Some(digest))) => {
             tagged(worker, failed(&Problem::not_applied(outcome)), digest)
@@ -510,7 +342,7 @@ async fn answer(worker: &Worker, planned: Planned) -> Json {
         | ClientReply::Verified { .. }
         | ClientReply::Prepared { .. } => failed(&Problem::internal()),
     };
-    put_text(&mut line, "key", &key);
+    put_text(&mut line, "key", key);
     line
 }
 
@@ -566,35 +398,8 @@ fn with_texts(mut line: Json, key: &[u8], value: &[u8]) -> Json {
         line["value"] = json!(String::from_utf8_lossy(value));
     } else {
         line["key"] = json!(STANDARD.encode(key));
-        line["value"] = json!(STANDARD.encode(value));
+        line["value"] = STANDARD.encode(value).into();
         line["encoding"] = json!("base64");
     }
     line
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_value_stays_where_it_is_and_a_key_does_not() {
-        let line = Bytes::from_static(br#"{"op":"put","key":"k","value":"as it is"}"#);
-        let rules = Rules {
-            contexts: None,
-            has_registers: false,
-            n: 3,
-            value_bytes: 100,
-        };
-        let (key, op) = plan(&line, &rules).expect("a good line");
-        let ClientOp::Put {
-            value: Some(value), ..
-        } = op
-        else {
-            panic!("a put: {op:?}");
-        };
-        assert_eq!((&key[..], &value.bytes[..]), (&b"k"[..], &b"as it is"[..]));
-        let inside = line.as_ptr_range();
-        assert!(inside.contains(&value.bytes.as_ptr()));
-        assert!(!inside.contains(&key.as_ptr()));
-    }
 }

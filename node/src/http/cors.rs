@@ -74,7 +74,7 @@ pub(super) fn preflight(call: &Call<'_>, resource: &Resource) -> Option<Response
     let resource = call
         .facade
         .routes
-        .find(side, path, &method)
+        .find(side, path, &method, call.parts.uri.query())
         .unwrap_or(resource);
     let mut response = no_content();
     if legacy::applies(call) {

@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use torc_client::api;
 use torc_protocol::client::{ClientOp, ClientReply, Value, update_of};
 use torc_protocol::context::Context;
-use torc_protocol::record::{CONTENT_TYPE_MAX, Kind, Record};
+use torc_protocol::record::{CONTENT_TYPE_MAX, Record};
 use torc_protocol::register::revision;
 use torc_protocol::shard_io::View;
 use torc_protocol::version::Digest;
@@ -208,12 +208,12 @@ async fn read(
                     known,
                 );
             }
-            let (digest, visible) = (record.digest(), record.is_visible(now_micros));
-            // A watch whose time is over: nothing has changed, be it a value or a deletion.
-            if known == Some(digest) && (visible || record.kind() == Kind::Tombstone) {
+            let digest = record.digest_at(now_micros);
+            // A watch that timed out: the value, deletion or expiry is still the one that the client knows.
+            if known == Some(digest) {
                 return Ok(unchanged(&target.scope(call), &digest));
             }
-            if visible {
+            if record.is_visible(now_micros) {
                 found(call, target, &record, digest, tags.as_ref())
             } else {
                 Ok(gone(&target.scope(call), &digest))
@@ -242,18 +242,15 @@ fn found_siblings(
     known: Option<&Tags<'_>>,
     watched: Option<Digest>,
 ) -> Reply {
-    let (digest, scope) = (set.digest(), target.scope(call));
-    // Expiry changes the response but not the ETag, so it rules out a 304.
-    let is_current = !set.has_expired_sibling(now_micros);
-    let known = known.filter(|_| is_current);
+    let (digest, scope) = (set.digest_at(now_micros), target.scope(call));
     let mut response = match &mut set.sibling_values(now_micros)[..] {
-        _ if is_current && watched == Some(digest) => unchanged(&scope, &digest),
+        _ if watched == Some(digest) => unchanged(&scope, &digest),
         [] => gone(&scope, &digest),
         [value] => {
             value.share(siblings::reserve(call, value.as_bytes().clone())?);
             found(call, target, value, digest, known)?
         }
-        values => siblings::multiple_choices(call, set, values, &context)?,
+        values => siblings::multiple_choices(call, &digest, values, &context)?,
     };
     response.headers_mut().insert(
         CONTEXT,
@@ -398,7 +395,7 @@ pub(super) fn stamped(
         (status = 404, description = "No such bucket"),
         (status = 412, description = "The precondition failed"),
         (status = 422, description = "The idempotency key was used for a different request"),
-        (status = 409, description = "The key has too many siblings"),
+        (status = 409, description = "The key has too many siblings, or `keep_ttl` needs an upgrade to be finalized"),
         (status = 413, description = "The value exceeds `limit` bytes"),
         (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
         (status = 507, description = "A disk is full"),
@@ -407,6 +404,7 @@ pub(super) fn stamped(
 pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
     let (target, query, time) = resolve(call, query::PUT).await?;
     refuse_conditions(call, &target)?;
+    registers::check_keep_ttl(query.keep_ttl, target.has_registers())?;
     if call.heads.content_range.is_some() {
         return Err(Problem::partial_put());
     }

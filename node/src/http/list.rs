@@ -18,7 +18,7 @@ use super::path::parse_bucket;
 use super::problem::{Access, Problem, Refused};
 use super::response::{Reply, json_response};
 use super::{Call, keys, query, registers, request};
-use crate::service::scan::ScanQuery;
+use crate::service::scan::{EtagKind, ScanQuery};
 
 mod by_key;
 mod by_token;
@@ -36,6 +36,7 @@ const LIST: &[&str] = &[
     "values",
     "wait",
     "order",
+    "etag",
 ];
 const DELETE: &[&str] = &["prefix", "limit", "cursor", "w", "deadline"];
 const MEDIA: [&str; 2] = ["application/json", "application/x-ndjson"];
@@ -96,7 +97,7 @@ pub(super) async fn serve(call: &Call<'_>) -> Reply {
     responses(
         (status = 200, description = "The number of deleted keys", body = api::PrefixDeleted),
         (status = 404, description = "No such bucket"),
-        (status = 503, description = "No quorum before the deadline; some keys may have been deleted"),
+        (status = 503, description = "No quorum before the deadline; `outcome` tells whether some keys may have been deleted"),
         (status = 507, description = "A disk is full"),
     ),
 )]
@@ -132,6 +133,7 @@ struct Options {
     deadline: Option<Duration>,
     values: bool,
     wait: Option<Duration>,
+    etag: EtagKind,
     /// The `order` parameter.
     by_key: Option<bool>,
     /// A parameter that only byte order supports.
@@ -148,6 +150,7 @@ impl Options {
             deadline: None,
             values: false,
             wait: None,
+            etag: EtagKind::Version,
             by_key: None,
             needs_index: None,
         };
@@ -180,6 +183,9 @@ impl Options {
             "wait" => self.wait = Some(query::wait(&text)?),
             "order" if matches!(&*text, "key" | "token") => self.by_key = Some(text == "key"),
             "order" => return Err(Problem::bad_parameter(name, &text, "key or token")),
+            "etag" if text == "version" => self.etag = EtagKind::Version,
+            "etag" if text == "content" => self.etag = EtagKind::Content,
+            "etag" => return Err(Problem::bad_parameter(name, &text, "version or content")),
             "cursor" => {
                 self.cursor = Some(
                     URL_SAFE_NO_PAD
@@ -202,6 +208,7 @@ impl Options {
         let needs_index = match name {
             "reverse" => self.range.reverse,
             "values" => self.values,
+            "etag" => self.etag == EtagKind::Content,
             _ => matches!(name, "start" | "end" | "delimiter" | "wait"),
         };
         self.needs_index = self.needs_index.or(needs_index.then_some(name));
@@ -270,6 +277,7 @@ impl Listing {
         Ok(ScanQuery {
             bucket: self.bucket.id,
             op,
+            etag: options.etag,
             trace: call.trace.clone(),
         })
     }

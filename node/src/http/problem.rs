@@ -197,6 +197,7 @@ impl Problem {
             }
             ClientError::NotOrdered => *Self::not_ordered("NAME"),
             ClientError::Indexing { permille } => told(Self::index_building(permille), false),
+            ClientError::NotFinalized(error) => told(*Self::operator(error.into()), false),
             ClientError::TooManySiblings => Self::too_many_siblings(),
             ClientError::ContextFromFuture => Self::bad("context", "Context from the future", text),
             ClientError::Overloaded => {

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use torc_protocol::register::Expiry;
 use torc_ring::Quorum;
 
 use super::path;
@@ -24,14 +25,26 @@ pub(super) struct KeyQuery {
     pub(super) fsync: bool,
     pub(super) wait: Option<Duration>,
     pub(super) incr: i64,
+    pub(super) keep_ttl: bool,
+    pub(super) expire: Option<Expiry>,
 }
 
 /// Parameters of `GET` and `HEAD`.
 pub(super) const READ: &[&str] = &["r", "deadline", "wait"];
 /// Parameters of `PUT`.
-pub(super) const PUT: &[&str] = &["w", "ttl", "sloppy", "deadline", "durability"];
-/// Parameters of `POST`.
-pub(super) const INCR: &[&str] = &["incr", "w", "ttl", "sloppy", "deadline", "durability"];
+pub(super) const PUT: &[&str] = &["w", "ttl", "sloppy", "deadline", "durability", "keep_ttl"];
+/// Parameters of `POST` with `incr`.
+pub(super) const INCR: &[&str] = &[
+    "incr",
+    "w",
+    "ttl",
+    "sloppy",
+    "deadline",
+    "durability",
+    "keep_ttl",
+];
+/// Parameters of `POST` with `expire`.
+pub(super) const EXPIRE: &[&str] = &["expire", "w", "sloppy", "deadline", "durability"];
 /// Parameters of `DELETE`.
 pub(super) const DELETE: &[&str] = &["w", "sloppy", "deadline", "durability"];
 
@@ -55,6 +68,8 @@ impl KeyQuery {
                         Problem::bad_parameter("incr", value, "a signed 64-bit integer")
                     })?;
                 }
+                "keep_ttl" => parsed.keep_ttl = boolean(name, value)?,
+                "expire" => parsed.expire = Some(expiry(name, value)?),
                 "sloppy" => parsed.sloppy = Some(boolean("sloppy", value)?),
                 "deadline" => parsed.deadline = Some(deadline(value)?),
                 "durability" if value == "fsync" => parsed.fsync = true,
@@ -65,6 +80,17 @@ impl KeyQuery {
         })?;
         Ok(parsed)
     }
+}
+
+/// Returns the parameters that a `POST` accepts if its query makes it an update of one key.
+pub(super) fn of_key_post(query: Option<&str>) -> Option<&'static [&'static str]> {
+    query?
+        .split('&')
+        .find_map(|pair| match pair.split('=').next() {
+            Some("incr") => Some(INCR),
+            Some("expire") => Some(EXPIRE),
+            _ => None,
+        })
 }
 
 /// Hands each parameter to `take`, decoded; unknown and repeated ones are refused.
@@ -143,6 +169,17 @@ pub(super) fn ttl(value: &str) -> Result<Duration, Refused> {
     crate::config::parse_ttl(value)
         .filter(|ttl| *ttl <= TTL_MAX)
         .ok_or_else(|| Problem::bad_parameter("ttl", value, expected))
+}
+
+/// Parses the new expiry of an `expire` operation: a TTL, or `never`.
+pub(super) fn expiry(name: &'static str, value: &str) -> Result<Expiry, Refused> {
+    if value.eq_ignore_ascii_case("never") {
+        return Ok(Expiry::At(0));
+    }
+    let expected =
+        "never, or a positive duration of at most 100 years, such as 60 (seconds), 1h30m or 7d";
+    let ttl = ttl(value).map_err(|_| Problem::bad_parameter(name, value, expected))?;
+    Ok(Expiry::After(ttl.as_millis() as u64))
 }
 
 /// A deadline, of the query or of the header.
@@ -241,7 +278,7 @@ mod tests {
     #[test]
     fn everything_that_a_put_may_say_is_understood() {
         let query = KeyQuery::parse(
-            Some("w=all&ttl=10m&sloppy=true&deadline=250ms&durability=fsync"),
+            Some("w=all&ttl=10m&sloppy=true&deadline=250ms&durability=fsync&keep_ttl=true"),
             PUT,
         );
         let expected = KeyQuery {
@@ -252,6 +289,8 @@ mod tests {
             fsync: true,
             wait: None,
             incr: 0,
+            keep_ttl: true,
+            expire: None,
         };
         assert_eq!(query.ok(), Some(expected));
         assert_eq!(
@@ -290,6 +329,7 @@ mod tests {
             "ttl=0s",
             "ttl=40000d",
             "sloppy=yes",
+            "keep_ttl",
             "durability=os",
             "w=1&w=2",
             "w=%zz",

@@ -1,12 +1,11 @@
-//! Writes to `linearizable` buckets: conditions, counters and idempotency keys.
+//! Writes to `linearizable` buckets: conditions, counters, expiry updates and idempotency keys.
 
 use std::time::Duration;
 
 use http::header::{CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use torc_protocol::client::{ClientOp, ClientReply, update_of};
-use torc_protocol::context::parse_etag;
-use torc_protocol::register::{Action, Condition, Expiry, Outcome, Tags, Update};
+use torc_protocol::register::{Action, Condition, Expiry, Outcome, Update};
 use torc_ring::Quorum;
 
 use super::body::Body;
@@ -15,19 +14,19 @@ use super::openapi::params;
 use super::problem::{Access, Problem, Refused};
 use super::query::{self, KeyQuery};
 use super::response::Reply;
+use super::tags::parse_condition;
 use super::{Call, writes};
 
 pub(super) const REVISION: HeaderName = HeaderName::from_static("x-torc-revision");
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENCY_KEY_LEN_MAX: usize = 255;
-/// Maximum number of entity tags in one condition.
-const TAGS_MAX: usize = 64;
 
-/// The condition and the idempotency key of a write.
+/// The options of a write that only a `linearizable` bucket supports.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct WriteGuard {
     condition: Condition,
     idempotency_key: Option<u64>,
+    keep_ttl: bool,
 }
 
 impl WriteGuard {
@@ -35,6 +34,7 @@ impl WriteGuard {
         if_match: Option<&str>,
         if_none_match: Option<&str>,
         idempotency_key: Option<&str>,
+        keep_ttl: bool,
     ) -> Result<Self, Refused> {
         if let Some(key) = idempotency_key
             && !(key.is_ascii() && (1..=IDEMPOTENCY_KEY_LEN_MAX).contains(&key.len()))
@@ -48,13 +48,14 @@ impl WriteGuard {
         Ok(Self {
             condition: Condition {
                 if_match: if_match
-                    .map(|list| parse_tags("If-Match", list, false))
+                    .map(|list| parse_condition("If-Match", list, false))
                     .transpose()?,
                 if_none_match: if_none_match
-                    .map(|list| parse_tags("If-None-Match", list, true))
+                    .map(|list| parse_condition("If-None-Match", list, true))
                     .transpose()?,
             },
             idempotency_key: idempotency_key.map(|key| Update::hash_key(key.as_bytes())),
+            keep_ttl,
         })
     }
 
@@ -97,6 +98,7 @@ impl WriteGuard {
             if_match.as_deref(),
             if_none_match.as_deref(),
             key.as_deref(),
+            query.keep_ttl,
         )
     }
 
@@ -107,62 +109,66 @@ impl WriteGuard {
         has_registers: bool,
         n: u8,
     ) -> Result<ClientOp, Refused> {
-        let is_plain = self == Self::default() && !matches!(op, ClientOp::Update { .. });
-        match op {
-            op if is_plain && !has_registers => Ok(op),
-            _ if !has_registers => Err(Problem::needs_linearizable(
-                "a condition, an idempotency key or `incr`",
-            )),
-            ClientOp::Get { r, .. } if is_plain => check_quorum(r, n).map(|()| op),
+        check_keep_ttl(self.keep_ttl, has_registers)?;
+        let is_plain = self == Self::default();
+        let (key, update) = match op {
+            ClientOp::Update { key, update } => {
+                check_action(&update, has_registers)?;
+                (key, *update)
+            }
+            op if !has_registers => {
+                return require_registers(is_plain, "a condition or an idempotency key")
+                    .map(|()| op);
+            }
+            ClientOp::Get { r, .. } if is_plain => return check_quorum(r, n).map(|()| op),
             ClientOp::Put { key, value, w, .. } => {
                 check_quorum(w, n)?;
-                Ok(ClientOp::Update {
-                    key,
-                    update: self.protect(update_of(value)),
-                })
+                (key, update_of(value))
             }
-            ClientOp::Update { key, update } => Ok(ClientOp::Update {
-                key,
-                update: self.protect(*update),
-            }),
-            _ => Err(Problem::bad_json(
-                "conditions and idempotency keys are only allowed on writes",
-            )),
-        }
+            _ => {
+                return Err(Problem::bad_json(
+                    "conditions, idempotency keys and \"keep_ttl\" are only allowed on writes",
+                ));
+            }
+        };
+        let update = self.protect(update)?;
+        Ok(ClientOp::Update { key, update })
     }
 
-    fn protect(self, update: Update) -> Box<Update> {
-        Box::new(Update {
+    fn protect(self, mut update: Update) -> Result<Box<Update>, Refused> {
+        if self.keep_ttl {
+            update = update
+                .keeping_ttl()
+                .ok_or_else(Problem::misplaced_keep_ttl)?;
+        }
+        Ok(Box::new(Update {
             condition: self.condition,
             idempotency_key: self.idempotency_key,
             ..update
-        })
+        }))
     }
 }
 
-/// Parses `*` or a list of entity tags. Our own may lack their quotes, as they do in JSON. Anything
-/// malformed is an error, because ignoring it would let an `If-None-Match` write through.
-fn parse_tags(name: &'static str, list: &str, weak_matches: bool) -> Result<Tags, Refused> {
-    if list.trim() == "*" {
-        return Ok(Tags::Any);
+/// Refuses an operation or option that needs consensus, unless the bucket is `linearizable`.
+fn require_registers(has_registers: bool, what: &str) -> Result<(), Refused> {
+    if has_registers {
+        return Ok(());
     }
-    let mut digests = Vec::new();
-    for (index, item) in list.split(',').map(str::trim).enumerate() {
-        let tag = item.strip_prefix("W/").unwrap_or(item);
-        let quoted = tag
-            .strip_prefix('"')
-            .and_then(|rest| rest.strip_suffix('"'));
-        let digest = parse_etag(quoted.unwrap_or(tag));
-        if index == TAGS_MAX || quoted == Some("*") || (quoted.is_none() && digest.is_none()) {
-            return Err(Problem::bad_parameter(
-                name,
-                list,
-                "* or up to 64 ETags, separated by commas",
-            ));
-        }
-        digests.extend(digest.filter(|_| weak_matches || tag == item));
+    Err(Problem::needs_linearizable(what))
+}
+
+/// Refuses `keep_ttl` unless the bucket is `linearizable`, which also rules out a queued write.
+pub(super) fn check_keep_ttl(keep_ttl: bool, has_registers: bool) -> Result<(), Refused> {
+    require_registers(has_registers || !keep_ttl, "`keep_ttl`")
+}
+
+/// Refuses an increment or an `expire` unless the bucket is `linearizable`.
+fn check_action(update: &Update, has_registers: bool) -> Result<(), Refused> {
+    match update.action {
+        Action::Put | Action::Delete => Ok(()),
+        Action::Increment(_) => require_registers(has_registers, "`incr`"),
+        Action::Expire => require_registers(has_registers, "`expire`"),
     }
-    Ok(Tags::OneOf(digests))
 }
 
 /// Refuses an `r` or `w` below a majority of `n`.
@@ -184,44 +190,46 @@ pub(super) fn increment(by: i64, ttl: Option<Duration>) -> Update {
     }
 }
 
-/// Add to a counter
+pub(super) fn expire(expiry: Expiry) -> Update {
+    Update {
+        expiry,
+        ..Update::new(Action::Expire)
+    }
+}
+
+/// Add to a counter, or change a key's expiry
 ///
-/// In a `linearizable` bucket. An absent key counts as 0. The counter keeps its expiry unless `ttl` is given.
+/// In a `linearizable` bucket. With `incr`, an absent key counts as 0, and the counter keeps its expiry unless `ttl` is
+/// given without `keep_ttl`. With `expire`, the value stays and gets a new `ETag` and revision.
 #[utoipa::path(post, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(("incr" = i64, Query, description = "The number to add"), params::Ttl, params::Conditions, params::Deadline),
+    params(params::Update, params::Ttl, params::Conditions, params::Deadline),
     responses(
-        (status = 200, description = "The new value", body = String, content_type = "text/plain"),
-        (status = 404, description = "No such bucket"),
-        (status = 405, description = "`incr` is missing"),
-        (status = 409, description = "The value is not a number, or the sum overflows"),
+        (status = 200, description = "The counter's new value", body = String, content_type = "text/plain"),
+        (status = 204, description = "The expiry was changed"),
+        (status = 404, description = "No such bucket; with `expire`, no such key"),
+        (status = 405, description = "Neither `incr` nor `expire` is given"),
+        (status = 409, description = "The value is not a number, the sum overflows, or an upgrade is not finalized"),
         (status = 412, description = "The precondition failed"),
         (status = 422, description = "The idempotency key was used for a different request"),
         (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
         (status = 507, description = "A disk is full"),
     ),
 )]
-pub(super) async fn incr(call: &Call<'_>) -> Reply {
-    let mut pairs = call.parts.uri.query().unwrap_or_default().split('&');
-    if !pairs.any(|pair| pair.split('=').next() == Some("incr")) {
+pub(super) async fn post(call: &Call<'_>) -> Reply {
+    let Some(known) = query::of_key_post(call.parts.uri.query()) else {
         let mut problem = Problem::method("GET, HEAD, PUT, DELETE");
-        problem.detail += "; POST needs `?incr=N`";
+        problem.detail += "; POST needs `?incr=N` or `?expire=TTL`";
         return Err(problem);
-    }
-    let (target, query, time) = keys::resolve(call, query::INCR).await?;
-    if !target.has_registers() {
-        return Err(Problem::needs_linearizable("`incr`"));
-    }
-    write(
-        call,
-        &target,
-        increment(query.incr, query.ttl),
-        &query,
-        time,
-    )
-    .await
+    };
+    let (target, query, time) = keys::resolve(call, known).await?;
+    let update = query
+        .expire
+        .map_or_else(|| increment(query.incr, query.ttl), expire);
+    check_action(&update, target.has_registers())?;
+    write(call, &target, update, &query, time).await
 }
 
-/// Applies an update under the request's condition and idempotency key.
+/// Applies an update under the request's condition, idempotency key and `keep_ttl`.
 pub(super) async fn write(
     call: &Call<'_>,
     target: &Target,
@@ -231,7 +239,7 @@ pub(super) async fn write(
 ) -> Reply {
     let op = ClientOp::Update {
         key: target.key.clone(),
-        update: WriteGuard::of(call, query)?.protect(update),
+        update: WriteGuard::of(call, query)?.protect(update)?,
     };
     let (response, status, digest) = match call.submit(target.bucket, op, time).await {
         ClientReply::Stored { digest, .. } => {
@@ -261,44 +269,4 @@ pub(super) async fn write(
         &target.scope(call),
         &digest,
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use torc_protocol::context::etag;
-    use torc_protocol::hlc::Hlc;
-    use torc_protocol::version::{Digest, Version};
-    use torc_ring::NodeId;
-
-    use super::*;
-
-    #[test]
-    fn conditions_are_parsed_strictly() {
-        let digest = Digest {
-            version: Version {
-                hlc: Hlc(1),
-                node: NodeId(0),
-            },
-            hash: 2,
-        };
-        let (tag, ours) = (etag(digest), Some(Tags::OneOf(vec![digest])));
-        let parse = |list: &str, weak| parse_tags("If-Match", list, weak).ok();
-        assert_eq!(parse(&format!("\"other\", {tag}"), false), ours);
-        assert_eq!(parse(tag.trim_matches('"'), false), ours);
-        assert_eq!(parse(&format!("W/{tag}"), true), ours);
-        assert_eq!(
-            parse(&format!("W/{tag}"), false),
-            Some(Tags::OneOf(Vec::new()))
-        );
-        for malformed in [
-            "",
-            "\"",
-            "\"*\"",
-            "*, *",
-            "any",
-            &["\"a\""; TAGS_MAX + 1].join(","),
-        ] {
-            assert_eq!(parse(malformed, true), None, "{malformed}");
-        }
-    }
 }

@@ -13,7 +13,7 @@ use utoipa::openapi::OpenApi;
 
 use super::body::Body;
 use super::response::Reply;
-use super::{Call, Side};
+use super::{Call, Side, query};
 use crate::metrics::{Metrics, RouteCounts};
 
 /// The listeners that serve a route.
@@ -179,14 +179,14 @@ impl Resource {
 
     /// Returns the value of the `Allow` header.
     pub(super) fn allow(&self) -> String {
-        // A key takes `POST` only with `?incr`, which makes another URI.
-        let is_counter = |route: &Route| {
+        // A key takes `POST` only with `?incr` or `?expire`, which makes another URI.
+        let is_update = |route: &Route| {
             route.method == Method::POST && route.permission == Permission::Write(Subject::Key)
         };
         let names = self
             .routes
             .iter()
-            .filter(|route| !is_counter(route))
+            .filter(|route| !is_update(route))
             .map(|route| match route.method.as_str() {
                 "GET" => "GET, HEAD",
                 other => other,
@@ -230,15 +230,25 @@ impl RouteTable {
         }
     }
 
-    /// Finds the resource of a path. A fixed name such as `_batch` is an ordinary key for the methods that it lacks.
-    pub(super) fn find(&self, side: Side, path: &str, method: &Method) -> Option<&Resource> {
+    /// Finds the resource of a path. A fixed name such as `_batch` is an ordinary key for the methods that it lacks,
+    /// and for a `POST` whose query updates a key.
+    pub(super) fn find(
+        &self,
+        side: Side,
+        path: &str,
+        method: &Method,
+        query: Option<&str>,
+    ) -> Option<&Resource> {
+        let updates_key = method == Method::POST && query::of_key_post(query).is_some();
         let matching = || {
             self.resources[side as usize]
                 .iter()
                 .filter(|resource| resource.matches(path))
         };
         matching()
-            .find(|resource| resource.is_open_ended() || resource.route(method).is_some())
+            .find(|resource| {
+                resource.is_open_ended() || (!updates_key && resource.route(method).is_some())
+            })
             .or_else(|| matching().next())
     }
 }

@@ -25,9 +25,12 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
     let facade = Arc::clone(&guard.facade);
     let (parts, body) = request.into_parts();
     let (listener, path) = legacy::alias(facade.handle.settings(), side, parts.uri.path());
-    let resource = facade
-        .routes
-        .find(listener, bucket_path(&parts, path), &parts.method);
+    let resource = facade.routes.find(
+        listener,
+        bucket_path(&parts, path),
+        &parts.method,
+        parts.uri.query(),
+    );
     let heads = Heads::scan(&parts.headers);
     let trace = facade.ids.of(&heads);
     let call = Call {
@@ -164,7 +167,7 @@ fn nothing_here(call: &Call<'_>) -> Refused {
         Side::Data => (Side::Admin, "admin"),
         Side::Admin => (Side::Data, "data"),
     };
-    if call.facade.routes.find(other, path, method).is_none() {
+    if call.facade.routes.find(other, path, method, None).is_none() {
         Problem::no_route(path)
     } else {
         Problem::other_listener(path, name)

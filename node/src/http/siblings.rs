@@ -10,6 +10,7 @@ use torc_client::api;
 use torc_protocol::context::{Context, ContextError, ContextKey};
 use torc_protocol::record::Record;
 use torc_protocol::siblings::Causal;
+use torc_protocol::version::Digest;
 use torc_ring::BucketId;
 
 use super::body::Body;
@@ -60,7 +61,7 @@ pub(super) fn json_values(values: &[Record]) -> Vec<api::Sibling> {
 
 pub(super) fn multiple_choices(
     call: &Call<'_>,
-    set: &Record,
+    digest: &Digest,
     values: &[Record],
     context: &str,
 ) -> Reply {
@@ -82,7 +83,7 @@ pub(super) fn multiple_choices(
         .status(StatusCode::MULTIPLE_CHOICES)
         .header(CONTENT_TYPE, media)
         .header(CONTENT_LENGTH, body.len())
-        .header(ETAG, tags::etag_header(&set.digest()))
+        .header(ETAG, tags::etag_header(digest))
         .header(VARY, "Accept")
         // Browsers otherwise cache a 300 indefinitely.
         .header(CACHE_CONTROL, "no-store")

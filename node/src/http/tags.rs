@@ -7,10 +7,14 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderValue;
 use http::header::GetAll;
 use torc_protocol::context::{Context, ContextError, ContextKey, etag, parse_etag};
+use torc_protocol::register;
 use torc_protocol::version::{Digest, Version};
 use torc_ring::BucketId;
 
 use super::problem::{Problem, Refused};
+
+/// Maximum number of this cluster's ETags in the condition of a write. A header of the default size holds 600.
+const WRITE_TAGS_MAX: usize = 1_024;
 
 /// Makes several short header values in one piece of memory.
 #[derive(Debug)]
@@ -112,6 +116,8 @@ enum Tag<'a> {
     Any,
     Strong(&'a [u8]),
     Weak(&'a [u8]),
+    /// Text that is not an entity tag, up to the next comma.
+    Unquoted(&'a [u8]),
 }
 
 impl Tags<'_> {
@@ -120,6 +126,7 @@ impl Tags<'_> {
         self.any(|tag| match tag {
             Tag::Any => true,
             Tag::Strong(text) | Tag::Weak(text) => digest_of(text) == Some(*digest),
+            Tag::Unquoted(_) => false,
         })
     }
 
@@ -128,7 +135,7 @@ impl Tags<'_> {
         self.any(|tag| match tag {
             Tag::Any => true,
             Tag::Strong(text) => digest_of(text) == Some(*digest),
-            Tag::Weak(_) => false,
+            Tag::Weak(_) | Tag::Unquoted(_) => false,
         })
     }
 
@@ -137,6 +144,7 @@ impl Tags<'_> {
         self.any(|tag| match tag {
             Tag::Any => true,
             Tag::Strong(text) | Tag::Weak(text) => text == etag.trim_matches('"').as_bytes(),
+            Tag::Unquoted(_) => false,
         })
     }
 
@@ -174,41 +182,150 @@ pub(super) fn if_range_matches(value: &HeaderValue, digest: &Digest) -> bool {
     )
 }
 
-/// Walks over a list of entity tags until `test` says yes; ends at the first thing that is none.
-fn each(mut list: &[u8], test: &mut impl FnMut(Tag<'_>) -> bool) -> bool {
-    loop {
+/// Returns whether `test` accepts a member of a read's list, which ends at the first malformed one.
+fn each(list: &[u8], test: &mut impl FnMut(Tag<'_>) -> bool) -> bool {
+    members(list)
+        .take_while(|tag| !matches!(tag, Tag::Unquoted(_)))
+        .any(test)
+}
+
+/// Splits a list of entity tags (RFC 9110, section 8.8.3). Empty members are skipped, and a tag may contain commas.
+fn members(mut list: &[u8]) -> impl Iterator<Item = Tag<'_>> {
+    fn quoted(text: &[u8]) -> Option<(&[u8], &[u8])> {
+        let text = text.strip_prefix(b"\"")?;
+        let end = text.iter().position(|&byte| byte == b'"')?;
+        Some((&text[..end], &text[end + 1..]))
+    }
+    std::iter::from_fn(move || {
         while let [b' ' | b'\t' | b',', rest @ ..] = list {
             list = rest;
         }
-        let (weak, quoted) = match list {
-            [b'*', rest @ ..] => {
-                if test(Tag::Any) {
-                    return true;
-                }
-                list = rest;
+        let tag;
+        (tag, list) = if *list.first()? == b'*' {
+            (Tag::Any, &list[1..])
+        } else if let Some((text, rest)) = quoted(list) {
+            (Tag::Strong(text), rest)
+        } else if let Some((text, rest)) = list.strip_prefix(b"W/").and_then(quoted) {
+            (Tag::Weak(text), rest)
+        } else {
+            let end = list.iter().position(|&byte| byte == b',');
+            let (text, rest) = list.split_at(end.unwrap_or(list.len()));
+            (Tag::Unquoted(text), rest)
+        };
+        Some(tag)
+    })
+}
+
+/// Parses the `If-Match` of a write or, with `weak_matches`, its `If-None-Match`. Our own tags may lack their
+/// quotes, as they do in JSON. Anything else that is malformed is an error, because ignoring it would let an
+/// `If-None-Match` write through. So would a quoted `*`.
+pub(super) fn parse_condition(
+    name: &'static str,
+    list: &str,
+    weak_matches: bool,
+) -> Result<register::Tags, Refused> {
+    let malformed =
+        || Problem::bad_parameter(name, list, "* or up to 1024 ETags, separated by commas");
+    let mut tags = members(list.as_bytes()).peekable();
+    tags.peek().ok_or_else(malformed)?;
+    let (mut digests, mut has_any) = (Vec::new(), false);
+    for tag in tags {
+        let (digest, is_weak) = match tag {
+            Tag::Any => {
+                has_any = true;
                 continue;
             }
-            [b'W', b'/', b'"', rest @ ..] => (true, rest),
-            [b'"', rest @ ..] => (false, rest),
-            _ => return false,
+            Tag::Strong(b"*") | Tag::Weak(b"*") if weak_matches => return Err(malformed()),
+            Tag::Strong(text) => (digest_of(text), false),
+            Tag::Weak(text) => (digest_of(text), true),
+            Tag::Unquoted(text) => (
+                Some(digest_of(text).ok_or_else(malformed)?),
+                text.starts_with(b"W/"),
+            ),
         };
-        let Some(end) = quoted.iter().position(|&b| b == b'"') else {
-            return false;
-        };
-        let text = &quoted[..end];
-        if test(if weak {
-            Tag::Weak(text)
-        } else {
-            Tag::Strong(text)
-        }) {
-            return true;
+        digests.extend(digest.filter(|_| weak_matches || !is_weak));
+        if digests.len() > WRITE_TAGS_MAX {
+            return Err(malformed());
         }
-        list = &quoted[end + 1..];
     }
+    Ok(if has_any {
+        register::Tags::Any
+    } else {
+        register::Tags::OneOf(digests)
+    })
 }
 
 /// The version that an ETag, quotes included, was made of.
 #[cfg(test)]
 pub(super) fn etag_version(quoted: &str) -> Option<Version> {
     parse_etag(quoted).map(|digest| digest.version)
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderMap;
+    use http::header::IF_MATCH;
+    use proptest::prelude::*;
+    use torc_protocol::hlc::Hlc;
+    use torc_ring::NodeId;
+
+    use super::*;
+
+    fn digest(hash: u64) -> Digest {
+        let version = Version {
+            hlc: Hlc(1),
+            node: NodeId(0),
+        };
+        Digest { version, hash }
+    }
+
+    #[test]
+    fn write_conditions_are_parsed_strictly() {
+        let (tag, ours) = (
+            etag(digest(2)),
+            Some(register::Tags::OneOf(vec![digest(2)])),
+        );
+        let parse = |list: &str, weak| parse_condition("If-Match", list, weak).ok();
+        assert_eq!(parse(tag.trim_matches('"'), false), ours);
+        assert_eq!(parse(&format!("W/{tag}"), true), ours);
+        let too_many = format!("{tag},").repeat(WRITE_TAGS_MAX + 1);
+        for malformed in ["", " , ", "\"", "\"*\"", "any", "*x", "\"a\", b", &too_many] {
+            assert_eq!(parse(malformed, true), None, "{malformed}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn reads_and_writes_agree_on_every_list(
+            members in prop::collection::vec((0..200_u64, "[a-z, ]{0,4}", "[, \t]{0,3}"), 1..100),
+        ) {
+            let mut list = String::new();
+            for (kind, foreign, separator) in members {
+                let member = match kind {
+                    0 => "*".to_owned(),
+                    1..100 => etag(digest(kind)),
+                    100..150 => format!("W/{}", etag(digest(kind - 100))),
+                    _ => format!("\"{foreign}\""),
+                };
+                list.extend([member, separator]);
+            }
+            let headers = HeaderMap::from_iter([(IF_MATCH, list.parse().unwrap())]);
+            let read = Tags(headers.get_all(IF_MATCH));
+            let [strong, weak] = [false, true].map(|weak| register::Condition {
+                if_match: Some(parse_condition("If-Match", &list, weak).unwrap()),
+                if_none_match: None,
+            });
+            for digest in (1..8).map(digest) {
+                prop_assert_eq!(strong.holds(Some(digest)), read.match_strongly(&digest));
+                prop_assert_eq!(weak.holds(Some(digest)), read.match_weakly(&digest));
+            }
+        }
+
+        #[test]
+        fn any_text_is_a_condition_or_a_400(list in "[W/\"*, 1é-]{0,24}") {
+            if let Err(problem) = parse_condition("If-Match", &list, true) {
+                prop_assert_eq!(problem.status, 400);
+            }
+        }
+    }
 }

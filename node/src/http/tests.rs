@@ -9,6 +9,7 @@ mod limits;
 mod lists;
 mod outbox;
 mod plans;
+mod prefix_delete;
 mod routes;
 
 use std::sync::Arc;

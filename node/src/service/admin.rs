@@ -30,6 +30,11 @@ pub(crate) enum Failure {
         error: AdminError,
         detail: String,
     },
+    /// A later step was refused after an earlier one had taken effect.
+    Incomplete {
+        done: &'static str,
+        error: AdminError,
+    },
     Invalid(String),
     UnknownNode(String),
     /// A bug or a shutdown; the outcome is unknown.
@@ -214,7 +219,11 @@ pub(crate) async fn put_bucket(
     if let Some(floor) = written.revision_floor
         && Some(floor) > result.revision_floor
     {
-        result.revision_floor = Some(registers::raise_revision_floor(handle, &name, floor).await?);
+        let raised = registers::raise_revision_floor(handle, &name, floor).await;
+        result.revision_floor = Some(raised.map_err(|error| Failure::Incomplete {
+            done: "the bucket's other settings were stored, but raising `revision_floor` failed",
+            error,
+        })?);
     }
     result.settings.config_version = Some(reply.config_version);
     if created {

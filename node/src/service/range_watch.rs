@@ -17,13 +17,15 @@ use torc_protocol::client::{ClientError, ClientReply, ScanItem, ScanOp};
 use torc_ring::BucketId;
 
 use super::Handle;
-use super::scan::{Page, ScanQuery};
+use super::scan::{EtagKind, Page, ScanQuery};
 use crate::status::NotReady;
 
 /// The maximum number of distinct pages that are watched through one node.
 const PAGES_MAX: usize = 1_024;
 /// The longest time between two scans.
 const RECHECK: Duration = Duration::from_secs(3);
+/// The longest time between two scans of a page that can change at an expiry which it does not list.
+const RECHECK_UNLISTED: Duration = Duration::from_secs(1);
 /// A write that races with its registration is not reported, so one more scan follows after this long.
 const SETTLE: Duration = Duration::from_millis(100);
 /// After a scan that found no change, the task rests this long, or as long as the scan took.
@@ -32,9 +34,12 @@ const REST_MIN: Duration = Duration::from_millis(5);
 /// The last scan and its number.
 type Latest = (u64, Result<Arc<Page>, ClientError>);
 
+/// Identifies a watched page.
+type PageKey = (BucketId, ScanOp, EtagKind);
+
 #[derive(Debug, Default)]
 pub(super) struct RangeWatches {
-    pages: Mutex<HashMap<(BucketId, ScanOp), Arc<Shared>>>,
+    pages: Mutex<HashMap<PageKey, Arc<Shared>>>,
 }
 
 #[derive(Debug)]
@@ -79,7 +84,7 @@ impl Handle {
 
     fn subscribe(&self, query: ScanQuery) -> Result<(watch::Receiver<Latest>, u64), ClientError> {
         let mut pages = self.0.range_watches.pages.lock();
-        let key = (query.bucket, query.op.clone());
+        let key = page_key(&query);
         if let Some(shared) = pages.get(&key) {
             let joined = (
                 shared.latest.subscribe(),
@@ -119,7 +124,7 @@ impl Handle {
                     || shared.latest.is_closed()
                     || self.ready() == Err(NotReady::Stopping)
                 {
-                    pages.remove(&(query.bucket, query.op.clone()));
+                    pages.remove(&page_key(&query));
                     return;
                 }
             }
@@ -143,7 +148,8 @@ impl Handle {
                 if watched.start < registered.start || watched.end > registered.end {
                     recheck = Duration::ZERO;
                 }
-                recheck = recheck.min(self.until_expiry(page));
+                let has_siblings = self.has_siblings(query.bucket);
+                recheck = recheck.min(until_expiry(&page.items, has_siblings, self.now().wall.0));
             }
             previous = page;
             recheck = tokio::select! {
@@ -169,24 +175,64 @@ impl Handle {
     ) -> Result<Arc<Page>, ClientError> {
         if let Some(previous) = previous.filter(|_| query.op.values) {
             let mut keys_only = query.clone();
-            keys_only.op.values = false;
-            if self.scan_fully(&keys_only).await?.etag == previous.etag {
+            (keys_only.op.values, keys_only.etag) = (false, EtagKind::Version);
+            if self.scan_fully(&keys_only).await?.etag == previous.version_etag {
                 return Ok(Arc::clone(previous));
             }
         }
         self.scan_fully(query).await.map(Arc::new)
     }
+}
 
-    fn until_expiry(&self, page: &Page) -> Duration {
-        let expiries = page.items.iter().filter_map(|item| match item {
-            ScanItem::Key(_, summary, _) => summary.expiry,
-            ScanItem::Folder(_) => None,
+/// Returns the time after which an expiry may have changed a page with these items.
+fn until_expiry(items: &[ScanItem], has_siblings: bool, now_micros: u64) -> Duration {
+    let until = |item: &ScanItem| {
+        let ScanItem::Key(_, summary, _) = item else {
+            // A folder lists no expiry.
+            return RECHECK_UNLISTED;
+        };
+        let listed = summary.expiry.map_or(RECHECK, |at| {
+            Duration::from_micros(at.saturating_sub(now_micros)) + REST_MIN
         });
-        let micros = |at: u64| Duration::from_micros(at.saturating_sub(self.now().wall.0));
-        expiries.min().map_or(RECHECK, |at| micros(at) + REST_MIN)
-    }
+        // A sibling set lists only its last one.
+        if has_siblings {
+            listed.min(RECHECK_UNLISTED)
+        } else {
+            listed
+        }
+    };
+    items.iter().map(until).min().unwrap_or(RECHECK)
+}
+
+fn page_key(query: &ScanQuery) -> PageKey {
+    (query.bucket, query.op.clone(), query.etag)
 }
 
 fn is_permanent(error: ClientError) -> bool {
     matches!(error, ClientError::NoBucket | ClientError::NotOrdered)
+}
+
+#[cfg(test)]
+mod tests {
+    use torc_protocol::context::parse_etag;
+    use torc_protocol::record::Summary;
+
+    use super::*;
+
+    #[test]
+    fn a_rescan_follows_every_possible_expiry_within_two_seconds() {
+        let key = |expiry| {
+            let summary = Summary {
+                digest: parse_etag("1-1-1").expect("an ETag"),
+                value_len: 1,
+                expiry,
+            };
+            ScanItem::Key("k".into(), summary, None)
+        };
+        let promised = Duration::from_secs(2);
+        assert_eq!(until_expiry(&[key(None)], false, 0), RECHECK);
+        assert_eq!(until_expiry(&[key(None), key(Some(7))], false, 7), REST_MIN);
+        assert!(until_expiry(&[key(None)], true, 0) < promised);
+        assert!(until_expiry(&[ScanItem::Folder("a/".into())], false, 0) < promised);
+    }
 }

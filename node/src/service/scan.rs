@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, ScanItem, ScanOp};
 use torc_protocol::key_range::KeyRange;
+use torc_protocol::record::{Kind, Record};
 use torc_protocol::time::Mono;
 use torc_ring::layout::IndexOrigin;
 use torc_ring::{BucketId, Config, Quorum};
@@ -28,7 +29,17 @@ const PROBE_TIMEOUT: u64 = 1_000_000;
 pub(crate) struct ScanQuery {
     pub(crate) bucket: BucketId,
     pub(crate) op: ScanOp,
+    pub(crate) etag: EtagKind,
     pub(crate) trace: Bytes,
+}
+
+/// What the ETag of a page covers besides its keys and folders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum EtagKind {
+    /// The version of each key, so every write changes it.
+    Version,
+    /// The values and their content types, if the scan returns them. Renewing a TTL does not change it.
+    Content,
 }
 
 /// A page of a scan.
@@ -37,8 +48,10 @@ pub(crate) struct Page {
     pub(crate) items: Vec<ScanItem>,
     /// The position of the next page; `None` at the end of the range.
     pub(crate) next: Option<Bytes>,
-    /// A hash of the items without their values; the same on every node.
+    /// The ETag of the kind that the query asked for; the same on every node.
     pub(crate) etag: String,
+    /// The ETag of kind [`EtagKind::Version`], which a scan without values also yields.
+    pub(super) version_etag: String,
     /// The time by which the values were judged, in microseconds since 1970.
     pub(crate) now_micros: u64,
     /// The response body, which all watchers of the page share.
@@ -119,8 +132,14 @@ impl Handle {
             op.range.advance(&position);
         };
         drop(share);
+        let cut_at = next.as_ref().filter(|_| is_cut_short);
+        let version_etag = etag(EtagKind::Version, &items, cut_at, now_micros);
         Ok(Page {
-            etag: etag(&items, next.as_ref().filter(|_| is_cut_short)),
+            etag: match query.etag {
+                EtagKind::Version => version_etag.clone(),
+                EtagKind::Content => etag(EtagKind::Content, &items, cut_at, now_micros),
+            },
+            version_etag,
             items,
             next,
             now_micros,
@@ -134,6 +153,7 @@ impl Handle {
     }
 
     /// Deletes the keys of one page. It stops early, with a position, at a failure or near the deadline.
+    /// It fails only if no delete was acknowledged, and the error tells whether any may have taken effect.
     pub(crate) async fn delete_range(
         &self,
         query: &ScanQuery,
@@ -174,11 +194,14 @@ impl Handle {
                 });
             let failures: Vec<_> = failures.collect();
             count += (chunk.len() - failures.len()) as u64;
-            match failures.first() {
-                Some((_, error)) if count == 0 => return Err(*error),
-                Some((item, _)) => return stop_at(item, count),
-                None => {}
+            let Some(&(item, first)) = failures.first() else {
+                continue;
+            };
+            if count > 0 {
+                return stop_at(item, count);
             }
+            let mut errors = failures.iter().map(|&(_, error)| error);
+            return Err(errors.find(|it| it.may_have_applied()).unwrap_or(first));
         }
         Ok(Deleted {
             count,
@@ -206,6 +229,7 @@ impl Handle {
             let query = ScanQuery {
                 bucket,
                 op,
+                etag: EtagKind::Version,
                 trace: Bytes::new(),
             };
             match self.scan(&query, self.now().mono.plus(PROBE_TIMEOUT)).await {
@@ -238,20 +262,44 @@ fn memory_of(item: &ScanItem) -> usize {
     }
 }
 
-/// Hashes what a page shows. A page that was cut short is identified by its end too.
-fn etag(items: &[ScanItem], cut_at: Option<&Bytes>) -> String {
+/// Hashes what a page shows at `now_micros`. A page that was cut short is identified by its end too.
+fn etag(kind: EtagKind, items: &[ScanItem], cut_at: Option<&Bytes>, now_micros: u64) -> String {
     let mut bytes = Vec::new();
     for item in items {
         bytes.extend((item.key().len() as u64).to_be_bytes());
         bytes.extend(item.key());
-        if let ScanItem::Key(_, summary, _) = item {
-            let digest = summary.digest;
-            // The expiry of one sibling changes only the length.
-            for word in [digest.version.hlc.0, digest.hash, summary.value_len] {
-                bytes.extend(word.to_be_bytes());
+        let ScanItem::Key(_, summary, record) = item else {
+            continue;
+        };
+        match (kind, record) {
+            (EtagKind::Version, _) => {
+                // The expiry of one sibling changes only the length. The replicas judged it slightly later.
+                let shown = record.as_ref().and_then(|it| it.summary(now_micros));
+                let (digest, value_len) = (summary.digest, shown.unwrap_or(*summary).value_len);
+                for word in [digest.version.hlc.0, digest.hash, value_len] {
+                    bytes.extend(word.to_be_bytes());
+                }
             }
+            (EtagKind::Content, Some(record)) => bytes.extend(content_hash(record, now_micros)),
+            (EtagKind::Content, None) => {}
         }
     }
     bytes.extend(cut_at.into_iter().flatten());
     format!("\"{}\"", &blake3::hash(&bytes).to_hex()[..32])
+}
+
+/// Hashes a key's values and content types. The order of siblings does not count, because rewriting one moves it.
+fn content_hash(record: &Record, now_micros: u64) -> [u8; 32] {
+    let hash = |value: &Record| {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&(value.content_type().len() as u64).to_be_bytes());
+        hasher.update(value.content_type());
+        *hasher.update(&value.value_bytes()).finalize().as_bytes()
+    };
+    if record.kind() != Kind::Siblings {
+        return hash(record);
+    }
+    let mut hashes: Vec<_> = record.sibling_values(now_micros).iter().map(hash).collect();
+    hashes.sort_unstable();
+    blake3::hash(hashes.as_flattened()).into()
 }

@@ -1,7 +1,7 @@
 //! What a node's facade asks of the core, and what it is answered.
 
 use bytes::Bytes;
-use torc_ring::{BucketId, NodeId, PartitionId, Quorum};
+use torc_ring::{BucketId, NodeId, NotFinalized, PartitionId, Quorum};
 
 use crate::conflict::Summary;
 use crate::conflict::register::{Action, Expiry, Outcome, Update};
@@ -103,8 +103,8 @@ pub enum ClientOp {
         /// Replicas to wait for; the bucket's default otherwise.
         r: Option<Quorum>,
     },
-    /// Update a key of a `linearizable` bucket. A put or delete that takes effect is answered by
-    /// [`ClientReply::Stored`], any other outcome by [`ClientReply::Updated`].
+    /// Update a key of a `linearizable` bucket. A put, delete or expire that takes effect is answered
+    /// by [`ClientReply::Stored`], any other outcome by [`ClientReply::Updated`].
     Update {
         /// 1..=1024 bytes.
         key: Bytes,
@@ -463,4 +463,20 @@ pub enum ClientError {
         /// The progress of the slowest replica that responded.
         permille: u16,
     },
+    /// The request needs a newer cluster version; nothing was sent.
+    #[error(transparent)]
+    NotFinalized(#[from] NotFinalized),
+}
+
+impl ClientError {
+    /// Returns whether a write that failed with this error may have taken effect, or still may.
+    #[must_use]
+    pub fn may_have_applied(self) -> bool {
+        match self {
+            Self::Quorum { maybe_applied, .. }
+            | Self::Refused { maybe_applied, .. }
+            | Self::DiskFull { maybe_applied, .. } => maybe_applied,
+            _ => false,
+        }
+    }
 }

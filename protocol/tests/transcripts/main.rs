@@ -10,6 +10,7 @@
 
 mod antientropy;
 mod configs;
+mod expiry;
 mod floor;
 mod floor_moves;
 mod formation;

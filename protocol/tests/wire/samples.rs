@@ -716,6 +716,36 @@ fn registers() -> Vec<(&'static str, PeerBody)> {
     ]
 }
 
+fn expiry_updates() -> Vec<(&'static str, PeerBody)> {
+    use torc_protocol::register::{
+        Action, Expiry, Outcome, ProposerRequest, RegisterReply, Update, UpdateId,
+    };
+
+    let id = UpdateId {
+        version: version(),
+        oldest_open: Hlc(1),
+    };
+    let update = |action, expiry| {
+        let update = Update {
+            expiry,
+            ..Update::new(action)
+        };
+        request(RequestKind::Proposer {
+            key: key(),
+            request: ProposerRequest::Update(id, Box::new(update)),
+        })
+    };
+    let absent = RegisterReply::Outcome(Some(Outcome::Absent));
+    vec![
+        (
+            "update keep ttl",
+            update(Action::Put, Expiry::Keep(Some(7))),
+        ),
+        ("update expire", update(Action::Expire, Expiry::At(0))),
+        ("register absent", reply(ReplyKind::Register(absent))),
+    ]
+}
+
 /// One of every kind of message.
 pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
     let cluster = cluster()
@@ -729,7 +759,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(floors())
         .chain(registers())
         .chain(sibling_writes())
-        .chain(scans());
+        .chain(scans())
+        .chain(expiry_updates());
     bodies
         .map(|(name, body)| {
             (

@@ -53,6 +53,18 @@ pub(in crate::http) struct Ttl {
     /// Time to live, such as `60` (seconds), `1h30m` or `7d`.
     #[param(min_length = 1)]
     ttl: Option<String>,
+    /// In a `linearizable` bucket: an existing key keeps its expiry, and `ttl` applies only to a new one.
+    keep_ttl: Option<bool>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct Update {
+    /// The number to add.
+    incr: Option<i64>,
+    /// Instead of `incr`: the key's new time to live, such as `10m`, or `never`.
+    #[param(min_length = 1)]
+    expire: Option<String>,
 }
 
 #[derive(IntoParams)]
@@ -125,6 +137,9 @@ pub(in crate::http) struct Scan {
     /// `key` for byte order, or `token` for hash order, which works on any bucket.
     #[param(pattern = "^(key|token)$")]
     order: Option<String>,
+    /// `content`: the page's `ETag` covers only its keys and, with `values`, their values. By default (`version`) every write changes it.
+    #[param(pattern = "^(version|content)$")]
+    etag: Option<String>,
 }
 
 #[derive(IntoParams)]

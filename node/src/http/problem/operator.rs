@@ -16,6 +16,11 @@ impl From<Failure> for Refused {
                 problem.detail = detail.into();
                 problem
             }
+            Failure::Incomplete { done, error } => {
+                let mut problem = Problem::operator(error).with("outcome", "unknown");
+                problem.detail = format!("{done}: {}; repeat the request", problem.detail).into();
+                problem.boxed()
+            }
             Failure::Invalid(detail) => Problem::bad_json(detail),
             Failure::UnknownNode(name) => Problem::no_node(&name),
             Failure::Internal => Problem::operator_unanswered(),

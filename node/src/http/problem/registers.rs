@@ -9,7 +9,7 @@ use super::{Problem, Refused};
 impl Problem {
     pub(in crate::http) fn needs_linearizable(what: &str) -> Refused {
         let detail = format!(
-            "{what} needs a bucket with conflict mode `linearizable`; create one with `torc bucket create NAME --conflict linearizable`"
+            "{what} needs a bucket with conflict mode `linearizable`, because only consensus lets a write depend on the key's current state; create one with `torc bucket create NAME --conflict linearizable`"
         );
         Self::bad("conflict-mode", "Conflict mode not supported", detail).boxed()
     }
@@ -24,11 +24,16 @@ impl Problem {
         .boxed()
     }
 
+    pub(in crate::http) fn misplaced_keep_ttl() -> Refused {
+        Self::bad_json("\"keep_ttl\" is only allowed for put and incr, and not with \"expires_ms\"")
+    }
+
     /// Describes an outcome that changed nothing.
     pub(in crate::http) fn not_applied(outcome: Outcome) -> Refused {
         let problem = match outcome {
             Outcome::Written(_) | Outcome::Counted(..) => return Self::internal(),
             Outcome::ConditionFailed(_) => *Self::precondition_failed(),
+            Outcome::Absent => *Self::no_key(),
             Outcome::NotANumber => Self::new(
                 StatusCode::CONFLICT,
                 "not-a-number",

@@ -58,7 +58,7 @@ async fn the_document_and_the_routes_are_equal() {
             let target = sample(&route.template);
             for method in METHODS {
                 let asked = Method::from_bytes(method.as_bytes()).expect("a method");
-                let found = table.find(side, &target, &asked);
+                let found = table.find(side, &target, &asked, None);
                 if found.is_none_or(|found| found.routes[0].template != route.template) {
                     continue;
                 }

@@ -214,6 +214,10 @@ impl State {
 
     fn execute(&mut self, update: &Update, context: &RoundContext) -> Outcome {
         let digest = self.value().map(Record::digest);
+        // As in RFC 9110, section 13.2.1, a missing target takes precedence over the condition.
+        if update.action == Action::Expire && digest.is_none() {
+            return Outcome::Absent;
+        }
         if !update.condition.holds(digest) {
             return Outcome::ConditionFailed(digest);
         }
@@ -243,10 +247,19 @@ impl State {
                 let record = value(content_type, sum.to_string().as_bytes());
                 Outcome::Counted(self.set(record), sum)
             }
+            Action::Expire => {
+                let current = self.value().expect("an absent key was handled above");
+                let record = value(current.content_type(), &current.value_bytes());
+                Outcome::Written(self.set(record))
+            }
         }
     }
 
     fn set(&mut self, record: Record) -> Digest {
+        assert!(
+            self.current().map(Record::version) < Some(record.version()),
+            "every write raises the revision"
+        );
         self.current.insert(record).digest()
     }
 
@@ -255,7 +268,9 @@ impl State {
         match (update.expiry, update.action, self.value()) {
             (Expiry::After(ms), ..) => Some(after(ms)),
             (Expiry::At(ms), ..) => (ms > 0).then(|| ms.saturating_mul(1_000)),
-            (Expiry::Default, Action::Increment(_), Some(counter)) => counter.expiry(),
+            (Expiry::Default, Action::Increment(_), Some(current))
+            | (Expiry::Keep(_), _, Some(current)) => current.expiry(),
+            (Expiry::Keep(ttl_ms), _, None) => ttl_ms.or(context.default_ttl_ms).map(after),
             (Expiry::Default, ..) => context.default_ttl_ms.map(after),
         }
     }

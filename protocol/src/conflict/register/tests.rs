@@ -42,6 +42,13 @@ fn incr(delta: i64, idempotency_key: Option<u64>) -> Update {
     }
 }
 
+fn expire(expiry: Expiry) -> Update {
+    Update {
+        expiry,
+        ..Update::new(Action::Expire)
+    }
+}
+
 fn holding(update: &Update) -> State {
     let mut state = State::absent(Hlc(0));
     state.apply_keyed(update, &at(0));
@@ -171,7 +178,96 @@ fn revisions_rise_above_the_floor_and_delay_collection() {
     assert!(record_of(&state).dead_at().unwrap().micros() > revision_of(&state));
 }
 
+#[test]
+fn expire_checks_existence_before_its_condition() {
+    let mut renew = expire(Expiry::After(1_000));
+    renew.condition.if_match = Some(Tags::OneOf(Vec::new()));
+    let mut state = holding(&put("a"));
+    let current = state.current().map(Record::digest);
+    assert_eq!(
+        state.apply_keyed(&renew, &at(1)),
+        Outcome::ConditionFailed(current)
+    );
+    state.apply_keyed(&Update::new(Action::Delete), &at(2));
+    assert_eq!(state.apply_keyed(&renew, &at(3)), Outcome::Absent);
+}
+
+#[test]
+fn a_retried_expire_keeps_its_first_outcome() {
+    let keyed = |key, ms| Update {
+        idempotency_key: Some(key),
+        ..expire(Expiry::After(ms))
+    };
+    let mut state = State::absent(Hlc(0));
+    assert_eq!(state.apply_keyed(&keyed(1, 5), &at(0)), Outcome::Absent);
+    state.apply_keyed(&put("a"), &at(1));
+    let renewed = state.apply_keyed(&keyed(2, 5), &at(2));
+
+    let mut state = State::decode(&record_of(&state)).unwrap();
+    assert_eq!(state.apply_keyed(&keyed(1, 5), &at(3)), Outcome::Absent);
+    assert_eq!(state.apply_keyed(&keyed(2, 5), &at(3)), renewed);
+    assert_eq!(state.apply_keyed(&keyed(2, 6), &at(3)), Outcome::KeyReused);
+    assert_eq!(state.current().unwrap().expiry(), Some(START + 5_002));
+}
+
 proptest! {
+    #[test]
+    fn expiry_updates_match_a_model(
+        default_ttl_ms in prop::option::of(1..6_u64),
+        steps in prop::collection::vec(
+            (0..4_u8, prop::option::of(1..6_u64), any::<bool>(), 0..3_000_u64),
+            1..60,
+        ),
+    ) {
+        let (mut state, mut elapsed, mut last_revision) = (State::absent(Hlc(0)), 0, 0);
+        // The key's number, content type and expiry.
+        let mut model: Option<(i64, &str, Option<u64>)> = None;
+        for (kind, ttl_ms, keep_ttl, pause) in steps {
+            elapsed += pause;
+            let context = RoundContext { default_ttl_ms, ..at(elapsed) };
+            let after = |ms: u64| context.wall + ms * 1_000;
+            let old = model.filter(|(.., expiry)| expiry.is_none_or(|at| at > context.wall));
+            let keeps = keep_ttl || (kind == 1 && ttl_ms.is_none());
+            let expiry = match old {
+                Some((.., expiry)) if keeps => expiry,
+                _ => ttl_ms.or(default_ttl_ms).map(after),
+            };
+            let with_ttl = |mut update: Update| {
+                update.expiry = ttl_ms.map_or(Expiry::Default, Expiry::After);
+                if keep_ttl { update.keeping_ttl().unwrap() } else { update }
+            };
+            let update;
+            (update, model) = match kind {
+                0 => (
+                    with_ttl(Update { content_type: "a/b".into(), ..put("7") }),
+                    Some((7, "a/b", expiry)),
+                ),
+                1 => {
+                    let (number, media, _) = old.unwrap_or((0, "text/plain", None));
+                    (with_ttl(incr(1, None)), Some((number + 1, media, expiry)))
+                }
+                2 => (
+                    expire(ttl_ms.map_or(Expiry::At(0), Expiry::After)),
+                    old.map(|(number, media, _)| (number, media, ttl_ms.map(after))),
+                ),
+                _ => (Update::new(Action::Delete), None),
+            };
+            state.expire(&context);
+            match state.apply_keyed(&update, &context) {
+                Outcome::Written(digest) | Outcome::Counted(digest, _) => {
+                    prop_assert!(revision(digest) > last_revision && (kind != 2 || old.is_some()));
+                    last_revision = revision(digest);
+                }
+                other => prop_assert_eq!((other, kind, old), (Outcome::Absent, 2, None)),
+            }
+            let value = state.current().filter(|record| record.is_visible(0));
+            prop_assert_eq!(
+                value.map(|it| (it.value_bytes(), it.content_type(), it.expiry())),
+                model.map(|(number, media, expiry)| (number.to_string().into(), media.as_bytes(), expiry))
+            );
+        }
+    }
+
     #[test]
     fn duplicates_in_any_order_are_applied_at_most_once(
         arrivals in prop::collection::vec((1..4_u64, 3..12_u64), 1..80),

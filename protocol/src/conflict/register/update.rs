@@ -1,6 +1,7 @@
 //! Updates of a register and their outcomes.
 
 use bytes::Bytes;
+use torc_ring::Feature;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::types::hlc::Hlc;
@@ -32,6 +33,8 @@ pub enum Action {
     Delete,
     /// Adds to a signed 64-bit decimal value; an absent key counts as 0.
     Increment(i64),
+    /// Changes only the expiry of an existing value. Like any write, it creates a new revision.
+    Expire,
 }
 
 /// When a written value expires.
@@ -43,6 +46,9 @@ pub enum Expiry {
     After(u64),
     /// At this time, in milliseconds since 1970; 0 for never.
     At(u64),
+    /// An existing value keeps its expiry, or its lack of one. A new one expires after this many
+    /// milliseconds, or after the bucket's TTL.
+    Keep(Option<u64>),
 }
 
 /// A precondition with the meaning of RFC 9110, section 13.1. The default always holds.
@@ -89,6 +95,8 @@ pub enum Outcome {
     KeyReused,
     /// The register cannot record another idempotency key yet.
     TooManyKeys,
+    /// An [`Action::Expire`] found no value.
+    Absent,
 }
 
 impl Update {
@@ -103,6 +111,29 @@ impl Update {
             condition: Condition::default(),
             idempotency_key: None,
         }
+    }
+
+    /// Returns the same update, except that an existing value keeps its expiry. Returns `None` unless
+    /// it is a put or an increment without an absolute expiry.
+    #[must_use]
+    pub fn keeping_ttl(self) -> Option<Self> {
+        let ttl_ms = match (self.action, self.expiry) {
+            (Action::Delete | Action::Expire, _) | (_, Expiry::At(_)) => return None,
+            (_, Expiry::Default) => None,
+            (_, Expiry::After(ms)) => Some(ms),
+            (_, Expiry::Keep(ttl_ms)) => ttl_ms,
+        };
+        Some(Self {
+            expiry: Expiry::Keep(ttl_ms),
+            ..self
+        })
+    }
+
+    /// Returns the feature without which peers could not decode this update or its outcome, if the
+    /// bucket's existence does not imply it.
+    pub(crate) fn required_feature(&self) -> Option<Feature> {
+        (self.action == Action::Expire || matches!(self.expiry, Expiry::Keep(_)))
+            .then_some(Feature::ExpiryUpdates)
     }
 
     /// Hashes an idempotency key.

@@ -66,6 +66,7 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
             E::QuorumTooLarge { .. }
             | E::Mode
             | E::NoBucket
+            | E::NotFinalized(_)
             | E::ContextFromFuture
             | E::NotOrdered => "invalid",
             E::DiskFull { .. } => "disk_full",

@@ -150,6 +150,11 @@ impl Coordinator {
             | ClientOp::WatchRange(_)
             | ClientOp::List { .. } => false,
         };
+        if let ClientOp::Update { update, .. } = &request.op
+            && let Some(feature) = update.required_feature()
+        {
+            view.config.require(feature)?;
+        }
         if mints && !cx.topo.clock_fit {
             return Err(ClientError::ClockDrift);
         }

@@ -2,7 +2,8 @@
 //!
 //! All clients that wait for the same change share one registration at the owners, one read and one buffer.
 //! A registration makes an owner compare digests. It is renewed periodically, so that a lost message or a
-//! restarted owner delays the news but never swallows it.
+//! restarted owner delays the news but never swallows it. No owner reports an expiry, so the watch
+//! also reads when a value is due to expire.
 //!
 //! Invariant: a client is answered only from a read that began after it arrived, so a watch promises what a
 //! read does.
@@ -26,6 +27,9 @@ const MARGIN: u64 = 5 * MS;
 const KEPT_BYTES_MAX: usize = 16 << 10;
 /// Minimum time between two reads for clients that join the watch of a large value, in microseconds.
 const JOIN_PAUSE: u64 = 50 * MS;
+/// Time between reads of a register that has expired by this node's clock but not yet by its proposer's,
+/// in microseconds.
+const EXPIRY_RETRY: u64 = 500 * MS;
 
 #[derive(Debug)]
 struct Waiter {
@@ -48,13 +52,15 @@ pub(crate) struct Watch {
     pub(crate) key: RecordKey,
     pub(crate) r: Option<Quorum>,
     waiters: Vec<Waiter>,
-    /// The state that the clients know.
+    /// The state that the clients know, as [`Record::digest_at`] names it.
     known: Option<Digest>,
-    /// The state that owners compare with: `known`, or the tombstone of a key that is awaited.
+    /// The state that owners compare with: the stored digest of `known`, or of a key that is awaited.
     expected: Option<Digest>,
     /// The last successful read, and its number.
     found: Option<Record>,
     found_by: u64,
+    /// The physical time by which `found` was judged, in microseconds since 1970.
+    found_at: u64,
     is_large: bool,
     error: Option<ClientError>,
     /// Reads begun.
@@ -87,6 +93,7 @@ impl Watch {
             expected: known,
             found: None,
             found_by: 0,
+            found_at: 0,
             is_large: false,
             error: None,
             reads: 0,
@@ -160,29 +167,45 @@ impl Watch {
         // Who waits for a key to appear does not want to hear that it was deleted or has expired.
         let is_awaited =
             self.known.is_none() && !record.as_ref().is_some_and(|r| r.is_visible(time));
+        let is_known = record.as_ref().map(|r| r.digest_at(time)) == self.known;
         self.is_large = record.as_ref().is_some_and(|r| r.len() > KEPT_BYTES_MAX);
-        (self.found, self.found_by) = (record, self.reads);
-        if is_awaited && digest != self.expected {
-            self.expected = digest;
-            self.renew_at = cx.now.mono;
-        } else if !is_awaited && digest != self.known {
+        (self.found, self.found_by, self.found_at) = (record, self.reads, time);
+        if !is_awaited && !is_known {
             let read = self.reads;
             self.answer(cx, |waiter| waiter.arrived_after < read);
             self.read_by(cx.now.mono);
+        } else if digest != self.expected {
+            self.expected = digest;
+            self.renew_at = cx.now.mono;
         }
+        self.read_at_expiry(cx);
         if !self.is_large {
             self.found = self.found.as_ref().map(Record::detached);
-        } else if digest == self.known {
+        } else if is_known {
             self.found = self.found.as_ref().map(Record::without_content);
         }
     }
 
+    /// Schedules a read for the time at which the next of the values last read expires.
+    fn read_at_expiry(&mut self, cx: &OpCx<'_>) {
+        let found = self.found.as_ref();
+        if let Some(expiry) = found.and_then(|record| record.next_expiry(self.found_at)) {
+            let delay = match expiry.saturating_sub(cx.topo.physical.0) {
+                0 => EXPIRY_RETRY,
+                left => left,
+            };
+            self.read_by(cx.now.mono.plus(delay));
+        }
+    }
+
     fn answer(&mut self, cx: &mut OpCx<'_>, is_due: impl Fn(&Waiter) -> bool) {
+        // A clock that steps back must not revive an expired value, whose content may have been dropped.
+        let time = cx.topo.physical.0.max(self.found_at);
         for mut waiter in self.waiters.extract_if(.., |waiter| is_due(waiter)) {
             let reply = if waiter.arrived_after < self.found_by {
                 ClientReply::Found {
                     record: self.found.clone(),
-                    now_micros: cx.expiry_time(&self.key, self.found.as_ref(), cx.topo.physical.0),
+                    now_micros: cx.expiry_time(&self.key, self.found.as_ref(), time),
                 }
             } else {
                 ClientReply::Failed(self.error.unwrap_or(ClientError::Quorum {
@@ -244,11 +267,8 @@ impl Watch {
             };
             cx.fx.request(cx.now, node, &self.ask, kind);
         }
-        // The expired value of a register stays until a read deletes it.
-        let time = cx.topo.physical.0;
-        if cx.expiry_time(&self.key, self.found.as_ref(), time) < time {
-            self.read_by(now);
-        }
+        // The physical clock may have stepped since the last read.
+        self.read_at_expiry(cx);
     }
 
     fn live_owners(&self, cx: &OpCx<'_>) -> Vec<NodeId> {

@@ -55,6 +55,8 @@ pub(crate) enum Command {
     Delete(DeleteArgs),
     /// Add to a counter and print the new value
     Incr(crate::atomic::IncrArgs),
+    /// Change when a key expires, and keep its value
+    Expire(crate::atomic::ExpireArgs),
     /// Run a command while holding a lock
     Lock(crate::lock::LockArgs),
     /// List keys; an ordered bucket lists them sorted
@@ -197,6 +199,9 @@ pub(crate) struct PutArgs {
     /// Time to live, such as 30s, 10m or 7d [default: the bucket's]
     #[arg(long, value_name = "TIME", value_parser = time_to_live)]
     pub(crate) ttl: Option<Duration>,
+    /// Apply --ttl only to a new key; an existing one keeps its expiry (linearizable buckets)
+    #[arg(long)]
+    pub(crate) keep_ttl: bool,
     /// Content type to store with the value
     #[arg(long, value_name = "TYPE")]
     pub(crate) content_type: Option<String>,

@@ -1,4 +1,4 @@
-//! `torc incr`, and the flags of conditional writes.
+//! `torc incr`, `torc expire`, and the flags of conditional writes.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -36,6 +36,9 @@ pub(crate) struct IncrArgs {
     /// Set the counter to expire after this time [default: keep its expiry]
     #[arg(long, value_name = "TIME", value_parser = time_to_live)]
     ttl: Option<Duration>,
+    /// Apply --ttl only to a new counter; an existing one keeps its expiry
+    #[arg(long)]
+    keep_ttl: bool,
     #[command(flatten)]
     atomic: AtomicArgs,
     /// Output format; json adds the ETag and the revision
@@ -43,6 +46,34 @@ pub(crate) struct IncrArgs {
     output: Output,
     #[command(flatten)]
     data: DataArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExpireArgs {
+    /// An existing key, in a linearizable bucket
+    key: OsString,
+    /// The new time to live, such as 30s, 10m or 7d, or `never`
+    #[arg(value_name = "TIME", value_parser = new_ttl)]
+    ttl: NewTtl,
+    #[command(flatten)]
+    atomic: AtomicArgs,
+    /// Output format; json prints the ETag and the revision, text prints nothing
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+/// `None` for never.
+#[derive(Clone, Copy, Debug)]
+struct NewTtl(Option<Duration>);
+
+fn new_ttl(text: &str) -> Result<NewTtl, String> {
+    if text.eq_ignore_ascii_case("never") {
+        return Ok(NewTtl(None));
+    }
+    let ttl = time_to_live(text).map_err(|expected| format!("{expected}, or `never`"))?;
+    Ok(NewTtl(Some(ttl)))
 }
 
 impl AtomicArgs {
@@ -72,9 +103,12 @@ pub(crate) async fn incr(args: IncrArgs) -> anyhow::Result<ExitCode> {
         ttl: args.ttl,
         ..WriteOptions::default()
     });
-    let (number, committed) = client
-        .incr(&args.data.bucket, args.key.as_bytes(), args.by, &options)
-        .await?;
+    let (bucket, key) = (&args.data.bucket, args.key.as_bytes());
+    let (number, committed) = if args.keep_ttl {
+        client.incr_keep_ttl(bucket, key, args.by, &options).await?
+    } else {
+        client.incr(bucket, key, args.by, &options).await?
+    };
     match args.output {
         Output::Text => output::line(number.to_string())?,
         Output::Json => {
@@ -82,6 +116,18 @@ pub(crate) async fn incr(args: IncrArgs) -> anyhow::Result<ExitCode> {
             result["value"] = number.into();
             output::json(&result)?;
         }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn expire(args: ExpireArgs) -> anyhow::Result<ExitCode> {
+    let client = crate::keys::client(&args.data)?;
+    let options = args.atomic.options(WriteOptions::default());
+    let committed = client
+        .expire(&args.data.bucket, args.key.as_bytes(), args.ttl.0, &options)
+        .await?;
+    if args.output == Output::Json {
+        output::json(&to_json(&args.key, &committed))?;
     }
     Ok(ExitCode::SUCCESS)
 }

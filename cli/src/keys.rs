@@ -100,15 +100,14 @@ pub(crate) async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
         content_type: args.content_type,
         ..write_options(args.write, &args.data)
     };
-    if args.atomic.is_set() {
-        let committed = client
-            .put_if(
-                &args.data.bucket,
-                args.key.as_bytes(),
-                value,
-                &args.atomic.options(options),
-            )
-            .await?;
+    if args.atomic.is_set() || args.keep_ttl {
+        let (bucket, key) = (&args.data.bucket, args.key.as_bytes());
+        let options = args.atomic.options(options);
+        let committed = if args.keep_ttl {
+            client.put_keep_ttl(bucket, key, value, &options).await?
+        } else {
+            client.put_if(bucket, key, value, &options).await?
+        };
         if args.output == Output::Json {
             output::json(&crate::atomic::to_json(&args.key, &committed))?;
         }
@@ -192,7 +191,14 @@ pub(crate) async fn batch(args: BatchArgs) -> anyhow::Result<ExitCode> {
             .with_context(|| format!("stopped after {}", plural(done, "operation")))?;
         done += replies.len();
         for reply in &replies {
-            if reply.status >= 400 && reply.status != 404 {
+            // A missing key is the result of a get, but the failure of an expire, which has an outcome.
+            let has_outcome = || {
+                reply
+                    .more
+                    .get("error")
+                    .is_some_and(|it| it["outcome"].is_string())
+            };
+            if reply.status >= 400 && (reply.status != 404 || has_outcome()) {
                 refused += 1;
                 unavailable += usize::from(refusal_code(reply.status) == UNREACHABLE);
             }

@@ -73,6 +73,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Put(args) => block_on(keys::put(args)),
         Command::Delete(args) => block_on(keys::delete(args)),
         Command::Incr(args) => block_on(atomic::incr(args)),
+        Command::Expire(args) => block_on(atomic::expire(args)),
         Command::Lock(args) => block_on(lock::run(args)),
         Command::Ls(args) => block_on(scan::list(args)),
         Command::Watch(args) => block_on(scan::watch(args)),

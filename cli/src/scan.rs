@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde_json::json;
 use torc_client::{
     Client, Quorum, ReadOptions, ScanOptions, Scanned, ScannedKey, Siblings, Text, Value,
@@ -25,6 +25,8 @@ use crate::output;
 const PAGE: usize = 1_000;
 /// The most keys that one page, and so one watch, can hold.
 const PAGE_MAX: usize = 10_000;
+/// The size of the keys and values at which a page with values ends, in bytes.
+const PAGE_BYTES: usize = 4 << 20;
 /// The length of each long poll.
 const WAIT: Duration = Duration::from_secs(30);
 
@@ -68,6 +70,9 @@ pub(crate) struct WatchArgs {
     /// Watch all keys with this prefix, up to 10,000, in an ordered bucket
     #[arg(long)]
     prefix: bool,
+    /// What counts as a change
+    #[arg(long, value_enum, default_value_t)]
+    etag: EtagKind,
     /// Replicas to wait for: one, quorum, all, or a number [default: the bucket's]
     #[arg(short, value_name = "REPLICAS")]
     r: Option<Quorum>,
@@ -76,6 +81,15 @@ pub(crate) struct WatchArgs {
     output: Output,
     #[command(flatten)]
     data: DataArgs,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+enum EtagKind {
+    /// Every write
+    #[default]
+    Version,
+    /// A different value, but not a TTL renewal; a prefix may then hold 4 MiB
+    Content,
 }
 
 fn bytes(text: Option<&OsString>) -> Bytes {
@@ -183,9 +197,9 @@ async fn watch_key(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitCode
     loop {
         if let Some(Siblings { values, .. }) = read {
             if values == shown {
-                // A set with an expired sibling keeps its ETag and is returned at once.
+                // On a 0.2.0 node, a set with an expired sibling keeps its ETag and is returned at once.
                 tokio::time::sleep(Duration::from_millis(100)).await;
-            } else {
+            } else if args.etag == EtagKind::Version || contents(&values) != contents(&shown) {
                 print_event(args.output, key, &values)?;
             }
             shown = values;
@@ -197,9 +211,47 @@ async fn watch_key(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitCode
     }
 }
 
+/// Returns the bytes of a key's values, in an order that rewriting a sibling does not change.
+fn contents(values: &[Value]) -> Vec<&Bytes> {
+    let mut contents: Vec<_> = values.iter().map(|value| &value.bytes).collect();
+    contents.sort_unstable();
+    contents
+}
+
+/// Returns whether a watcher has nothing to print for a key that it knows as `old`.
+fn is_unchanged(etag: EtagKind, old: &ScannedKey, new: &ScannedKey) -> bool {
+    let sorted = |key: &ScannedKey| {
+        let mut values = key.values.clone();
+        values.sort_unstable();
+        values
+    };
+    match etag {
+        EtagKind::Version => old.entry.listed == new.entry.listed,
+        EtagKind::Content => sorted(old) == sorted(new),
+    }
+}
+
+/// Fails if a watched page cannot hold all keys of its prefix.
+fn check_complete(page: &Scanned) -> anyhow::Result<()> {
+    if page.keys.len() >= PAGE_MAX {
+        anyhow::bail!("the prefix has {PAGE_MAX} keys or more; watch a longer one");
+    }
+    let with_values = page.keys.iter().filter(|key| !key.values.is_empty());
+    let bytes =
+        with_values.map(|it| it.key.len() + it.values.iter().map(Bytes::len).sum::<usize>());
+    if page.cursor.is_some() && bytes.sum::<usize>() >= PAGE_BYTES {
+        anyhow::bail!(
+            "the prefix holds 4 MiB or more; watch a longer one, or omit `--etag content`"
+        );
+    }
+    Ok(())
+}
+
 async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitCode> {
     let mut options = ScanOptions::prefix(bytes(Some(&args.key)));
     (options.limit, options.r) = (Some(PAGE_MAX), args.r);
+    options.content_etag = args.etag == EtagKind::Content;
+    options.values = options.content_etag;
     let (mut etag, mut known) = ("\"none\"".to_owned(), Vec::<ScannedKey>::new());
     let read = ReadOptions {
         r: args.r,
@@ -212,9 +264,7 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
         else {
             continue;
         };
-        if page.keys.len() >= PAGE_MAX {
-            anyhow::bail!("the prefix has {PAGE_MAX} keys or more; watch a longer one");
-        }
+        check_complete(&page)?;
         etag = page.etag.unwrap_or_default();
         // A page that ran out of time says nothing about the keys after its last one.
         let end = page
@@ -225,7 +275,7 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
         let covered = known.partition_point(|old| page.cursor.is_none() || old.key <= end);
         let find = |keys: &[ScannedKey], key: &Bytes| {
             let at = keys.binary_search_by(|it| it.key.cmp(key)).ok()?;
-            Some(keys[at].entry.listed.clone())
+            Some(keys[at].clone())
         };
         for old in known[..covered]
             .iter()
@@ -233,11 +283,9 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
         {
             print_event(args.output, &old.key, &[])?;
         }
-        for new in page
-            .keys
-            .iter()
-            .filter(|new| find(&known, &new.key).as_ref() != Some(&new.entry.listed))
-        {
+        for new in page.keys.iter().filter(|new| {
+            !find(&known, &new.key).is_some_and(|old| is_unchanged(args.etag, &old, new))
+        }) {
             let values = client
                 .get_siblings(&args.data.bucket, &new.key, &read)
                 .await?

@@ -1,5 +1,7 @@
 //! Many operations in one request. Not a transaction: each has its own answer.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
@@ -10,6 +12,8 @@ use serde_json::{Map, Value as Json};
 use crate::call::Repeat;
 use crate::client::{Client, found};
 use crate::error::Error;
+use crate::options::{millis, ttl_or_never};
+use crate::register::Condition;
 use crate::text::{Text, encode};
 use crate::transport::Call;
 
@@ -62,34 +66,100 @@ impl BatchReply {
     }
 }
 
-impl BatchOp {
-    fn line(&self) -> String {
-        let (name, key, value) = match self {
-            Self::Put { key, value } => ("put", key, Some(value)),
-            Self::Get { key } => ("get", key, None),
-            Self::Delete { key } => ("delete", key, None),
-        };
-        // One `encoding` speaks of key and value.
-        let mut texts = vec![Text::of(key)];
-        texts.extend(value.map(|value| Text::of(value)));
-        let is_base64 = texts.iter().any(|text| text.is_base64);
-        let json = |bytes: &Bytes| {
+/// An operation of [`Client::batch_with`], with options. All but [`BatchLine::ttl`] on a plain
+/// [`BatchOp`] need a `linearizable` bucket.
+///
+/// ```
+/// # use std::time::Duration;
+/// # use torc_client::BatchLine;
+/// let hit = BatchLine::incr("hits/ada", 1).ttl(Duration::from_secs(60)).keep_ttl();
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct BatchLine(Map<String, Json>);
+
+impl BatchLine {
+    fn new(op: &str, key: &[u8], value: Option<&[u8]>) -> Self {
+        // One `encoding` covers key and value.
+        let is_base64 =
+            str::from_utf8(key).is_err() || value.is_some_and(|it| str::from_utf8(it).is_err());
+        let text = |bytes| {
             if is_base64 {
                 Text::base64(bytes).text
             } else {
                 Text::of(bytes).text
             }
         };
-        let mut line = Map::new();
-        line.insert("op".to_owned(), name.into());
-        line.insert("key".to_owned(), json(key).into());
+        let mut line = Self(Map::new()).with("op", op).with("key", text(key));
         if let Some(value) = value {
-            line.insert("value".to_owned(), json(value).into());
+            line = line.with("value", text(value));
         }
         if is_base64 {
-            line.insert("encoding".to_owned(), "base64".into());
+            line = line.with("encoding", "base64");
         }
-        Json::Object(line).to_string()
+        line
+    }
+
+    fn with(mut self, name: &str, value: impl Into<Json>) -> Self {
+        self.0.insert(name.to_owned(), value.into());
+        self
+    }
+
+    /// Adds `by` to a counter, like [`Client::incr`]. [`BatchReply::value`] is the new number.
+    pub fn incr(key: impl AsRef<[u8]>, by: i64) -> Self {
+        Self::new("incr", key.as_ref(), None).with("by", by)
+    }
+
+    /// Changes only a key's expiry, like [`Client::expire`].
+    pub fn expire(key: impl AsRef<[u8]>, ttl: Option<Duration>) -> Self {
+        Self::new("expire", key.as_ref(), None).with("ttl", ttl_or_never(ttl))
+    }
+
+    /// Sets the TTL of a put or an increment.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.with("ttl", millis(ttl))
+    }
+
+    /// Makes a put or an increment keep the expiry of an existing key.
+    pub fn keep_ttl(self) -> Self {
+        self.with("keep_ttl", true)
+    }
+
+    /// Adds a precondition to a write.
+    pub fn condition(self, condition: &Condition) -> Self {
+        match condition {
+            Condition::Always => self,
+            Condition::Matches(tag) => {
+                self.with("if_match", format!("\"{}\"", tag.trim_matches('"')))
+            }
+            Condition::Exists => self.with("if_match", "*"),
+            Condition::Absent => self.with("if_none_match", "*"),
+        }
+    }
+
+    /// Names a write, which makes it safe to send again for 60 s.
+    pub fn idempotency_key(self, name: &str) -> Self {
+        self.with("idempotency_key", name)
+    }
+
+    fn text(&self) -> String {
+        serde_json::to_string(&self.0).expect("JSON values serialize")
+    }
+}
+
+impl From<BatchOp> for BatchLine {
+    fn from(op: BatchOp) -> Self {
+        match op {
+            BatchOp::Put { key, value } => Self::new("put", &key, Some(&value)),
+            BatchOp::Get { key } => Self::new("get", &key, None),
+            BatchOp::Delete { key } => Self::new("delete", &key, None),
+        }
+    }
+}
+
+impl BatchOp {
+    fn line(&self) -> String {
+        BatchLine::from(self.clone()).text()
     }
 }
 
@@ -105,6 +175,19 @@ impl Client {
         operations: &[BatchOp],
     ) -> Result<Vec<BatchReply>, Error> {
         let lines: Vec<String> = operations.iter().map(BatchOp::line).collect();
+        self.batch_lines(bucket, &lines).await
+    }
+
+    /// Like [`Client::batch`], for operations with options.
+    ///
+    /// # Errors
+    /// Like [`Client::batch`].
+    pub async fn batch_with(
+        &self,
+        bucket: &str,
+        operations: &[BatchLine],
+    ) -> Result<Vec<BatchReply>, Error> {
+        let lines: Vec<String> = operations.iter().map(BatchLine::text).collect();
         self.batch_lines(bucket, &lines).await
     }
 

@@ -10,7 +10,7 @@ use torc_ring::Quorum;
 use crate::batch::BATCH_OPERATIONS_MAX;
 use crate::call::Repeat;
 use crate::client::{Client, found};
-use crate::error::Error;
+use crate::error::{Error, Outcome};
 use crate::list::Page;
 use crate::options::millis;
 use crate::problem::Problem;
@@ -279,8 +279,10 @@ impl Client {
             format!(r#"{{"op":"get","encoding":"base64","key":"{key}"{r}}}"#)
         };
         let lines: Vec<String> = keys.iter().map(line).collect();
-        let replies = self.send_lines(bucket, &lines).await?.into_iter().zip(keys);
+        let replies = self.send_lines(bucket, &lines, false).await?;
         Ok(replies
+            .into_iter()
+            .zip(keys)
             .map(|(line, key)| line.into_fetched(key.clone()))
             .collect())
     }
@@ -321,17 +323,31 @@ impl Client {
             }
             entry_of_line.resize(lines.len(), at);
         }
-        let replies = self.send_lines(bucket, &lines).await?;
+        let replies = self.send_lines(bucket, &lines, true).await?;
+        // An entry with siblings has several lines.
+        let mut may_be_written = vec![false; entries.len()];
         for (line, at) in replies.into_iter().zip(entry_of_line) {
-            if !(200..300).contains(&line.status) {
-                results[at] = Err(line.into_problem());
+            if (200..300).contains(&line.status) {
+                may_be_written[at] = true;
+            } else {
+                let problem = line.into_problem();
+                may_be_written[at] |= problem.outcome() == Outcome::Unknown;
+                results[at] = Err(problem);
+            }
+            if let (Err(problem), true) = (&mut results[at], may_be_written[at]) {
+                problem.follow_possible_write();
             }
         }
         Ok(results)
     }
 
     /// Sends any number of lines, in as many consecutive batches as they need.
-    async fn send_lines(&self, bucket: &str, mut lines: &[String]) -> Result<Vec<Line>, Error> {
+    async fn send_lines(
+        &self,
+        bucket: &str,
+        mut lines: &[String],
+        are_writes: bool,
+    ) -> Result<Vec<Line>, Error> {
         let mut replies = Vec::with_capacity(lines.len());
         while !lines.is_empty() {
             let mut bytes = 0;
@@ -340,7 +356,13 @@ impl Client {
                 bytes <= REQUEST_BYTES
             });
             let (batch, rest) = lines.split_at(fitting.count().max(1));
-            replies.append(&mut self.send_batch(bucket, batch).await?);
+            match self.send_batch(bucket, batch).await {
+                Ok(mut more) => replies.append(&mut more),
+                Err(error) if are_writes && !replies.is_empty() => {
+                    return Err(error.after_possible_write());
+                }
+                Err(error) => return Err(error),
+            }
             lines = rest;
         }
         Ok(replies)

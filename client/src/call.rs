@@ -32,6 +32,8 @@ pub(crate) enum Repeat {
     Freely,
     /// Harm, unless the attempt before stored nothing.
     IfNotWritten,
+    /// Harm that the caller accepts: a write with `retry_unknown`.
+    EvenIfUnknown,
 }
 
 /// An operation.
@@ -81,6 +83,26 @@ impl Operation {
         transport: &Transport,
         candidates: &[Arc<Node>],
     ) -> Result<Answer, Error> {
+        let mut was_unknown = false;
+        let result = self
+            .try_nodes(transport, candidates, &mut was_unknown)
+            .await;
+        if !was_unknown {
+            return result;
+        }
+        // The last attempt's failure says nothing about the earlier ones.
+        result
+            .and_then(crate::client::found)
+            .map_err(Error::after_possible_write)
+    }
+
+    /// Sets `was_unknown` when a write is repeated after an attempt that may have taken effect.
+    async fn try_nodes(
+        &self,
+        transport: &Transport,
+        candidates: &[Arc<Node>],
+        was_unknown: &mut bool,
+    ) -> Result<Answer, Error> {
         let began = Instant::now();
         let end = began + self.deadline + self.patience + GRACE;
         let mut running = FuturesUnordered::new();
@@ -105,6 +127,7 @@ impl Operation {
                 Verdict::Final(error) => return Err(error),
                 Verdict::Elsewhere { error, retry_after } => (error, retry_after),
             };
+            *was_unknown |= self.repeat != Repeat::Freely && error.outcome() == Outcome::Unknown;
             if !running.is_empty() {
                 continue;
             }
@@ -162,6 +185,7 @@ impl Operation {
             }
             Err(SendError::Failed(cause)) => match self.repeat {
                 Repeat::Freely => elsewhere(Error::Unreachable { tried, node, cause }),
+                Repeat::EvenIfUnknown => elsewhere(Error::Unknown { node, cause }),
                 Repeat::IfNotWritten => Verdict::Final(Error::Unknown { node, cause }),
             },
         }
@@ -174,7 +198,7 @@ impl Operation {
         let problem = Problem::read(answer.status, retry_after, &answer.body);
         let worth_it = problem.is_clusters_fault()
             && match self.repeat {
-                Repeat::Freely => true,
+                Repeat::Freely | Repeat::EvenIfUnknown => true,
                 Repeat::IfNotWritten => problem.outcome() == Outcome::NotWritten,
             };
         let error = Error::Refused {

@@ -283,7 +283,7 @@ impl Client {
         };
         let mut operation = self.operation(call, Repeat::IfNotWritten);
         if self.inner.config.retry_unknown {
-            operation.repeat = Repeat::Freely;
+            operation.repeat = Repeat::EvenIfUnknown;
         }
         operation.query = options.query();
         operation.deadline = options.deadline.unwrap_or(self.inner.config.deadline);

@@ -137,6 +137,18 @@ impl Error {
         }
     }
 
+    /// Returns this error for a call of which an earlier attempt or step may have written something.
+    pub(crate) fn after_possible_write(self) -> Self {
+        match self {
+            Self::Unreachable { node, cause, .. } => Self::Unknown { node, cause },
+            Self::Refused { node, mut problem } => {
+                problem.follow_possible_write();
+                Self::Refused { node, problem }
+            }
+            other => other,
+        }
+    }
+
     /// What the node said, if it is one that answered.
     #[must_use]
     pub fn problem(&self) -> Option<&Problem> {

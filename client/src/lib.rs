@@ -47,7 +47,7 @@ mod tokens;
 mod transport;
 
 pub use admin::{Admin, Agreement};
-pub use batch::{BATCH_OPERATIONS_MAX, BatchOp, BatchReply};
+pub use batch::{BATCH_OPERATIONS_MAX, BatchLine, BatchOp, BatchReply};
 pub use change::{
     BucketView, BucketWish, Change, ChangeNode, ChangeView, Decided, LastView, LayoutView,
     NodePlanView, PlanView, ProgressView, WaitingView,

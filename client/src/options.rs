@@ -152,6 +152,11 @@ pub(crate) fn millis(time: Duration) -> String {
     format!("{}ms", time.as_millis().max(1))
 }
 
+/// Formats the new TTL of an `expire` operation.
+pub(crate) fn ttl_or_never(ttl: Option<Duration>) -> String {
+    ttl.map_or_else(|| "never".to_owned(), millis)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

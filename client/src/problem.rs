@@ -74,6 +74,14 @@ impl Problem {
         }
     }
 
+    /// Makes the outcome unknown, because an earlier attempt or step may have written something.
+    pub(crate) fn follow_possible_write(&mut self) {
+        if self.outcome() == Outcome::NotWritten {
+            self.outcome = Some("unknown".to_owned());
+            self.detail += "; however, an earlier attempt or step may have taken effect";
+        }
+    }
+
     /// Whether the cluster, not the request, is the reason.
     #[must_use]
     pub fn is_clusters_fault(&self) -> bool {

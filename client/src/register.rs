@@ -1,4 +1,4 @@
-//! Compare-and-set and counters, for buckets with `conflict: linearizable`.
+//! Compare-and-set, counters and expiry updates, for buckets with `conflict: linearizable`.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use http::{HeaderName, Method};
 use crate::call::{Operation, Repeat};
 use crate::client::{Client, Read, Value, found, header_value, read};
 use crate::error::{Error, Outcome};
-use crate::options::{ReadOptions, WriteOptions};
+use crate::options::{ReadOptions, WriteOptions, ttl_or_never};
 use crate::transport::Answer;
 
 const REVISION: &str = "x-torc-revision";
@@ -78,6 +78,22 @@ impl Error {
     pub fn is_condition_failed(&self) -> bool {
         self.problem().is_some_and(|problem| problem.status == 412)
     }
+
+    /// Returns whether [`Client::expire`] found no value. A missing bucket is a different error.
+    #[must_use]
+    pub fn is_key_absent(&self) -> bool {
+        self.problem()
+            .is_some_and(|problem| problem.kind.ends_with(":no-such-key"))
+    }
+
+    /// Returns whether this is an outcome that the key has recorded under the idempotency key.
+    fn is_recorded(&self) -> bool {
+        self.is_key_absent()
+            || self.problem().is_some_and(|problem| {
+                matches!(problem.status, 409 | 412 | 422)
+                    && !problem.kind.ends_with(":upgrade-not-finalized")
+            })
+    }
 }
 
 impl Client {
@@ -113,6 +129,41 @@ impl Client {
         committed(&self.run_atomic(operation, bucket, key, options).await?)
     }
 
+    /// Like [`Client::put_if`], but an existing key keeps its expiry. The TTL applies only to a new key.
+    ///
+    /// # Errors
+    /// Like [`Client::put_if`].
+    pub async fn put_keep_ttl(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        value: impl Into<Bytes>,
+        options: &AtomicOptions,
+    ) -> Result<Committed, Error> {
+        let mut operation =
+            self.write_operation(Method::PUT, bucket, key, value.into(), &options.write)?;
+        operation.query.push("keep_ttl", true.to_string());
+        committed(&self.run_atomic(operation, bucket, key, options).await?)
+    }
+
+    /// Makes a key expire `ttl` from now, or never for `None`. The value stays, and gets a new ETag and
+    /// revision. `options` must not have a TTL of its own.
+    ///
+    /// # Errors
+    /// Like [`Client::put_if`]; see [`Error::is_key_absent`].
+    pub async fn expire(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        ttl: Option<Duration>,
+        options: &AtomicOptions,
+    ) -> Result<Committed, Error> {
+        let mut operation =
+            self.write_operation(Method::POST, bucket, key, Bytes::new(), &options.write)?;
+        operation.query.push("expire", ttl_or_never(ttl));
+        committed(&self.run_atomic(operation, bucket, key, options).await?)
+    }
+
     /// Deletes a key if the condition holds.
     ///
     /// # Errors
@@ -139,9 +190,38 @@ impl Client {
         by: i64,
         options: &AtomicOptions,
     ) -> Result<(i64, Committed), Error> {
+        self.increment(bucket, key, by, false, options).await
+    }
+
+    /// Like [`Client::incr`], but an existing counter keeps its expiry. The TTL applies only to a new
+    /// one, which makes a fixed window.
+    ///
+    /// # Errors
+    /// Like [`Client::incr`].
+    pub async fn incr_keep_ttl(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        by: i64,
+        options: &AtomicOptions,
+    ) -> Result<(i64, Committed), Error> {
+        self.increment(bucket, key, by, true, options).await
+    }
+
+    async fn increment(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        by: i64,
+        keep_ttl: bool,
+        options: &AtomicOptions,
+    ) -> Result<(i64, Committed), Error> {
         let mut operation =
             self.write_operation(Method::POST, bucket, key, Bytes::new(), &options.write)?;
         operation.query.push("incr", by.to_string());
+        operation
+            .query
+            .push_some("keep_ttl", keep_ttl.then_some(true));
         let answer = self.run_atomic(operation, bucket, key, options).await?;
         Ok((answer.json("a number")?, committed(&answer)?))
     }
@@ -221,10 +301,7 @@ impl Client {
                 backoff.sleep().await;
                 match attempt().await {
                     // Only a recorded outcome says anything about the first attempt.
-                    Err(error)
-                        if !error
-                            .problem()
-                            .is_some_and(|p| matches!(p.status, 409 | 412 | 422)) => {}
+                    Err(error) if !error.is_recorded() => {}
                     result => return result,
                 }
             }

@@ -39,6 +39,9 @@ pub struct ScanOptions {
     pub r: Option<Quorum>,
     /// The time for a page; the client's default otherwise.
     pub deadline: Option<Duration>,
+    /// Sends `etag=content`: the page's ETag covers only its keys and, with [`Self::values`], their
+    /// values, so [`Client::watch_scan`] ignores TTL renewals.
+    pub content_etag: bool,
 }
 
 impl ScanOptions {
@@ -112,7 +115,7 @@ impl Client {
     /// the returned cursor until there is none. Of `options`, `w` and `deadline` apply.
     ///
     /// # Errors
-    /// Like [`Client::put`]. Some keys may have been deleted.
+    /// Like [`Client::put`]. If the outcome is unknown, this step may have deleted some keys.
     pub async fn delete_prefix(
         &self,
         bucket: &str,
@@ -146,6 +149,7 @@ impl Client {
         query.push_bytes("delimiter", &options.delimiter);
         query.push_some("reverse", options.reverse.then_some(true));
         query.push_some("values", options.values.then_some(true));
+        query.push_some("etag", options.content_etag.then_some("content"));
         query.push_some("limit", options.limit);
         query.push_some("cursor", options.cursor.as_ref());
         query.push_some("r", options.r);

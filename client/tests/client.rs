@@ -205,6 +205,79 @@ async fn a_caller_may_ask_for_blind_repetition() {
     assert_eq!(good.asked().len(), 4);
 }
 
+/// Starts a node that does `first` to the first write and `then` to all others.
+async fn failing_twice(first: Act, then: Act) -> FakeNode {
+    let is_first = std::sync::atomic::AtomicBool::new(true);
+    FakeNode::start(move |_| {
+        if is_first.swap(false, std::sync::atomic::Ordering::SeqCst) {
+            first.clone()
+        } else {
+            then.clone()
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_refused_repetition_keeps_an_unknown_outcome() {
+    for then in [
+        Act::HangUp,
+        problem(503, "unavailable", Some("not-written")),
+        problem(401, "unauthenticated", None),
+        problem(404, "no-such-bucket", None),
+    ] {
+        let node = failing_twice(Act::HangUp, then.clone()).await;
+        let client = client(&[node.name()], |config| config.retry_unknown = true);
+        let error = stored(&client).await.expect_err("never stored");
+        assert_eq!(error.outcome(), Outcome::Unknown, "{then:?}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_partly_written_bulk_call_has_an_unknown_outcome() {
+    use torc_client::bulk::Entry;
+
+    let answer = |body: String| Act::Answer(200, String::new(), body);
+    let stored = "{\"status\":204}\n";
+    let full = problem(429, "rate-limited", Some("not-written"));
+    let node = failing_twice(answer(stored.repeat(1_000)), full).await;
+    let entries: Vec<_> = (0..1_001)
+        .map(|it| Entry::new(it.to_string(), "v"))
+        .collect();
+    let writer = client(&[node.name()], |_| {});
+    let written = writer.write_entries("b", &entries, false, None).await;
+    assert_eq!(written.expect_err("refused").outcome(), Outcome::Unknown);
+
+    let absent = r#"{"status":404,"error":{"type":"urn:torc:problem:no-such-key"}}"#;
+    let refused = r#"{"status":503,"error":{"outcome":"not-written"}}"#;
+    let replies = format!("{refused}\n{stored}");
+    let node = failing_twice(answer(absent.to_owned()), answer(replies)).await;
+    let mut siblings = Entry::new("k", "a");
+    siblings.values.extend(Entry::new("k", "b").values);
+    let writer = client(&[node.name()], |_| {});
+    let written = writer.write_entries("b", &[siblings], true, None).await;
+    let problem = written.expect("answered").remove(0).expect_err("refused");
+    assert_eq!(problem.outcome(), Outcome::Unknown);
+}
+
+#[tokio::test]
+async fn only_a_recorded_outcome_ends_an_idempotent_retry() {
+    let acts = std::sync::Mutex::new(vec![
+        problem(404, "no-such-key", Some("not-written")),
+        problem(409, "upgrade-not-finalized", Some("not-written")),
+        Act::HangUp,
+    ]);
+    let node = FakeNode::start(move |_| acts.lock().unwrap().pop().expect("three attempts")).await;
+    let options = torc_client::AtomicOptions {
+        idempotency_key: Some("once".to_owned()),
+        ..torc_client::AtomicOptions::default()
+    };
+    let client = client(&[node.name()], |_| {});
+    let error = client.expire("b", b"k", None, &options).await.unwrap_err();
+    assert!(error.is_key_absent(), "{error}");
+    assert_eq!(node.asked_lines(), ["POST /kv/b/k?expire=never"; 3]);
+}
+
 #[tokio::test]
 async fn a_write_that_certainly_stored_nothing_is_tried_elsewhere() {
     for refusal in [

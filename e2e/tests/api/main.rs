@@ -2,10 +2,12 @@
 
 mod adoption;
 mod bad_input;
+mod batch_memory;
 mod cas;
 mod console;
 mod console_tasks;
 mod examples;
+mod expiry;
 mod logs;
 mod older_clients;
 mod peers;

@@ -399,6 +399,7 @@ impl Metrics {
             | Event::Agreement { .. }
             | Event::Progress { .. }
             | Event::Clock(_)
+            | Event::StoredAhead(_)
             | Event::ReplicaRefused(..)
             | Event::Repaired { .. } => {}
         }

@@ -29,6 +29,7 @@ mod peers;
 mod probe;
 mod recovery;
 mod start;
+mod trust;
 mod upgrade;
 mod vote;
 
@@ -38,6 +39,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::{ClusterVersion, Config, ConfigVersion, Member, NodeId};
 
+use self::trust::{Anchor, ClockTrust, Trust};
 use crate::io::cluster::{
     BootstrapRefusal, CLUSTER_BOUND, CLUSTER_CLOCK_SHARD, ClusterEvent, ClusterInput,
     ClusterOutput, ClusterSettings, Persisted,
@@ -63,6 +65,7 @@ pub struct Cluster {
     settings: ClusterSettings,
     clock: HlcClock,
     jump: JumpGuard,
+    trust: ClockTrust,
     /// The highest [`ClusterInput::IssuedAhead`].
     issued_ahead: Hlc,
     rng: Rng,
@@ -143,11 +146,13 @@ impl Cluster {
         let ring = latest.as_ref().map(|config| config.ring_version);
         let lost = ring.filter(|_| settings.lost);
         let next_version = latest.as_ref().map_or(0, |config| config.version.0) + 1;
+        let offset = latest.as_ref().map_or(0, |it| it.extensions.clock.offset());
         let mut cluster = Self {
             node: persisted.node,
             member: persisted.member,
             clock,
             jump: JumpGuard::new(now, settings.drift_max),
+            trust: ClockTrust::new(Anchor::from_bound(persisted.own_bound, offset, now.mono)),
             issued_ahead: Hlc(0),
             phase: Phase::Blank,
             configs: configs::Configs::new(persisted.decided, persisted.applied),
@@ -492,14 +497,16 @@ impl Cluster {
     /// node that has forgotten something would hide that from the members that remember. Not while the
     /// clock is off: a bound far in the future would outlive the clock's repair.
     fn renew_bound(&mut self, now: Now) {
-        if !self.is_serving()
-            || !self.peers.clock_trusted()
-            || !self.jump.is_steady()
-            || !self.has_usable_time(now)
-        {
+        if !self.is_serving() || !self.jump.is_steady() || !self.has_usable_time(now) {
             return;
         }
-        if let Some(bound) = self.clock.renewal(self.ordering_time(now)) {
+        let time = match self.trust.level {
+            Trust::Confirmed => now,
+            // The next start must not take the bound for a confirmation of this clock.
+            Trust::Unconfirmed => self.trust.anchor.time(now),
+            Trust::Distrusted => return,
+        };
+        if let Some(bound) = self.clock.renewal(self.ordering_time(time)) {
             let put = put_number(StateKey::HlcBound(CLUSTER_BOUND), bound.0);
             self.commit(vec![put], After::Bound);
         }
@@ -590,6 +597,7 @@ impl Cluster {
         let settings = ClusterSettings::new(1);
         let mut cluster = Self::new(persisted, settings, crate::fixture::START);
         cluster.phase = Phase::Serving;
+        cluster.trust.anchor = Anchor::confirmed(crate::fixture::START, cluster.clock_offset());
         cluster.out.clear();
         cluster
     }

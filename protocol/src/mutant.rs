@@ -171,6 +171,12 @@ mutants! {
     OffsetNotRaised = 91,
     /// Floors collect values whose expiry has passed in ordering time.
     CollectedByOrderingTime = 92,
+    /// A clock is confirmed by the reachable members, even if they are a minority.
+    MinorityConfirmsClock = 93,
+    /// Stored versions from the future do not raise the clock offset.
+    StoredVersionsIgnored = 94,
+    /// A rise of the clock offset ends the window of idempotency keys.
+    OffsetAgesIdempotencyKeys = 95,
     /// A scan takes the quorum of one partition for that of all.
     ScanCoversOnePartition = 100,
     /// A page of a scan ends where the longest response ends.

@@ -60,6 +60,10 @@ impl<V> Default for Acceptor<V> {
 impl<V: Clone> Acceptor<V> {
     /// Rebuilds an acceptor from its stored state.
     pub fn restore(promised: Ballot, accepted: Option<AcceptedValue<V>>) -> Self {
+        // Accepting a ballot promises it, whatever the stored bytes say.
+        let promised = accepted
+            .as_ref()
+            .map_or(promised, |(ballot, _)| promised.max(*ballot));
         Self { promised, accepted }
     }
 
@@ -79,7 +83,7 @@ impl<V: Clone> Acceptor<V> {
                 promised: self.promised,
             });
         }
-        self.promised = ballot;
+        self.promise(ballot);
         Ok(self.accepted.clone())
     }
 
@@ -93,9 +97,18 @@ impl<V: Clone> Acceptor<V> {
                 promised: self.promised,
             });
         }
-        self.promised = ballot;
+        self.promise(ballot);
         self.accepted = Some((ballot, value));
         Ok(())
+    }
+
+    fn promise(&mut self, ballot: Ballot) {
+        assert!(
+            self.accepted()
+                .is_none_or(|(accepted, _)| *accepted <= ballot),
+            "no ballot below an accepted one is granted"
+        );
+        self.promised = ballot;
     }
 
     /// The value accepted last, which may be decided without this node knowing.
@@ -137,6 +150,7 @@ enum Phase<V> {
 impl<V: Clone> Proposer<V> {
     /// Starts a round in which each phase needs a majority of every group of acceptors.
     pub fn new(ballot: Ballot, groups: Vec<Vec<NodeId>>) -> Self {
+        assert!(!groups.is_empty(), "a round has acceptors");
         Self {
             ballot,
             groups,
@@ -211,6 +225,10 @@ impl<V: Clone> Proposer<V> {
 }
 
 fn is_quorum(groups: &[Vec<NodeId>], votes: &BTreeSet<NodeId>) -> bool {
+    assert!(
+        votes.len() <= groups.iter().map(Vec::len).sum(),
+        "only acceptors vote"
+    );
     groups
         .iter()
         .all(|group| group.iter().filter(|node| votes.contains(node)).count() > group.len() / 2)

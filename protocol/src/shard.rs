@@ -189,6 +189,10 @@ impl Shard {
                 self.clock.set_trusted(trusted);
                 self.set_time(now);
             }
+            Input::ClockConfirmed(confirmed) => {
+                self.clock.set_confirmed(confirmed);
+                self.set_time(now);
+            }
             Input::MajorityTime(time) => self.clock.set_majority_time(time),
             Input::Config(view) => self.on_config(now, view),
             Input::Applied(ring) => self.topo.applied = self.topo.applied.max(ring),
@@ -367,6 +371,7 @@ impl Shard {
         let next = self.now.mono.plus(HOUSEKEEPING);
         self.fx.schedule(next, Timer::Housekeeping);
         self.clock.housekeeping(cx!(self));
+        self.clock.check_stored(cx!(self), self.newest.stored());
         self.replica.expire_watches(self.now.mono);
         self.early.housekeeping(self.now.mono);
         self.hints.housekeeping(cx!(self));

@@ -56,8 +56,8 @@ pub(crate) struct Clients {
     acknowledged: BTreeMap<u64, Version>,
     /// The same of those that stand-ins may have counted for, as long as no node has lost what it kept for others.
     stood_in: BTreeMap<u64, Version>,
-    /// Keys that were ever deleted or given a time to live.
-    mortal: BTreeSet<u64>,
+    /// By key and version: when each value with a time to live expires, and 0 for each tombstone.
+    mortal: BTreeMap<(u64, Version), u64>,
     registers: registers::Registers,
     siblings: siblings::Siblings,
     newest: scans::Newest,
@@ -543,6 +543,9 @@ impl World {
                 "op: refused by a node that has left"
             });
         }
+        if let ClientReply::Found { now_micros, .. } = reply {
+            self.check_expiry_time(at.node, *now_micros);
+        }
         match (&op.what, reply) {
             (What::Write(written), _) if self.has_siblings() => {
                 self.on_sibling_written(at, &op, written, reply);
@@ -646,7 +649,8 @@ impl World {
             return self.saw_register(key, record);
         }
         if record.dead_at().is_some() {
-            self.clients.mortal.insert(number_of_bytes(&key.key));
+            let at = (number_of_bytes(&key.key), record.version());
+            self.clients.mortal.insert(at, record.expiry().unwrap_or(0));
         }
         self.clients.newest.saw(number_of_bytes(&key.key), record);
         self.deleted.saw(record);

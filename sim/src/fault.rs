@@ -205,20 +205,9 @@ impl World {
             .rng
             .pick(&[MS, 100 * MS, SECOND, drift / 2, 2 * drift, 600 * SECOND]);
         let size = i64::try_from(self.rng.below(size)).unwrap_or(0);
-        let offset = &mut self.nodes[node].offset;
-        *offset += if self.rng.chance(500) { size } else { -size };
-        let offset = *offset;
+        let offset = self.nodes[node].offset + if self.rng.chance(500) { size } else { -size };
         self.ahead_max = self.ahead_max.max(u64::try_from(offset).unwrap_or(0));
-        let members = self
-            .agreed
-            .latest()
-            .map_or(0, |config| config.current.len());
-        let ahead = self
-            .nodes
-            .iter()
-            .filter(|node| node.offset > drift.cast_signed());
-        self.majority_was_ahead |= 2 * ahead.count() > members;
-        self.note(format_args!("n{node} clock is now off by {offset}"));
+        self.set_clock(node, offset);
         let span = self.rng.tailed(2 * SECOND);
         self.schedule(span, Ev::Mend(Mend::Clock(node)));
     }
@@ -444,7 +433,7 @@ impl World {
                 self.cuts.remove(&(b, a));
             }
             Mend::Full(node) => self.nodes[node].disk.full = false,
-            Mend::Clock(node) => self.nodes[node].offset = 0,
+            Mend::Clock(node) => self.set_clock(node, 0),
             Mend::Lag(a, b) => {
                 self.lags.remove(&(a, b));
             }

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use torc_protocol::client::RequestId;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::record::Record;
+use torc_protocol::register::IDEMPOTENCY_WINDOW;
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::version::Version;
 use torc_ring::{BucketId, Feature, NodeId, Quorum};
@@ -153,7 +154,10 @@ impl World {
             return;
         }
         let oldest = EPOCH + self.now + self.clock_offset() - self.plan.floor_margin;
-        let end = self.now + COLLECT_MAX;
+        // Registers keep their idempotency keys across a rise of the offset.
+        let is_held = self.has_registers() && self.clock_offset() > 0;
+        let hold = u64::from(is_held) * (IDEMPOTENCY_WINDOW + 2 * self.plan.drift_max);
+        let end = self.now + COLLECT_MAX + hold;
         while self.goes_on()
             && let Some((node, what)) = self.uncollected(Hlc::from_micros(oldest))
         {
@@ -193,8 +197,9 @@ impl World {
         self.lags.clear();
         self.ahead_max = self.ahead_max.max(self.drifted_max());
         for node in 0..self.nodes.len() {
+            self.set_clock(node, 0);
             let this = &mut self.nodes[node];
-            (this.offset, this.rate, this.disk.full) = (0, 0, false);
+            (this.rate, this.disk.full) = (0, false);
             this.slow_until = 0;
             this.doomed = false;
             self.replace_rotten(node);

@@ -48,6 +48,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::PromiseLost
         | Mutant::TruncatedWalTrusted
         | Mutant::RetryAppliedTwice
+        | Mutant::OffsetAgesIdempotencyKeys
         | Mutant::ExpiryWithoutConsensus => &[I::Order],
         // What a comparison overlooks, a ring change does not bring either.
         Mutant::LeafForgotten => &[I::Converge, I::Covered, I::Floors],
@@ -101,7 +102,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::FloorOverwritten => &[I::Floors],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash => &[I::Converge],
         Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],
-        Mutant::OffsetNotRaised => &[I::Progress],
+        Mutant::OffsetNotRaised | Mutant::StoredVersionsIgnored => &[I::Progress],
+        Mutant::MinorityConfirmsClock => &[I::Readable, I::Order, I::Mint],
         Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],
         Mutant::FloorOfNoAnswer => &[I::Order, I::Readable],
         Mutant::ScanCoversOnePartition
@@ -129,6 +131,9 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         }
         Mutant::BoundBeforeClockCheck
         | Mutant::OffsetNotRaised
+        | Mutant::MinorityConfirmsClock
+        | Mutant::StoredVersionsIgnored
+        | Mutant::OffsetAgesIdempotencyKeys
         | Mutant::CollectedByOrderingTime => crate::plan::CLOCK_SEEDS.start,
         Mutant::ScanCoversOnePartition
         | Mutant::ScanOverreaches

@@ -15,6 +15,7 @@ use torc_ring::{BucketId, Config, NodeId, Token};
 
 use crate::check::agreed::Agreed;
 use crate::check::ballots::Ballots;
+use crate::check::clocks::CredibleClocks;
 use crate::check::deleted::Deleted;
 use crate::check::exchanges::Exchanges;
 use crate::check::floors::Marks;
@@ -241,8 +242,7 @@ pub(crate) struct World {
     pub(crate) void: bool,
     /// The furthest that any clock ever was ahead of time, in microseconds.
     pub(crate) ahead_max: u64,
-    /// Whether a majority of the members has had clocks that were ahead by more than the allowed drift.
-    pub(crate) majority_was_ahead: bool,
+    pub(crate) credible: CredibleClocks,
     hash: u64,
     /// Messages are encoded here, one behind the other.
     buffer: BytesMut,
@@ -297,7 +297,7 @@ impl World {
             violation: None,
             void: false,
             ahead_max: 0,
-            majority_was_ahead: false,
+            credible: CredibleClocks::new(plan.nodes + plan.spares, plan.drift_max),
             hash: 0,
             buffer: BytesMut::with_capacity(BUFFER),
             heard: VecDeque::new(),

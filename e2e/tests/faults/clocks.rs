@@ -5,8 +5,10 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use serde_json::json;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::{Request, Response};
+use torc_e2e::proxy::{Link, Network};
 use torc_e2e::shim::Clock;
 use torc_e2e::wait;
+use torc_e2e::workload::seed;
 
 const HOUR_MS: i64 = 3_600_000;
 /// Tombstones are collected after 6 s.
@@ -210,4 +212,58 @@ fn a_single_node_that_was_years_ahead_expires_and_collects_by_the_right_time() {
         node.ask(&Request::get("/kv/default")).unwrap().json()["keys"][0]["key"],
         "k"
     );
+}
+
+#[test]
+fn wrong_minority_expires_nothing_and_its_writes_can_be_overwritten() {
+    let mut cluster = Cluster::empty(Options {
+        config: Some(format!("partition_bits = 2\n{NO_FLOORS}")),
+        ..Options::default()
+    });
+    let clock = Clock::in_file(cluster.folder().join("clock")).expect("a clock");
+    let network = Network::start(&[(); 5].map(|()| cluster.add().peer), seed());
+    let fronts = [0, 1, 2, 3, 4].map(|node| network.front(node));
+    for (node, front) in cluster.nodes.iter_mut().zip(fronts) {
+        node.options
+            .arguments
+            .push(format!("--advertise-peer={front}"));
+    }
+    for node in &mut cluster.nodes[3..] {
+        node.options.environment.extend(clock.environment());
+    }
+    cluster.form(&fronts);
+    cluster.nodes[0].assert_command("bucket create all -n 5", 0, "all");
+    write(&cluster.nodes[0], "/kv/all/session?ttl=10m&w=all", "live");
+
+    let cut = Link {
+        cut: true,
+        ..Link::default()
+    };
+    for (one, other) in (0..3).flat_map(|one| [(one, 3), (one, 4)]) {
+        network.set(one, other, cut);
+        network.set(other, one, cut);
+    }
+    for node in &mut cluster.nodes[3..] {
+        node.stop();
+    }
+    clock.set_ms(HOUR_MS).unwrap();
+    for node in &mut cluster.nodes[3..] {
+        node.launch(&Formation::Known);
+    }
+    let wrong = &cluster.nodes[3];
+    write(wrong, "/kv/all/k?w=one", "future");
+    assert_eq!(wrong.get("/kv/all/session?r=one"), Some("live".into()));
+
+    network.set_all(Link::default());
+    wait::until("the write to spread", READY_MAX, || {
+        let read = cluster.nodes[0].ask(&Request::get("/kv/all/k?r=all"))?;
+        (read.status == 200)
+            .then_some(())
+            .ok_or_else(|| read.text())
+    });
+    for node in &mut cluster.nodes[3..] {
+        node.kill();
+    }
+    write(&cluster.nodes[0], "/kv/all/k", "now");
+    assert_eq!(cluster.nodes[1].get("/kv/all/k"), Some("now".into()));
 }

@@ -188,8 +188,8 @@ impl Problem {
             }
             ClientError::ClockDrift => {
                 let detail = "this node refuses writes because its clock has jumped or exceeds \
-                    the allowed drift from its peers; try another node, and correct this node's \
-                    clock";
+                    the allowed drift from its peers, or no majority has confirmed it yet; try \
+                    another node, and correct this node's clock";
                 told(
                     Self::new(unavailable, "clock-drift", "Clock not trusted", detail).retry(5),
                     false,

@@ -311,6 +311,14 @@ impl ClusterTask {
             }
             ClusterOutput::Recovered => self.settle_dirty_boot(),
             ClusterOutput::MajorityTime(time) => self.to_shards(|| Input::MajorityTime(time)),
+            ClusterOutput::ClockConfirmed(confirmed) => {
+                self.to_shards(|| Input::ClockConfirmed(confirmed));
+                if !confirmed {
+                    info!(
+                        "expiry and linearizable writes wait until a majority confirms the clock"
+                    );
+                }
+            }
             ClusterOutput::ClockTrusted(trusted) => {
                 self.to_shards(|| Input::ClockTrusted(trusted));
                 if trusted {

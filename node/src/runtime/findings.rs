@@ -104,7 +104,7 @@ pub(super) fn local(
 fn writes(found: &mut Findings<'_>, state: &State, config: &Config) {
     let node = found.node;
     match state.clock_faults.values().min() {
-        Some(ClockFault::Untrusted) => found.problem("clock-untrusted", format!("{node} refuses writes because its clock has jumped or differs from the majority's: correct it (`chronyc makestep`); writes resume within 15 s.")),
+        Some(ClockFault::Untrusted) => found.problem("clock-untrusted", format!("{node} refuses writes because its clock has jumped or differs from the majority's: correct it (`chronyc makestep`); writes resume within 15 s. A clock that stays at its new time needs a majority of the members to confirm it.")),
         Some(ClockFault::IssuedAhead(_)) => {
             let remedy = if config.supports(Feature::ClockOffset) {
                 "it recovers once a majority of the members runs with correct clocks (`chronyc makestep`)"

@@ -395,6 +395,10 @@ impl Task {
                     self.tell(ShardNews::IssuedAhead(hlc));
                 }
             }
+            Output::Event(Event::StoredAhead(hlc)) => {
+                warn!(stored = %hlc, "stored versions are in the future; their keys refuse writes until the members raise the clock offset");
+                self.tell(ShardNews::IssuedAhead(hlc));
+            }
             Output::Event(event) => self.on_event(&event),
         }
     }

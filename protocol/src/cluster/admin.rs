@@ -138,7 +138,7 @@ impl Cluster {
             return Err(AdminError::NotServing);
         }
         let latest = self.acting().ok_or(AdminError::NotMember)?;
-        if self.peers.clock_trusted() {
+        if self.clock_trusted() {
             Ok(latest)
         } else {
             Err(AdminError::ClockDrift)

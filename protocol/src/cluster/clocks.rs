@@ -39,6 +39,54 @@ pub enum ClockVerdict {
     Drift(i64),
 }
 
+/// The clocks of all voters, of which some may be unknown.
+#[derive(Debug)]
+pub(super) struct VoterClocks {
+    count: usize,
+    /// Microseconds by which each known clock is ahead of this node's, ascending.
+    offsets: Vec<i64>,
+}
+
+impl VoterClocks {
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Returns the range in which the median of all voters lies, whatever the unknown clocks show. The median
+    /// of the known ones would not do: a wrong minority can be most of them.
+    fn median_range(&self) -> Option<(i64, i64)> {
+        let majority = self.count / 2 + 1;
+        let earliest = self.offsets[self.offsets.len().checked_sub(majority)?];
+        let latest = self.offsets[majority - 1];
+        assert!(earliest <= latest, "two majorities share a clock");
+        Some((earliest, latest))
+    }
+
+    /// Returns whether the median is certainly within `drift_max` of this node's clock.
+    pub(super) fn confirm(&self, drift_max: u64) -> bool {
+        self.median_range().is_some_and(|(earliest, latest)| {
+            earliest.unsigned_abs().max(latest.unsigned_abs()) <= drift_max
+        })
+    }
+
+    /// Returns how many clocks are more than `drift_max` from this node's, on the side that has more of them.
+    pub(super) fn against(&self, drift_max: u64) -> usize {
+        let far = self
+            .offsets
+            .iter()
+            .filter(|it| it.unsigned_abs() > drift_max);
+        let ahead = far.clone().filter(|&&offset| offset > 0).count();
+        ahead.max(far.count() - ahead)
+    }
+
+    /// Returns the latest time that a majority of the clocks has reached, if that many are known.
+    pub(super) fn time(&self, now: Now) -> Option<Now> {
+        let (earliest, _) = self.median_range()?;
+        let wall = Wall(now.wall.0.saturating_add_signed(earliest));
+        Some(Now { wall, ..now })
+    }
+}
+
 impl Clocks {
     /// A peer's pong arrived: it read `peer` on its wall clock between `sent` and now. A round trip that
     /// took too long is not used.
@@ -72,13 +120,32 @@ impl Clocks {
         })
     }
 
+    /// Returns each peer whose clock is known, with its [`Self::offset`].
+    pub(super) fn known(&self, now: Now) -> impl Iterator<Item = (NodeId, i64)> {
+        let peers = self.samples.keys();
+        peers.filter_map(move |&peer| Some((peer, self.offset(peer, now)?)))
+    }
+
+    /// Returns the clocks of `voters`. This node, `own`, counts only if it is one of them.
+    pub(super) fn of_voters(
+        &self,
+        voters: impl Iterator<Item = NodeId>,
+        own: NodeId,
+        now: Now,
+    ) -> VoterClocks {
+        let (mut count, mut offsets) = (0, Vec::new());
+        for voter in voters {
+            count += 1;
+            offsets.extend((voter == own).then_some(0).or(self.offset(voter, now)));
+        }
+        offsets.sort_unstable();
+        VoterClocks { count, offsets }
+    }
+
     /// Returns the median of the known clocks, this node's included; of two in the middle, the earlier.
     #[must_use]
     pub fn median_time(&self, now: Now) -> Now {
-        let known = self
-            .samples
-            .keys()
-            .filter_map(|&peer| self.offset(peer, now));
+        let known = self.known(now).map(|(_, offset)| offset);
         let mut offsets: Vec<i64> = known.chain([0]).collect();
         offsets.sort_unstable();
         let wall = Wall(

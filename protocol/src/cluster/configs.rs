@@ -365,6 +365,16 @@ impl Cluster {
 
     pub(super) fn on_decided(&mut self, config: &Arc<Config>, now: Now) {
         let version = config.version;
+        assert!(self.configs.storing, "a decision counts once it is stored");
+        assert_eq!(
+            version.0,
+            self.configs.latest_version().0 + 1,
+            "no version is skipped"
+        );
+        assert!(
+            self.configs.keep_from <= self.configs.applied,
+            "a config is kept until its successor is applied"
+        );
         self.configs.storing = false;
         self.configs.kept = self.configs.kept.split_off(&self.configs.keep_from);
         self.configs.kept.insert(version, Arc::clone(config));
@@ -492,6 +502,18 @@ impl Cluster {
     }
 
     pub(super) fn on_applied(&mut self, config: &Arc<Config>, now: Now) {
+        assert!(
+            matches!(self.configs.applying, Applying::Storing),
+            "a config counts as applied once that is stored"
+        );
+        assert!(
+            config.version > self.configs.applied,
+            "configs are applied in order"
+        );
+        assert!(
+            config.version <= self.configs.latest_version(),
+            "only a decided config is applied"
+        );
         self.configs.applied = config.version;
         self.configs.applying = Applying::Idle;
         self.event(ClusterEvent::Applied {

@@ -271,7 +271,7 @@ impl Cluster {
             self.event(ClusterEvent::Switching {
                 ring: latest.ring_version,
             });
-        } else if !self.peers.clock_trusted() {
+        } else if !self.clock_trusted() {
             // Somebody whose clock is right shall do it.
             self.drive.driving = false;
             self.drive.take_over_at = self.jitter(now, 2 * DRIVE_AFTER.0, 2 * DRIVE_AFTER.1);

@@ -1,4 +1,4 @@
-//! Raises the clock offset when this node has issued timestamps far ahead of the ordering time.
+//! Raises the clock offset when this node has issued or stored timestamps far ahead of the ordering time.
 
 use torc_ring::Feature;
 
@@ -8,11 +8,13 @@ use crate::types::hlc::{Hlc, Pace};
 use crate::types::time::{Now, Wall};
 
 impl Cluster {
+    pub(super) fn clock_offset(&self) -> u64 {
+        self.latest()
+            .map_or(0, |config| config.extensions.clock.offset())
+    }
+
     pub(super) fn ordering_time(&self, now: Now) -> Wall {
-        let offset = self
-            .latest()
-            .map_or(0, |config| config.extensions.clock.offset());
-        now.shifted(offset).wall
+        now.shifted(self.clock_offset()).wall
     }
 
     pub(super) fn has_usable_time(&self, now: Now) -> bool {
@@ -51,7 +53,6 @@ impl Cluster {
             && !self.has(Mutant::OffsetNotRaised)
             && latest.supports(Feature::ClockOffset)
             && let Some(majority) = self.majority_time(now)
-            && majority.wall.0.abs_diff(now.wall.0) <= self.settings.drift_max
             && needed > self.ordering_time(majority)
         {
             // The others' clocks may have stayed ahead for longer than this one.

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 
 use super::{After, Cluster, Phase, put_number};
-use crate::cluster::clocks::{ClockVerdict, Clocks};
-use crate::io::cluster::{ClusterEvent, ClusterOutput};
+use crate::cluster::clocks::Clocks;
+use crate::io::cluster::ClusterEvent;
 use crate::io::store::{StateKey, Write};
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, Now, SECOND, Wall};
@@ -31,8 +31,6 @@ pub(super) struct Peers {
     clocks: Clocks,
     ping_at: Mono,
     next_seq: u64,
-    trusted: bool,
-    warned: bool,
     foreign: BTreeSet<NodeId>,
 }
 
@@ -63,8 +61,6 @@ impl Peers {
             clocks: Clocks::default(),
             ping_at: now,
             next_seq: 1,
-            trusted: true,
-            warned: false,
             foreign: BTreeSet::new(),
         }
     }
@@ -109,8 +105,8 @@ impl Peers {
             .is_some_and(|peer| peer.heard.is_some())
     }
 
-    pub(super) fn clock_trusted(&self) -> bool {
-        self.trusted
+    pub(super) fn clocks(&self) -> &Clocks {
+        &self.clocks
     }
 
     pub(super) fn knows_clock(&self, peer: NodeId, now: Now) -> bool {
@@ -293,63 +289,6 @@ impl Cluster {
     fn report_foreign(&mut self, peer: NodeId, cluster: ClusterId) {
         if self.peers.foreign.len() < FOREIGN_MAX && self.peers.foreign.insert(peer) {
             self.event(ClusterEvent::Foreign { peer, cluster });
-        }
-    }
-
-    /// Judges the clock at once when it jumps.
-    pub(super) fn watch_clock(&mut self, now: Now) {
-        let was_steady = self.jump.is_steady();
-        if self.jump.look(now) != was_steady {
-            self.judge_clock(now);
-        }
-    }
-
-    /// Returns the median time, if the clocks of a majority of the voters are known.
-    pub(super) fn majority_time(&self, now: Now) -> Option<Now> {
-        let voters = self.latest()?.voters().map(|member| member.id);
-        let verdict = self
-            .peers
-            .clocks
-            .judge(voters.filter(|&id| id != self.node), now);
-        (verdict != ClockVerdict::Unknown).then(|| self.peers.clocks.median_time(now))
-    }
-
-    /// Without a majority, a verified clock stays trusted. Any other needs the reachable peers to confirm it.
-    pub(super) fn judge_clock(&mut self, now: Now) {
-        let peers = &self.peers;
-        let has_majority = self.majority_time(now).is_some();
-        if !has_majority && self.is_serving() && peers.trusted && self.jump.is_steady() {
-            return;
-        }
-        let mut known = peers
-            .known
-            .keys()
-            .copied()
-            .filter(|&id| peers.knows_clock(id, now))
-            .peekable();
-        let is_compared = has_majority || known.peek().is_some();
-        if !is_compared && !self.is_serving() {
-            return;
-        }
-        let ClockVerdict::Drift(drift_us) = peers.clocks.judge(known, now) else {
-            return;
-        };
-        let trusted = is_compared
-            && drift_us.unsigned_abs() <= self.settings.drift_max
-            && self.has_usable_time(now);
-        let warn = drift_us.unsigned_abs() > self.settings.drift_warn;
-        let in_doubt = !trusted || !self.jump.is_steady();
-        if trusted != self.peers.trusted {
-            self.peers.trusted = trusted;
-            self.out.push_back(ClusterOutput::ClockTrusted(trusted));
-        }
-        if in_doubt && is_compared {
-            let time = self.peers.clocks.median_time(now);
-            self.out.push_back(ClusterOutput::MajorityTime(time));
-        }
-        if warn != self.peers.warned {
-            self.peers.warned = warn;
-            self.event(ClusterEvent::ClockDrift { drift_us, warn });
         }
     }
 

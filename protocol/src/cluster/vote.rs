@@ -178,6 +178,12 @@ impl Cluster {
     }
 
     fn store_vote(&mut self, to: NodeId, version: ConfigVersion, answer: ClusterMessage) {
+        assert_eq!(
+            version.0,
+            self.configs.latest_version().0 + 1,
+            "a node votes only on the next version"
+        );
+        assert!(self.acting().is_some(), "only a serving member votes");
         let Ok(value) = self.votes.acceptor.encode() else {
             return;
         };
@@ -213,7 +219,7 @@ impl Cluster {
             return false;
         };
         let fits = change::follows(&latest, &wish) && wish.validate().is_ok();
-        if !fits || self.votes.proposal.is_some() || !self.peers.clock_trusted() {
+        if !fits || self.votes.proposal.is_some() || !self.clock_trusted() {
             return false;
         }
         let unknown_at = now.mono.plus(UNKNOWN_AFTER);
@@ -247,7 +253,7 @@ impl Cluster {
     }
 
     fn begin_round(&mut self, now: Now) {
-        let latest = self.base().filter(|_| self.peers.clock_trusted());
+        let latest = self.base().filter(|_| self.clock_trusted());
         let pause = self.jitter(now, ROUND.0, ROUND.1).since(now.mono);
         let time = self.ordering_time(now);
         let reuses = self.has(Mutant::BallotReused);
@@ -278,6 +284,13 @@ impl Cluster {
             self.votes.proposal = None;
             return;
         }
+        assert!(
+            proposal
+                .round
+                .as_ref()
+                .is_none_or(|last| last.ballot() < ballot),
+            "each round has a higher ballot"
+        );
         let round = Proposer::new(ballot, &base, Arc::clone(&proposal.wish));
         let acceptors = round.acceptors().to_vec();
         proposal.round = Some(round);
@@ -444,6 +457,11 @@ impl Cluster {
 
     /// A version is decided and stored: the next instance begins empty.
     pub(super) fn votes_decided(&mut self, version: ConfigVersion) {
+        assert_eq!(
+            version,
+            self.configs.latest_version(),
+            "votes are dropped only once the decision is stored"
+        );
         self.votes.acceptor = Acceptor::default();
         self.votes.drive_at = None;
         if self

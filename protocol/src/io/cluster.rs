@@ -234,7 +234,7 @@ fn number(key: StateKey, value: &[u8]) -> Result<u64, PersistedError> {
 /// What happens to a cluster machine.
 #[derive(Debug)]
 pub enum ClusterInput {
-    /// A shard may have issued timestamps up to this one, far ahead of the ordering time.
+    /// A shard may have issued or stored timestamps up to this one, far ahead of the ordering time.
     IssuedAhead(Hlc),
     /// Make a new cluster with this node as its only member. Answered by [`ClusterOutput::Serve`] or
     /// [`ClusterOutput::BootstrapRefused`].
@@ -315,7 +315,9 @@ pub enum ClusterOutput {
     Recovered,
     /// This node's clock is (not) within the allowed drift. Trusted until said otherwise.
     ClockTrusted(bool),
-    /// For the shards: the majority's time. Repeated while this node's clock is in doubt.
+    /// For the shards: see [`crate::io::shard::Input::ClockConfirmed`]. Confirmed until said otherwise.
+    ClockConfirmed(bool),
+    /// For the shards: the majority's time, or an early estimate of it. Repeated while this node's clock is in doubt.
     MajorityTime(crate::types::time::Now),
     /// No node will take this one in; it should stop and say why. For [`JoinRefusal::Unreachable`] it goes
     /// on trying.

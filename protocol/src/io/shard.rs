@@ -84,6 +84,9 @@ pub enum Input {
     Liveness(Vec<NodeId>),
     /// This node's clock is (not) within the allowed drift of the majority's.
     ClockTrusted(bool),
+    /// With `false`, no majority has confirmed the clock since the start. It may then order `lww` and `siblings`
+    /// writes, but nothing expires or ages by it.
+    ClockConfirmed(bool),
     /// The majority's time, for judging expiry while this node's clock is in doubt.
     MajorityTime(crate::types::time::Now),
     /// A config was agreed on and is applied now. The shard answers [`Output::Drained`] when every write
@@ -151,6 +154,9 @@ pub enum ClockFault {
 pub enum Event {
     /// The shard's clock has a new fault, or none any more.
     Clock(Option<ClockFault>),
+    /// Stored versions reach up to this timestamp, far ahead of the ordering time. The shell passes it on as
+    /// [`crate::io::cluster::ClusterInput::IssuedAhead`].
+    StoredAhead(crate::types::hlc::Hlc),
     /// A replica refused its part of a request that is still unanswered.
     ReplicaRefused(RequestId, crate::wire::message::Refusal),
     /// A coordinated operation ended. Pairs with each [`Input::Client`].

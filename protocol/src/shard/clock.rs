@@ -20,6 +20,7 @@ const _: () = assert!(SLOW_AHEAD_MAX < CLOCK_WAIT && Pace::WRITES.ahead < CLOCK_
 pub(crate) struct ClockGuard {
     /// The cluster machine's verdict on this node's clock, which is complete once the node serves.
     trusted: bool,
+    confirmed: bool,
     jump: JumpGuard,
     /// The last reading of the physical clock that was trusted.
     last_trusted: Option<Now>,
@@ -27,6 +28,8 @@ pub(crate) struct ClockGuard {
     majority: Option<Now>,
     /// The highest ordering time that may be in a floor or a ballot.
     reached: Hlc,
+    /// The last [`Event::StoredAhead`].
+    reported: Hlc,
     bound_commit: Option<CommitId>,
     bound_failed: bool,
     fault: Option<ClockFault>,
@@ -37,10 +40,12 @@ impl ClockGuard {
     pub(crate) fn new(now: Now, drift_max: u64) -> Self {
         Self {
             trusted: true,
+            confirmed: true,
             jump: JumpGuard::new(now, drift_max),
             last_trusted: None,
             majority: None,
             reached: Hlc(0),
+            reported: Hlc(0),
             bound_commit: None,
             bound_failed: false,
             fault: None,
@@ -62,8 +67,9 @@ impl ClockGuard {
         let is_ahead = issued.micros().saturating_sub(ordering.wall.0)
             > topo.settings.drift_max.saturating_add(CLOCK_WAIT);
         // A write that came before the offset is raised could lose to an older one.
-        topo.clock_fit = topo.serving && trusted && !(is_ahead && can_recover);
-        topo.physical = if trusted {
+        topo.clock_orders = topo.serving && trusted && !(is_ahead && can_recover);
+        topo.clock_fit = topo.clock_orders && self.confirmed;
+        topo.physical = if trusted && self.confirmed {
             now.wall
         } else {
             self.estimate(now)
@@ -71,11 +77,13 @@ impl ClockGuard {
         if !topo.serving {
             return ordering;
         }
-        let fault = if trusted {
+        if trusted && self.confirmed {
             (self.last_trusted, self.majority) = (Some(now), None);
             if can_recover {
                 self.note_reached(Hlc::from_micros(ordering.wall.0));
             }
+        }
+        let fault = if trusted {
             is_ahead
                 .then_some(ClockFault::IssuedAhead(issued))
                 .or(self.bound_failed.then_some(ClockFault::BoundNotStored))
@@ -102,6 +110,26 @@ impl ClockGuard {
         self.trusted = trusted;
     }
 
+    pub(crate) fn set_confirmed(&mut self, confirmed: bool) {
+        self.confirmed = confirmed;
+    }
+
+    /// Asks for a higher offset if `stored`, an upper bound of the stored versions, is in the future. The nodes
+    /// that minted those versions may be gone. Keys without such a version stay writable meanwhile.
+    pub(crate) fn check_stored(&mut self, cx: &mut Cx<'_>, stored: Hlc) {
+        if stored <= self.reported || !cx.topo.clock_fit {
+            return;
+        }
+        // No trusted clock has minted a later version, and following it would use up the ordering time.
+        let physical = stored.micros().saturating_sub(cx.topo.clock_offset());
+        if cx.topo.is_from_future(stored, cx.now.wall)
+            && torc_ring::clock::is_usable_time(physical, stored.micros())
+        {
+            self.reported = stored;
+            cx.fx.event(Event::StoredAhead(stored));
+        }
+    }
+
     pub(crate) fn set_majority_time(&mut self, time: Now) {
         self.majority = Some(time);
     }
@@ -120,7 +148,9 @@ impl ClockGuard {
     /// Asks for the clock's next durable bound when it is time. Not while the clock is off: a bound far in
     /// the future would outlive the clock's repair, and the node could mint nothing that others accept.
     pub(crate) fn renew_bound(&mut self, cx: &mut Cx<'_>) {
-        if !cx.topo.clock_fit && (cx.topo.serving || !cx.topo.has(Mutant::BoundBeforeClockCheck)) {
+        // An unconfirmed clock reaches the disk only if a write needs it.
+        let is_usable = cx.topo.clock_fit || (cx.topo.clock_orders && cx.fx.clock.is_in_use());
+        if !is_usable && (cx.topo.serving || !cx.topo.has(Mutant::BoundBeforeClockCheck)) {
             return;
         }
         if let Some(bound) = cx.fx.clock.renewal(cx.now.wall) {
@@ -130,6 +160,10 @@ impl ClockGuard {
                 cx.fx.clock.on_bound_durable(cx.now.wall);
                 return;
             }
+            assert!(
+                self.bound_commit.is_none(),
+                "one renewal is in flight at a time"
+            );
             self.bound_commit = Some(cx.fx.commit(
                 Owner::Clock,
                 Write::StatePut { key, value },

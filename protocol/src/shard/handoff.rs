@@ -319,8 +319,12 @@ impl Hints {
                 (size.weight, u64::from(size.counted).min(target.counted))
             };
             target.bytes = target.bytes.saturating_sub(bytes);
+            assert!(
+                target.counted <= self.counted,
+                "the total covers each target's counted hints"
+            );
             target.counted -= counted;
-            self.counted = self.counted.saturating_sub(counted);
+            self.counted -= counted;
         }
         self.report(cx, at.target);
     }
@@ -374,6 +378,11 @@ impl Hints {
         let Some(question) = self.reads.remove(&id) else {
             return false;
         };
+        let delivery = self.targets.get(&question.target).map(|it| it.delivery);
+        assert!(
+            matches!(delivery, Some(Delivery::Reading)),
+            "a target waits for its batch"
+        );
         match (result, question.settled) {
             (Ok(Found::Hints(found)), Some(count)) if found.is_empty() => {
                 self.recount(cx, &question, count);
@@ -399,7 +408,11 @@ impl Hints {
         target.waiting = target.waiting.saturating_sub(count);
         if target.slots.is_empty() {
             (target.waiting, target.bytes) = (0, 0);
-            self.counted = self.counted.saturating_sub(target.counted);
+            assert!(
+                target.counted <= self.counted,
+                "the total covers each target's counted hints"
+            );
+            self.counted -= target.counted;
             target.counted = 0;
         }
         target.delivery = Delivery::Idle;

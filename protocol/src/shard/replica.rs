@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use torc_ring::{NodeId, RingVersion};
 
-use crate::conflict;
 use crate::io::shard::Event;
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
@@ -298,41 +297,8 @@ impl Replica {
                 };
                 accept_at(cx, &from, tree, name, kind);
             }
-            (
-                Ok(Found::Record(found)),
-                Why::BeforeWrite {
-                    key,
-                    record,
-                    purpose,
-                    fsync,
-                    floor,
-                },
-            ) => {
-                let before = found.as_ref().map(Record::digest);
-                let covered = before.filter(|digest| conflict::supersedes(*digest, &record));
-                // What is there already may not be fsynced, so a write that asks for an fsync is committed.
-                if let (Some(digest), false) = (covered, fsync) {
-                    accept(
-                        cx,
-                        &from,
-                        name,
-                        ReplyKind::Written {
-                            stored: digest.version,
-                        },
-                    );
-                } else if let Err(refusal) = admit_write(cx, tree, &record, purpose, floor) {
-                    refuse(cx, &from, name, refusal);
-                } else {
-                    let stored = covered.map_or(record.version(), |digest| digest.version);
-                    let commit = Commit {
-                        from,
-                        key,
-                        digest: record.digest(),
-                        stored,
-                        purpose,
-                    };
-                    self.commit(cx, commit, record, fsync);
-                }
+            (Ok(Found::Record(found)), why @ Why::BeforeWrite { .. }) => {
+                self.write_over(cx, from, why, found.as_ref());
             }
             (Ok(Found::Record(found)), Why::Watch { key, known }) => {
                 let found = cx.alive(tree, found);
@@ -519,7 +485,7 @@ pub(crate) fn admit_write(
     }
     if purpose == WritePurpose::Client {
         let horizon = cx.now.wall.0.saturating_add(cx.topo.settings.drift_max);
-        if !cx.topo.clock_fit || record.version().hlc.micros() > horizon {
+        if !cx.topo.clock_orders || record.version().hlc.micros() > horizon {
             return Err(Refusal::ClockDrift);
         }
     }

@@ -7,17 +7,22 @@ use torc_ring::layout::IndexOrigin;
 use torc_ring::{Bucket, BucketId, Config, ConfigVersion, NodeId, PartitionId, RingVersion};
 
 use crate::conflict;
+use crate::conflict::register::IDEMPOTENCY_WINDOW;
 use crate::io::shard::View;
 use crate::mutant::Mutant;
 use crate::shard::settings::ShardSettings;
+use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
-use crate::types::time::Wall;
+use crate::types::time::{SECOND, Wall};
 use crate::wire::message::RecordKey;
 
 mod mutants;
 mod placement;
 
 pub(crate) use self::placement::{Placement, placement_groups, shard_partitions};
+
+/// How far an upper bound of stored versions may be above them, in microseconds.
+pub(crate) const FUTURE_MARGIN: u64 = 6 * SECOND;
 
 /// Names a tree.
 pub(crate) type TreeId = (BucketId, PartitionId);
@@ -33,8 +38,10 @@ pub(crate) struct Topology {
     pub(crate) own: Placement,
     /// Peers believed to be down.
     pub(crate) dead: BTreeSet<NodeId>,
-    /// The clock may be used to mint versions and to admit new ones.
+    /// The clock may be used for everything, including expiry, ages, floors and proposals.
     pub(crate) clock_fit: bool,
+    /// The clock may be used to mint versions and to admit new ones.
+    pub(crate) clock_orders: bool,
     /// The physical time, for expiry. A context's `now` is ordering time.
     pub(crate) physical: Wall,
     /// The current input carries a value for which the node's memory budget has no room.
@@ -65,6 +72,7 @@ impl Topology {
             own: Placement::default(),
             dead: BTreeSet::new(),
             clock_fit: true,
+            clock_orders: true,
             physical: Wall(0),
             over_budget: false,
             serving: false,
@@ -107,6 +115,28 @@ impl Topology {
         self.view
             .as_ref()
             .map_or(0, |view| view.config.extensions.clock.offset())
+    }
+
+    /// Returns how far ordering time may have leapt within the lifetime of an idempotency key, in microseconds.
+    /// Such a key ages in ordering time, and must not age by a rise of the offset.
+    pub(crate) fn recent_leap(&self, ordering: Wall) -> u64 {
+        let Some(view) = &self.view else { return 0 };
+        let clock = &view.config.extensions.clock;
+        let lifetime = IDEMPOTENCY_WINDOW.saturating_add(self.settings.drift_max.saturating_mul(2));
+        let then = ordering.0.saturating_sub(lifetime);
+        let has_risen = clock.physical_time(then) != then.saturating_sub(clock.offset());
+        if has_risen && !self.has(Mutant::OffsetAgesIdempotencyKeys) {
+            clock.offset()
+        } else {
+            0
+        }
+    }
+
+    /// Returns whether a stored timestamp is further ahead of the ordering time than drift can explain.
+    pub(crate) fn is_from_future(&self, stored: Hlc, ordering: Wall) -> bool {
+        let drift = self.settings.drift_max.saturating_mul(2);
+        stored.micros().saturating_sub(ordering.0) > drift.saturating_add(FUTURE_MARGIN)
+            && !self.has(Mutant::StoredVersionsIgnored)
     }
 
     pub(crate) fn node(&self) -> NodeId {

@@ -83,6 +83,15 @@ impl Hlc {
     pub fn micros(self) -> u64 {
         self.0 >> COUNTER_BITS
     }
+
+    /// Returns the first timestamp of the microsecond that is `micros` later, saturating.
+    pub(crate) fn after(self, micros: u64) -> Self {
+        Self(
+            self.micros()
+                .saturating_add(micros)
+                .saturating_mul(1 << COUNTER_BITS),
+        )
+    }
 }
 
 impl fmt::Display for Hlc {
@@ -115,6 +124,8 @@ pub struct HlcClock {
     took: u64,
     /// Somebody minted, or wanted to, since the last renewal.
     wanted: bool,
+    /// A timestamp was requested in this life.
+    in_use: bool,
     /// How far above the physical clock a heard timestamp may lie, in microseconds.
     drift_max: u64,
 }
@@ -148,6 +159,7 @@ impl HlcClock {
             took: 0,
             // The first bound is made durable before anybody asks, so that the first write need not wait.
             wanted: true,
+            in_use: false,
             drift_max,
         };
         if !pace.patient {
@@ -183,7 +195,7 @@ impl HlcClock {
     /// # Errors
     /// The same.
     pub fn mint_since(&mut self, arrived: Wall, wall: Wall) -> Result<Hlc, MintError> {
-        self.wanted = true;
+        (self.wanted, self.in_use) = (true, true);
         if let Some(past) = self.past {
             if Hlc::from_micros(wall.0) <= past {
                 return Err(MintError::Past);
@@ -192,18 +204,29 @@ impl HlcClock {
         }
         let mut times = [wall, arrived.min(wall)].into_iter();
         let next = times.find_map(|at| Some(self.next_after(at)).filter(|next| *next < self.bound));
-        self.last = next.ok_or(MintError::BoundReached)?;
-        Ok(self.last)
+        let next = next.ok_or(MintError::BoundReached)?;
+        assert!(next > self.last, "timestamps strictly increase");
+        assert!(
+            next.0 % SHARDS_MAX as u64 == self.shard,
+            "shards mint disjoint timestamps"
+        );
+        self.last = next;
+        Ok(next)
+    }
+
+    /// Returns whether a timestamp has been requested since the start.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.in_use
     }
 
     /// The next timestamp of this shard above all that were minted and heard, and at or after `at`.
     fn next_after(&self, at: Wall) -> Hlc {
         let shard_mask = (1_u64 << SHARD_BITS) - 1;
-        let floor = self.last.0.max(at.0 << COUNTER_BITS) + 1;
+        let floor = self.last.0.max(at.0 << COUNTER_BITS).saturating_add(1);
         // The next number at or above `floor` whose low bits are this shard's index.
         let mut next = (floor & !shard_mask) | self.shard;
         if next < floor {
-            next += shard_mask + 1;
+            next = next.saturating_add(shard_mask + 1);
         }
         Hlc(next)
     }
@@ -212,6 +235,7 @@ impl HlcClock {
     /// above the earlier life's bound all the same.
     pub fn stop_waiting(&mut self) {
         if let Some(past) = self.past.take() {
+            assert!(past <= self.bound, "the durable bound never falls");
             self.last = self.last.max(past);
         }
     }
@@ -316,6 +340,12 @@ mod tests {
         let b = clock.mint(Wall(5_000)).expect("minted");
         let c = clock.mint(Wall(10)).expect("minted");
         assert!(a < b && b < c);
+    }
+
+    #[test]
+    fn highest_possible_bound_mints_nothing() {
+        let mut clock = HlcClock::new(3, Hlc(u64::MAX), 60 * SECOND, Pace::BALLOTS);
+        assert_eq!(clock.mint(Wall(7)), Err(MintError::BoundReached));
     }
 
     #[test]

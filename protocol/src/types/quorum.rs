@@ -48,6 +48,11 @@ impl Need {
     #[must_use]
     pub fn only(self, may: impl Fn(NodeId) -> bool) -> Self {
         let Self(all) = self;
+        assert_eq!(
+            all.acked | all.failed,
+            0,
+            "a requirement holds no responses"
+        );
         let (mut nodes, mut members, mut target_members) = (Vec::new(), 0, 0);
         for (at, &node) in all.nodes.iter().enumerate() {
             if may(node) {
@@ -226,6 +231,14 @@ impl Tally {
     /// What the answers amount to.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
+        assert_eq!(self.acked & self.failed, 0, "a replica has one outcome");
+        let members = self.current.members | self.target.map_or(0, |group| group.members);
+        assert_eq!(members, mask(self.nodes.len()), "each replica is in a ring");
+        assert_eq!(
+            (self.acked | self.failed) & !members,
+            0,
+            "only replicas count"
+        );
         let groups = [Some(self.current), self.target];
         let mut verdict = Verdict::Met;
         for group in groups.into_iter().flatten() {

@@ -64,7 +64,8 @@ pub struct JumpGuard {
     next: (i128, Mono),
     /// A jump beyond this many microseconds is distrusted.
     allowed: u64,
-    since: Option<Mono>,
+    /// When the last jump was seen, and the offset after it.
+    since: Option<(Mono, i128)>,
 }
 
 /// So long a jump is distrusted, in microseconds; peers' clocks have been compared by then, and whoever
@@ -94,7 +95,10 @@ impl JumpGuard {
             }
             return true;
         }
-        let since = *self.since.get_or_insert(now.mono);
+        // A second jump needs its own time to be judged.
+        self.since
+            .take_if(|(_, after)| offset(now).abs_diff(*after) > u128::from(self.allowed));
+        let (since, _) = *self.since.get_or_insert((now.mono, offset(now)));
         if now.mono.since(since) > JUMP_DISTRUST {
             *self = Self::new(now, self.allowed);
         }
@@ -133,6 +137,15 @@ mod tests {
         assert!(!guard.look(at(20, 7_307)));
         assert!(guard.look(at(24, 7_311)), "the peers have had their say");
         assert!(guard.look(at(25, 7_312)));
+    }
+
+    #[test]
+    fn second_jump_restarts_the_distrust() {
+        let mut guard = JumpGuard::new(at(0, 100), 60 * SECOND);
+        assert!(!guard.look(at(1, 7_000)));
+        assert!(!guard.look(at(10, 90_000)));
+        assert!(!guard.look(at(12, 90_002)));
+        assert!(guard.look(at(21, 90_011)));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 )]
 
 mod antientropy;
+mod clock_trust;
 mod configs;
 mod expiry;
 mod floor;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
 use torc_protocol::register::{Action, Expiry, Outcome, Tags, Update, revision};
-use torc_protocol::shard_io::{Event, View};
+use torc_protocol::shard_io::{Event, Input, View};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{ClusterVersion, ConflictMode, NodeId, PartitionId};
 
@@ -188,6 +188,46 @@ fn a_write_refused_by_full_disks_leaves_the_key_readable() {
         Some(ClientReply::Failed(ClientError::DiskFull { .. }))
     ));
     assert_eq!(read(&mut cluster, owners[2]), Some("v".into()));
+}
+
+#[test]
+fn idempotency_key_outlives_a_rise_of_the_clock_offset() {
+    let (mut cluster, owners @ [first, ..]) = cluster();
+    cluster.repair();
+    let keyed = || update("k", Action::Increment(1), |it| it.idempotency_key = Some(7));
+    let outcome = run(&mut cluster, first, keyed());
+    assert!(matches!(
+        outcome,
+        Some(ClientReply::Updated(Outcome::Counted(_, 1)))
+    ));
+    run(&mut cluster, first, delete(b"k"));
+
+    let (config, now) = (cluster.view(first).config.clone(), cluster.now.wall.0);
+    let view = View::new(config.with_ordering_time(now + 3_600 * SECOND, now));
+    for node in owners {
+        cluster.apply_view(node, &view);
+    }
+    cluster.advance(55 * SECOND);
+    assert_eq!(run(&mut cluster, first, keyed()), outcome);
+    cluster.advance(240 * SECOND);
+    assert_eq!(
+        cluster.records(first).len(),
+        0,
+        "collected after the window"
+    );
+}
+
+#[test]
+fn unconfirmed_clock_updates_no_register() {
+    let (mut cluster, [first, second, _]) = cluster();
+    cluster.input(first, Input::ClockConfirmed(false));
+    let refused = Some(ClientReply::Failed(ClientError::ClockDrift));
+    assert_eq!(run(&mut cluster, first, incr()), refused);
+    assert!(matches!(
+        run(&mut cluster, second, incr()),
+        Some(ClientReply::Updated(_))
+    ));
+    assert_eq!(steps(&cluster, first, "prepare"), 0);
 }
 
 #[test]

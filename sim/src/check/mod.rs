@@ -4,6 +4,7 @@ pub mod agreed;
 pub mod ballots;
 pub mod books;
 pub mod causal;
+pub mod clocks;
 pub mod converge;
 pub mod covered;
 pub mod deleted;

@@ -4,7 +4,8 @@
 //! about that order, and the claims must agree with each other and with real time. A state that no
 //! client saw may lie anywhere, if a request with an unknown outcome can explain it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use torc_protocol::register::{Action, Outcome, Tags, Update, revision};
 use torc_protocol::version::Digest;
@@ -47,7 +48,7 @@ pub enum Response {
 pub struct History {
     /// In the order in which they began.
     pub calls: Vec<Call>,
-    /// The revisions of values with a TTL, and when the fastest clock first allowed each to expire.
+    /// The revisions of values with a TTL, and when a credible clock first allowed each to expire.
     pub expired: BTreeMap<u64, u64>,
 }
 
@@ -63,6 +64,17 @@ struct Seen {
 }
 
 type States = BTreeMap<u64, Seen>;
+
+/// A deletion that only an unconditional delete with an unknown outcome can explain. It followed one of the
+/// revisions `first..end`, and happened by the time `by`. Ordered by `end`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Gap {
+    end: u64,
+    first: u64,
+    by: u64,
+}
+
+type Gaps = BTreeSet<Gap>;
 
 fn ensure(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(what()) }
@@ -107,10 +119,12 @@ impl History {
     pub fn check(&self, key: u64) -> Result<(), Violation> {
         let checked = self.states().and_then(|states| {
             check_real_time(&states)?;
+            let mut gaps = Gaps::new();
             self.calls
                 .iter()
-                .try_for_each(|call| self.check_call(call, &states))?;
-            self.check_numbers(&states)
+                .try_for_each(|call| self.check_call(call, &states, &mut gaps))?;
+            self.check_numbers(&states, &mut gaps)?;
+            self.check_gaps(&gaps)
         });
         checked.map_err(|what| Violation::new(Invariant::Order, format!("register {key}: {what}")))
     }
@@ -156,7 +170,7 @@ impl History {
         Ok(states)
     }
 
-    fn check_call(&self, call: &Call, states: &States) -> Result<(), String> {
+    fn check_call(&self, call: &Call, states: &States, gaps: &mut Gaps) -> Result<(), String> {
         let condition = call
             .update
             .as_ref()
@@ -168,7 +182,7 @@ impl History {
             })?;
         }
         if let Some(digest) = call.written() {
-            return self.check_predecessor(call, revision(digest), states);
+            return self.check_predecessor(call, revision(digest), states, gaps);
         }
         if !matches!(
             call.response,
@@ -185,50 +199,106 @@ impl History {
             .find(|(_, seen)| !seen.deleted && seen.last_begin > call.ended);
         let before = later.map_or(u64::MAX, |(&at, _)| at);
         ensure(
-            self.may_be_absent(after..before, call.ended, states),
+            self.may_be_absent(after..before, call.ended, states, gaps),
             || format!("{call:?} found no value between revisions {after} and {before}"),
         )
     }
 
     /// Checks that the state before revision `at` satisfied the condition of the call that wrote it.
-    fn check_predecessor(&self, call: &Call, at: u64, states: &States) -> Result<(), String> {
+    fn check_predecessor(
+        &self,
+        call: &Call,
+        at: u64,
+        states: &States,
+        gaps: &mut Gaps,
+    ) -> Result<(), String> {
         let Some(update) = &call.update else {
             return Ok(());
         };
         let previous = states.range(..at).next_back();
-        let holds =
-            match (&update.condition.if_match, &update.condition.if_none_match) {
-                (Some(Tags::OneOf(digests)), _) => previous
-                    .is_some_and(|(_, seen)| !seen.deleted && digests.contains(&seen.digest)),
-                (_, Some(Tags::Any)) => previous
-                    .is_none_or(|(&after, _)| self.may_be_absent(after..at, call.ended, states)),
-                _ => true,
-            };
+        let holds = match (&update.condition.if_match, &update.condition.if_none_match) {
+            (Some(Tags::OneOf(digests)), _) => {
+                previous.is_some_and(|(_, seen)| !seen.deleted && digests.contains(&seen.digest))
+            }
+            (_, Some(Tags::Any)) => previous
+                .is_none_or(|(&after, _)| self.may_be_absent(after..at, call.ended, states, gaps)),
+            _ => true,
+        };
         ensure(holds, || format!("{call:?} took effect after {previous:?}"))
     }
 
-    /// Returns whether a deletion or an expiry within `revisions` may have happened by the time `by`.
-    fn may_be_absent(&self, revisions: std::ops::Range<u64>, by: u64, states: &States) -> bool {
-        !revisions.is_empty()
-            && (states
+    /// Returns whether a deletion or an expiry within `revisions` may have happened by the time `by`. Adds to
+    /// `gaps` if that takes an unconditional delete with an unknown outcome.
+    fn may_be_absent(
+        &self,
+        revisions: Range<u64>,
+        by: u64,
+        states: &States,
+        gaps: &mut Gaps,
+    ) -> bool {
+        if revisions.is_empty() {
+            return false;
+        }
+        let deletes_one = |tags: &Tags| match tags {
+            Tags::OneOf(digests) => digests.iter().any(|&it| revisions.contains(&revision(it))),
+            Tags::Any => false,
+        };
+        let mut conditions = self
+            .unknown(Action::Delete, by)
+            .map(|it| &it.condition.if_match);
+        if states
+            .range(revisions.clone())
+            .any(|(_, seen)| seen.deleted)
+            || self
+                .expired
                 .range(revisions.clone())
-                .any(|(_, seen)| seen.deleted)
-                || self.expired.range(revisions).any(|(_, &since)| since <= by)
-                || self.unknown(Action::Delete, by) > 0)
+                .any(|(_, &since)| since <= by)
+            || conditions.any(|tags| tags.as_ref().is_some_and(deletes_one))
+        {
+            return true;
+        }
+        let (first, end) = (revisions.start, revisions.end);
+        gaps.insert(Gap { end, first, by });
+        self.blind_deletes(by) > 0
     }
 
-    fn unknown(&self, action: Action, by: u64) -> i64 {
-        let begun = self.calls.iter().take_while(|call| call.begun < by);
+    /// Returns the updates of one kind that began before `by`, and have an unknown outcome.
+    fn unknown(&self, action: Action, by: u64) -> impl Iterator<Item = &Update> {
+        let begun = self.calls.iter().take_while(move |call| call.begun < by);
         begun
-            .map(|call| {
-                i64::from(call.response == Response::Unknown && call.action() == Some(action))
+            .filter(move |call| call.response == Response::Unknown && call.action() == Some(action))
+            .filter_map(|call| call.update.as_ref())
+    }
+
+    /// Counts the unknown deletes that could delete any revision.
+    fn blind_deletes(&self, by: u64) -> usize {
+        self.unknown(Action::Delete, by)
+            .filter(|update| !matches!(update.condition.if_match, Some(Tags::OneOf(_))))
+            .count()
+    }
+
+    /// A delete takes effect once, so gaps without a common revision need one each.
+    fn check_gaps(&self, gaps: &Gaps) -> Result<(), String> {
+        let times: BTreeSet<u64> = gaps.iter().map(|gap| gap.by).collect();
+        times.into_iter().try_for_each(|by| {
+            let (mut needed, mut covered) = (0, 0);
+            for gap in gaps.iter().filter(|gap| gap.by <= by) {
+                if gap.first >= covered {
+                    (needed, covered) = (needed + 1, gap.end);
+                }
+            }
+            let unknown = self.blind_deletes(by);
+            ensure(needed <= unknown, || {
+                format!(
+                    "the value vanished {needed} times by {by}, and {unknown} deletes are in doubt"
+                )
             })
-            .sum()
+        })
     }
 
     /// Checks that every number follows from the one before, and that none needs more increments than
     /// were acknowledged or have an unknown outcome.
-    fn check_numbers(&self, states: &States) -> Result<(), String> {
+    fn check_numbers(&self, states: &States, gaps: &mut Gaps) -> Result<(), String> {
         let writers: BTreeMap<u64, &Call> = self
             .calls
             .iter()
@@ -256,17 +326,18 @@ impl History {
                     format!("{number} follows {last} at revision {at}, from {put:?}")
                 })?;
                 if number == start {
-                    self.check_predecessor(put, at, states)?;
+                    self.check_predecessor(put, at, states, gaps)?;
                 }
             } else if !continues {
                 ensure(
-                    self.may_be_absent(last_at..at, seen.first_end, states),
+                    self.may_be_absent(last_at..at, seen.first_end, states, gaps),
                     || format!("the counter falls from {last} to {number} at revision {at}"),
                 )?;
             }
             let added = number - if continues { last } else { start };
             unexplained += added - i64::from(writer == Some(Action::Increment(1)));
-            let unknown = self.unknown(Action::Increment(1), seen.first_end);
+            let unknown = self.unknown(Action::Increment(1), seen.first_end).count();
+            let unknown = i64::try_from(unknown).expect("a short history");
             ensure(unexplained <= unknown, || {
                 format!(
                     "{number} at revision {at} needs {unexplained} unacknowledged increments, and {unknown} are in doubt"
@@ -357,6 +428,37 @@ mod tests {
             incr(3, 1)
         ]));
         assert!(passes(&[unknown(Action::Put), read(2, number_of_put(1))]));
+    }
+
+    #[test]
+    fn unknown_delete_explains_one_absence() {
+        let (delete, absent) = (|| unknown(Action::Delete), || (None, Response::Absent));
+        assert!(passes(&[delete(), absent(), absent(), incr(3, 1)]));
+        assert!(!passes(&[delete(), absent(), incr(3, 1), absent()]));
+        assert!(!passes(&[delete(), incr(3, 1), incr(5, 1)]));
+        assert!(passes(&[
+            delete(),
+            delete(),
+            absent(),
+            incr(3, 1),
+            absent()
+        ]));
+        assert!(!passes(&[
+            delete(),
+            absent(),
+            incr(3, 1),
+            absent(),
+            delete()
+        ]));
+    }
+
+    #[test]
+    fn unknown_conditional_delete_explains_only_its_revision() {
+        let mut update = Update::new(Action::Delete);
+        update.condition.if_match = Some(Tags::OneOf(vec![digest(1)]));
+        let (delete, absent) = ((Some(update), Response::Unknown), (None, Response::Absent));
+        assert!(passes(&[delete.clone(), absent.clone()]));
+        assert!(!passes(&[delete, incr(2, 2), absent]));
     }
 
     #[test]

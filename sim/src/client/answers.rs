@@ -157,6 +157,7 @@ impl World {
         let Some(placed) = self.placed_at(at) else {
             return;
         };
+        let latest = self.expiry_time_max();
         for (key, floor) in &op.floors {
             let sets = placed.sets(&self.record_key(*key));
             let asked = self.asked(op, (&placed, &sets), BUCKET, |bucket, of| {
@@ -165,7 +166,13 @@ impl World {
             let asked = self.whole(asked, &sets);
             let must = floor.seen_by(&asked);
             let found = listing.listed.get(key).copied();
-            let missing = complete && found.is_none() && !self.clients.mortal.contains(key);
+            // Only a deletion or an expiry that is not older than what was known explains a missing key.
+            let may_be_gone = |must| {
+                let later = self.clients.mortal.range((*key, must)..);
+                let mut later = later.take_while(|((of, _), _)| of == key);
+                later.any(|(_, &expiry)| expiry <= latest)
+            };
+            let missing = complete && found.is_none() && !must.is_some_and(may_be_gone);
             if (here.contains(key) || missing) && found < must {
                 let what = format!(
                     "a list of {asked:?} names key {key} as {found:?}, but {must:?} was known"

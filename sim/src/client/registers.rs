@@ -25,7 +25,7 @@ pub(super) struct Registers {
     tick: u64,
     /// By client: its last update with an idempotency key, and when that was first sent.
     retryable: BTreeMap<usize, (Attempt, u64)>,
-    /// Expiry, key and revision of proposed values that no clock allows to expire yet.
+    /// Expiry, key and revision of proposed values that no credible clock allows to expire yet.
     expiring: BTreeSet<(u64, u64, u64)>,
     /// The values that each node has had a change feed entry for, or took before it was an owner.
     stored: BTreeSet<(usize, Option<Digest>)>,
@@ -70,9 +70,7 @@ impl World {
             && self.now < since + IDEMPOTENCY_WINDOW / 4
             && self.history(attempt.key).calls[attempt.index].response == Response::Unknown
             // When a majority of the clocks jumps, so does the window.
-            && (self.plan.faults.jumps == 0 || self.plan.nodes > 2)
-            && self.plan.faults.long_jumps == 0
-            && !self.majority_was_ahead
+            && !self.may_time_have_jumped()
         {
             self.count("rare: retry under an idempotency key");
             self.send_attempt(
@@ -119,7 +117,7 @@ impl World {
     }
 
     /// Records and sends a read or an update.
-    pub(super) fn call_register(
+    pub(crate) fn call_register(
         &mut self,
         client: Option<usize>,
         node: usize,
@@ -137,6 +135,16 @@ impl World {
                 .insert(client, (attempt, self.now));
         }
         self.send_attempt(client, node, attempt)
+    }
+
+    /// Sends the last call of a key again, as the checker's own request.
+    pub(crate) fn retry_register(&mut self, node: usize, key: u64) -> RequestId {
+        let attempt = Attempt {
+            key,
+            index: self.history(key).calls.len() - 1,
+            is_retry: true,
+        };
+        self.send_attempt(None, node, attempt)
     }
 
     /// Adds a read or an update without a response to a key's history.
@@ -209,14 +217,17 @@ impl World {
         let ended = self.next_tick();
         let call = &mut self.history(attempt.key).calls[attempt.index];
         (call.ended, call.response) = (ended, response);
+        self.note_expiries();
+    }
 
-        let fastest = crate::world::EPOCH + self.now + self.ahead_max;
-        let fastest = fastest + self.now / 1_000 * self.plan.faults.drift_ppm / 1_000;
+    /// Notes the values that a credible clock allows to expire from now on.
+    pub(crate) fn note_expiries(&mut self) {
+        let (time, tick) = (self.credible_time(), self.clients.registers.tick);
         while let Some(&(expiry, key, revision)) = self.clients.registers.expiring.first()
-            && expiry <= fastest
+            && expiry <= time
         {
             self.clients.registers.expiring.pop_first();
-            self.history(key).expired.entry(revision).or_insert(ended);
+            self.history(key).expired.entry(revision).or_insert(tick);
         }
     }
 

@@ -184,8 +184,7 @@ impl World {
         } else {
             self.whole(asked, &sets)
         };
-        let latest_clock =
-            self.now + self.ahead_max + self.now / 1_000 * self.plan.faults.drift_ppm / 1_000;
+        let latest_clock = self.expiry_time_max() - EPOCH;
         let checked =
             self.sibling_history(key)
                 .check_read(key, op.begun, latest_clock, &asked, &shown);

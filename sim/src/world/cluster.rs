@@ -69,6 +69,7 @@ impl World {
 
     /// Does what a cluster machine wants, and sees to it that it is woken in time.
     pub(super) fn after_cluster(&mut self, node: usize) {
+        self.note_clocks_compared(node);
         let life = self.nodes[node].life;
         while let Some(output) = self.nodes[node]
             .machine
@@ -120,6 +121,9 @@ impl World {
                 self.nodes[node].disk.lost = false;
             }
             ClusterOutput::MajorityTime(time) => self.mail_all(node, || Input::MajorityTime(time)),
+            ClusterOutput::ClockConfirmed(confirmed) => {
+                self.mail_all(node, || Input::ClockConfirmed(confirmed));
+            }
             ClusterOutput::ClockTrusted(trusted) => {
                 self.count("rare: clock judged anew");
                 self.mail_all(node, || Input::ClockTrusted(trusted));

@@ -244,7 +244,7 @@ impl World {
                     self.check(kept);
                 }
             }
-            Event::Clock(Some(ClockFault::IssuedAhead(hlc))) => {
+            Event::Clock(Some(ClockFault::IssuedAhead(hlc))) | Event::StoredAhead(hlc) => {
                 self.mail_cluster(at.node, ClusterInput::IssuedAhead(*hlc));
             }
             Event::Coordinated { .. } => self.clients.reported += 1,

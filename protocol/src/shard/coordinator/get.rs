@@ -141,6 +141,10 @@ impl Get {
     }
 
     fn ask_first(&mut self, cx: &mut OpCx<'_>) {
+        assert!(
+            self.answers.is_empty() && self.floors.is_empty() && self.retry.is_empty(),
+            "no response outlives its ring version"
+        );
         self.ask_enough(cx);
         self.arm(cx);
     }
@@ -164,6 +168,10 @@ impl Get {
 
     /// What the owners that have answered amount to.
     fn answered(&self) -> Tally {
+        assert!(
+            self.floors.len() <= self.answers.len(),
+            "each floor comes with a response"
+        );
         let mut tally = self.plan.need.tally();
         for (node, answer) in &self.answers {
             match answer {
@@ -448,6 +456,10 @@ impl Get {
 
     /// Answers differ, and all that are needed are whole values: merge them and write the result back.
     fn repair(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
+        assert!(
+            matches!(self.phase, Phase::Collect { .. }),
+            "a write-back follows a collection"
+        );
         self.caller.mended = true;
         let mut merged: Option<Record> = None;
         let judged = self.judged(cx);
@@ -534,6 +546,11 @@ impl Get {
     }
 
     fn finish(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) -> (Step, Option<Outcome>) {
+        assert!(
+            outcome.is_err()
+                || !matches!(&self.phase, Phase::WriteBack { tally, .. } if tally.verdict() != Verdict::Met),
+            "a blocking read succeeds only after its write-back"
+        );
         if self.destination == For::Client {
             let reply = match &outcome {
                 Ok(record) => ClientReply::Found {

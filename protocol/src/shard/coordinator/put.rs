@@ -93,6 +93,10 @@ impl Put {
         acked: Option<NodeId>,
         floor: Hlc,
     ) {
+        assert!(
+            !self.tally.any(),
+            "replication starts without acknowledgements"
+        );
         (self.doubt, self.floor) = (true, floor);
         self.send_all(cx, plan.stand_ins, acked);
         self.arm(cx);
@@ -135,6 +139,10 @@ impl Put {
     }
 
     fn send_all(&mut self, cx: &mut OpCx<'_>, stand_ins: Vec<NodeId>, acked: Option<NodeId>) {
+        assert!(
+            self.stand_ins.is_empty(),
+            "fallback replicas are chosen once per ring"
+        );
         let mut free = stand_ins
             .into_iter()
             .filter(|node| !cx.topo.dead.contains(node))
@@ -297,6 +305,10 @@ impl Put {
         let doubt = self.doubt && !cx.topo.has(Mutant::DoubtForgotten);
         let maybe_applied =
             doubt || self.tally.any() || self.tally.waiting() || !self.hinted.is_empty();
+        assert!(
+            maybe_applied || self.tally.silent().next().is_none() && received == 0,
+            "`not-written` needs a refusal from every replica"
+        );
         let error = if self.disk_full {
             ClientError::DiskFull {
                 required,

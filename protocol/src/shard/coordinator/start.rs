@@ -155,7 +155,8 @@ impl Coordinator {
         {
             view.config.require(feature)?;
         }
-        if mints && !cx.topo.clock_fit {
+        let is_usable = cx.topo.clock_fit || (cx.topo.clock_orders && !has_registers(bucket));
+        if mints && !is_usable {
             return Err(ClientError::ClockDrift);
         }
         Ok(bucket)

@@ -51,6 +51,10 @@ impl Hints {
         else {
             return;
         };
+        assert!(
+            self.reads.values().all(|read| read.target != node),
+            "a target has one batch at a time"
+        );
         target.turn = slot.wrapping_add(1);
         target.delivery = Delivery::Reading;
         let in_commit = self
@@ -154,7 +158,8 @@ impl Hints {
             ..
         } = &mut target.delivery
         {
-            *left = left.saturating_sub(1);
+            assert!(*left > 0, "each delivery belongs to the current batch");
+            *left -= 1;
             *failed |= !is_done;
             if *left == 0 {
                 let until = if *failed { now.plus(BACKOFF) } else { *resume };
@@ -206,6 +211,10 @@ impl Hints {
     }
 
     fn fly(&mut self, cx: &mut Cx<'_>, at: HintKey, hint: &Hint, recipients: Vec<NodeId>) {
+        assert!(
+            !recipients.is_empty(),
+            "a delivery needs an acknowledgement"
+        );
         let op = cx.fx.new_op();
         let deadline = cx.now.mono.plus(DELIVERY_DEADLINE);
         let ask = Ask {

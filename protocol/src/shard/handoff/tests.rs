@@ -167,6 +167,7 @@ fn a_slot_that_turns_out_to_be_empty_is_counted_anew() {
             settled: Some(settled),
         };
         hints.reads.insert(ReadId(u64::from(slot)), question);
+        hints.targets.entry(TARGET).or_default().delivery = Delivery::Reading;
         let nothing = Ok(Found::Hints(Vec::new()));
         assert!(hints.on_read(&mut cx, ReadId(u64::from(slot)), &nothing));
         let target = &hints.targets[&TARGET];

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use torc_ring::NodeId;
+use torc_ring::{ConflictMode, NodeId};
 
 use crate::conflict::sibling_set::{may_die_at, without_collected};
 use crate::io::store::{CommitId, StateKey, Sync, Write};
@@ -191,7 +191,13 @@ impl Floors {
 
     /// The floor that a sender must have for versions up to it.
     pub(crate) fn intake(&self, tree: TreeId) -> Hlc {
-        self.place(tree).map_or(Hlc(0), |place| place.intake)
+        self.place(tree).map_or(Hlc(0), |place| {
+            assert!(
+                place.intake >= place.mark.floor,
+                "a collected version needs a sender with that floor"
+            );
+            place.intake
+        })
     }
 
     pub(crate) fn is_rebuilding(&self, tree: TreeId) -> bool {
@@ -206,6 +212,7 @@ impl Floors {
 
     /// Takes over what an earlier life has stored.
     pub(crate) fn restore(&mut self, tree: TreeId, mark: Mark) {
+        self.behind.remove(&tree);
         let place = self.place_mut(tree);
         place.mark = mark;
         place.intake = mark.floor;
@@ -263,11 +270,15 @@ impl Floors {
             return;
         }
         for place in self.places.values_mut() {
+            assert!(
+                place.role_since <= self.newest_role,
+                "`newest_role` bounds every role"
+            );
             if place.role_since > latest {
                 place.role_since = now;
             }
         }
-        self.newest_role = latest;
+        self.newest_role = latest.max(now);
     }
 
     /// Whether this node has to ask how far the owners have closed before it may stand in.
@@ -300,7 +311,12 @@ impl Floors {
     /// Partitions of which another owner has a higher floor.
     pub(crate) fn behind(&self) -> Vec<(TreeId, (Hlc, NodeId))> {
         let behind = self.behind.iter();
-        behind.map(|(&tree, &known)| (tree, known)).collect()
+        behind
+            .map(|(&tree, &(floor, peer))| {
+                assert!(floor > self.floor(tree), "a rebuild only raises the floor");
+                (tree, (floor, peer))
+            })
+            .collect()
     }
 
     pub(crate) fn is_behind(&self, tree: TreeId) -> bool {
@@ -379,6 +395,7 @@ impl Floors {
     /// What was written to since the watch began; `None` when too much was.
     pub(crate) fn touched(&self, tree: TreeId) -> Option<&BTreeMap<Cursor, Hlc>> {
         let watch = self.place(tree)?.watch.as_ref()?;
+        assert!(watch.touched.len() <= TOUCHED_MAX, "a watch is bounded");
         (!watch.overflowed).then_some(&watch.touched)
     }
 
@@ -508,7 +525,14 @@ impl LocalCx<'_> {
     /// disk lacks what was refused, and cannot take it: but what was deleted or has expired before that can go, and
     /// makes room.
     pub(crate) fn limit(&self, tree: TreeId) -> Hlc {
-        limit_of(self.topo, self.now, self.floors.place(tree))
+        let limit = limit_of(self.topo, self.now, self.floors.place(tree));
+        let bucket = self.topo.view.as_ref().and_then(|view| view.bucket(tree.0));
+        if bucket.is_none_or(|bucket| bucket.conflict != ConflictMode::Linearizable) {
+            return limit;
+        }
+        // A deleted register still holds its idempotency keys.
+        let leap = self.topo.recent_leap(self.now.wall);
+        Hlc::from_micros(limit.micros().saturating_sub(leap))
     }
 
     /// There was no room for a record of that version.

@@ -7,9 +7,10 @@
 use crate::conflict;
 use crate::io::store::CommitId;
 use crate::shard::settings::ShardSettings;
+use crate::shard::topology::FUTURE_MARGIN;
 use crate::types::hlc::{Hlc, SLOW_AHEAD_MAX};
 use crate::types::record::Record;
-use crate::types::time::{Now, SECOND};
+use crate::types::time::Now;
 use crate::wire::message::RecordKey;
 
 /// Number of bounds in a [`Newest`], in rows of so many; powers of two.
@@ -17,7 +18,7 @@ const SLOTS: usize = 1 << 14;
 const ROW: usize = 1 << 7;
 /// How far above the greatest version the bound on disk is put, in microseconds. It is put there again when half of
 /// that is used up, so that it is always above the clock's own bound ([`SLOW_AHEAD_MAX`]).
-const AHEAD: u64 = 6 * SECOND;
+const AHEAD: u64 = FUTURE_MARGIN;
 const _: () = assert!(AHEAD / 2 > SLOW_AHEAD_MAX);
 
 /// For each hash of a key the greatest version that may be stored. A row begins when something is written there: until
@@ -32,27 +33,30 @@ pub(crate) struct Newest {
     /// ended: that one may fail, and others not.
     asked: Hlc,
     first: Option<(CommitId, Hlc)>,
+    /// At most [`AHEAD`] above the greatest stored version. Unlike the bounds above, it is never a guess.
+    stored: Hlc,
 }
 
 impl Newest {
     /// Starts from the bounds that the previous run left on disk.
     pub(crate) fn restore(settings: &ShardSettings, now: Now) -> Self {
-        Self::new(if settings.store_empty {
-            Hlc(0)
-        } else {
-            // Without a bound, or with one from before a life that knew of none: what was taken came from clocks within
-            // the drift of others that were within the drift of this one.
-            // The clock is not verified yet, so it counts only where no bound was ever stored.
-            let latest = match settings.durable_bound {
-                Hlc(0) => now.wall.0,
-                bound => bound.micros(),
-            };
-            let usual = Hlc::from_micros(latest.saturating_add(2 * settings.drift_max));
-            let known = settings.newest_bound;
-            known
-                .filter(|bound| *bound >= settings.durable_bound)
-                .unwrap_or(usual)
-        })
+        if settings.store_empty {
+            return Self::new(Hlc(0));
+        }
+        // Without a bound, or with one from before a life that knew of none: what was taken came from clocks within
+        // the drift of others that were within the drift of this one.
+        // The clock is not verified yet, so it counts only where no bound was ever stored.
+        let latest = match settings.durable_bound {
+            Hlc(0) => now.wall.0,
+            bound => bound.micros(),
+        };
+        let usual = Hlc::from_micros(latest.saturating_add(2 * settings.drift_max));
+        let known = settings.newest_bound;
+        let earlier = known.filter(|bound| *bound >= settings.durable_bound);
+        Self {
+            stored: known.unwrap_or_default(),
+            ..Self::new(earlier.unwrap_or(usual))
+        }
     }
 
     pub(crate) fn new(earlier: Hlc) -> Self {
@@ -62,7 +66,13 @@ impl Newest {
             durable: earlier,
             asked: earlier,
             first: None,
+            stored: Hlc(0),
         }
+    }
+
+    /// Returns a close upper bound of the stored versions.
+    pub(crate) fn stored(&self) -> Hlc {
+        self.stored
     }
 
     /// Whether the record is certainly newer than whatever is stored of the key. Siblings have to be merged.
@@ -82,14 +92,24 @@ impl Newest {
 
     /// The bound that has to be stored together with records up to that version, if any.
     pub(crate) fn bound(&mut self, id: CommitId, greatest: Hlc) -> Option<Hlc> {
-        let least = Hlc::from_micros(greatest.micros() + AHEAD / 2);
-        if greatest == Hlc(0) || least <= self.durable {
+        if greatest == Hlc(0) {
+            return None;
+        }
+        let (least, next) = (greatest.after(AHEAD / 2), greatest.after(AHEAD));
+        if least > self.stored {
+            self.stored = next;
+        }
+        if least <= self.durable {
             return None;
         }
         if least > self.asked {
-            self.asked = Hlc::from_micros(greatest.micros() + AHEAD);
+            self.asked = next;
             self.first = None;
         }
+        assert!(
+            greatest <= self.asked,
+            "a record is stored with a bound that covers it"
+        );
         self.first.get_or_insert((id, self.asked));
         Some(self.asked)
     }
@@ -98,6 +118,10 @@ impl Newest {
         if let Some((_, bound)) = self.first.take_if(|(first, _)| *first == id)
             && ok
         {
+            assert_eq!(
+                bound, self.asked,
+                "only the highest requested bound is awaited"
+            );
             self.durable = self.durable.max(bound);
         }
     }
@@ -107,6 +131,7 @@ impl Newest {
 mod tests {
     use super::*;
     use crate::fixture::{key_at, tombstone};
+    use crate::types::time::SECOND;
 
     #[test]
     fn a_bound_goes_with_every_record_above_the_one_on_disk() {

@@ -1,6 +1,7 @@
 //! Merges replicated records into the store.
 
 use super::{Commit, From, Replica, Why, accept, admit_write, purpose_name, refuse};
+use crate::conflict;
 use crate::io::store::{Query, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
@@ -42,6 +43,48 @@ impl Replica {
                 floor,
             };
             self.look(cx, from, why, tree, query);
+        }
+    }
+
+    /// Commits a record unless the stored one supersedes it.
+    pub(super) fn write_over(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: From,
+        why: Why,
+        found: Option<&Record>,
+    ) {
+        let Why::BeforeWrite {
+            key,
+            record,
+            purpose,
+            fsync,
+            floor,
+        } = why
+        else {
+            return;
+        };
+        let (tree, name) = (cx.topo.tree_of(&key), purpose_name(purpose));
+        let before = found.map(Record::digest);
+        let newer = before.filter(|digest| conflict::supersedes(*digest, &record));
+        let stored = newer.map_or(record.version(), |digest| digest.version);
+        if purpose == WritePurpose::Client && cx.topo.is_from_future(stored.hlc, cx.now.wall) {
+            // No write can win until the offset is raised, so success would be untrue.
+            refuse(cx, &from, name, Refusal::ClockDrift);
+        } else if newer.is_some() && !fsync {
+            // What is there already may not be fsynced, so a write that asks for an fsync is committed.
+            accept(cx, &from, name, ReplyKind::Written { stored });
+        } else if let Err(refusal) = admit_write(cx, tree, &record, purpose, floor) {
+            refuse(cx, &from, name, refusal);
+        } else {
+            let commit = Commit {
+                from,
+                key,
+                digest: record.digest(),
+                stored,
+                purpose,
+            };
+            self.commit(cx, commit, record, fsync);
         }
     }
 

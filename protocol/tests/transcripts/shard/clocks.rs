@@ -5,13 +5,14 @@ use torc_protocol::hlc::Hlc;
 use torc_protocol::io::changes::{Change, Duty, Lane, duty};
 use torc_protocol::message::{Refusal, ReplyKind, WritePurpose};
 use torc_protocol::record::Record;
-use torc_protocol::shard_io::Input;
+use torc_protocol::shard_io::{Event, Input, View};
 use torc_protocol::store::{StateKey, Sync, Write};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::version::Version;
+use torc_ring::ClusterVersion;
 
 use super::KEY;
-use crate::nodes::{A, B, Cluster, put, stored};
+use crate::nodes::{A, B, Cluster, delete, get, put, stored};
 
 #[test]
 fn nothing_is_minted_before_the_clocks_bound_is_durable() {
@@ -191,4 +192,78 @@ fn a_change_noted_by_a_clock_that_was_ahead_does_not_block_the_feed() {
         )
     };
     assert!(is_kept(now) && !is_kept(now + 3_600 * SECOND));
+}
+
+const YEAR: u64 = 365 * 86_400 * SECOND;
+
+fn stored_ahead(cluster: &Cluster) -> Vec<Hlc> {
+    let reported = cluster.events(A).iter().filter_map(|event| match event {
+        Event::StoredAhead(hlc) => Some(*hlc),
+        _ => None,
+    });
+    reported.collect()
+}
+
+fn receive_version_from(cluster: &mut Cluster, ahead: u64) -> Version {
+    let version = Version {
+        hlc: Hlc::from_micros(cluster.now.wall.0 + ahead),
+        node: B,
+    };
+    cluster.ask_write(A, B, KEY, Record::tombstone(version), WritePurpose::Hint);
+    cluster.advance(SECOND);
+    version
+}
+
+#[test]
+fn future_version_blocks_its_key_until_the_offset_is_raised() {
+    let mut cluster = Cluster::new(1);
+    let future = receive_version_from(&mut cluster, YEAR);
+    cluster.restart(A);
+    cluster.advance(2 * SECOND);
+    let [reported, after_restart] = stored_ahead(&cluster)[..] else {
+        panic!("{:?}", stored_ahead(&cluster));
+    };
+    assert!(reported > future.hlc && after_restart > future.hlc);
+    for op in [put(KEY, b"v"), delete(KEY)] {
+        let write = cluster.client(A, op);
+        cluster.settle();
+        assert!(matches!(cluster.reply(write), Some(ClientReply::Failed(_))));
+    }
+    cluster.write(A, b"other", b"v");
+
+    let config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
+    let raised = config.with_ordering_time(reported.micros(), cluster.now.wall.0);
+    cluster.apply_view(A, &View::new(raised));
+    cluster.write(A, KEY, b"now");
+    assert_eq!(cluster.value(A, KEY), Some("now".into()));
+}
+
+#[test]
+fn drift_and_impossible_versions_do_not_raise_the_offset() {
+    for ahead in [119 * SECOND, 70 * YEAR] {
+        let mut cluster = Cluster::new(1);
+        receive_version_from(&mut cluster, ahead);
+        assert_eq!(stored_ahead(&cluster), []);
+    }
+}
+
+#[test]
+fn unconfirmed_clock_orders_writes_and_expires_nothing() {
+    let mut cluster = Cluster::new(1);
+    let (right, bound) = (cluster.now, cluster.durable_bound(A));
+    cluster.now.wall.0 += YEAR;
+    cluster.restart_unconfigured(A);
+    cluster.input(A, Input::ClockConfirmed(false));
+    cluster.input(A, Input::MajorityTime(right));
+    cluster.configure(A);
+    cluster.advance(20 * SECOND);
+    assert_eq!(cluster.durable_bound(A), bound);
+
+    cluster.write(A, KEY, b"v");
+    let read = cluster.client(A, get(KEY));
+    cluster.settle();
+    let Some(ClientReply::Found { now_micros, .. }) = cluster.reply(read) else {
+        panic!("{:?}", cluster.reply(read));
+    };
+    assert_eq!(now_micros, right.wall_at(cluster.now.mono).0);
 }

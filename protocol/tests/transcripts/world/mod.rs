@@ -112,6 +112,9 @@ pub(crate) struct Node {
     applied: Option<ConfigVersion>,
     pub(crate) clock_ahead: i64,
     pub(crate) trusted: bool,
+    pub(crate) confirmed: bool,
+    /// The last time that its shards were given to judge expiry by.
+    pub(crate) expiry_time: Option<Wall>,
     pub(crate) refused: Option<JoinRefusal>,
     pub(crate) amnesia: bool,
     pub(crate) removed: bool,
@@ -231,6 +234,8 @@ impl World {
             applied: None,
             clock_ahead: 0,
             trusted: true,
+            confirmed: true,
+            expiry_time: None,
             refused: None,
             amnesia: false,
             removed: false,
@@ -265,7 +270,7 @@ impl World {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    fn time(&self, node: usize) -> Now {
+    pub(crate) fn time(&self, node: usize) -> Now {
         let wall = (EPOCH + self.now).saturating_add_signed(self.nodes[node].clock_ahead);
         Now {
             mono: Mono(self.now),
@@ -346,7 +351,7 @@ impl World {
         node.serves = false;
         node.ring = None;
         node.applied = None;
-        node.trusted = true;
+        (node.trusted, node.confirmed) = (true, true);
         node.life += 1;
     }
 
@@ -663,7 +668,8 @@ impl World {
                 node.served.extend(node.ring);
             }
             ClusterOutput::Recovered => node.lost = false,
-            ClusterOutput::MajorityTime(_) => {}
+            ClusterOutput::MajorityTime(time) => node.expiry_time = Some(time.wall),
+            ClusterOutput::ClockConfirmed(confirmed) => node.confirmed = confirmed,
             ClusterOutput::ClockTrusted(trusted) => node.trusted = trusted,
             ClusterOutput::JoinRefused(refusal) => {
                 let is_final = refusal.is_final();

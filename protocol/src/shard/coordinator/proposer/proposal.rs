@@ -184,6 +184,10 @@ impl Proposal {
                 return self.propose(cx, next, state);
             }
         }
+        // The clock may have jumped while the requests waited, and a ballot would keep its time.
+        if !cx.topo.clock_fit {
+            return self.abort(cx, &ReplyKind::Refused(Refusal::ClockDrift));
+        }
         self.acceptors = cx.acceptors(&self.key);
         self.promises.clear();
         let clock = cx.fx.clock.peek(cx.now.wall);
@@ -211,10 +215,11 @@ impl Proposal {
             return self.abort(cx, &ReplyKind::Refused(Refusal::ClockDrift));
         };
         let clock = cx.fx.clock.peek(cx.now.wall);
+        let skew = cx.topo.settings.drift_max.saturating_mul(2);
         let context = RoundContext {
             wall: cx.topo.physical.0,
             hlc: clock,
-            skew_max: cx.topo.settings.drift_max.saturating_mul(2),
+            skew_max: skew.saturating_add(cx.topo.recent_leap(cx.now.wall)),
             revision_floor: view
                 .config
                 .extensions

@@ -22,6 +22,7 @@ impl Ages {
         if self.0.len() > SLOTS_MAX {
             self.join_nearest();
         }
+        assert!(self.0.len() <= SLOTS_MAX, "the histogram is bounded");
     }
 
     pub(crate) fn add_all(&mut self, other: &Self) {

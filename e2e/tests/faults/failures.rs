@@ -265,6 +265,9 @@ fn every_acknowledged_write_survives_the_death_of_all_nodes() {
             }
         });
         cluster.kill_all();
+        for node in &mut cluster.nodes {
+            node.options.durability = ["fsync", "os", "interval"][round % 3];
+        }
         cluster.restart_all();
     }
     let seen = load.finish_reading(&cluster.addresses());

@@ -161,6 +161,8 @@ mutants! {
     TreesSavedEarly = 69,
     /// A page of a list ends where the owner that got furthest has ended.
     ListOverreaches = 70,
+    /// A restarted replica mints dots in the epoch of its previous run.
+    EpochSurvivesRestart = 75,
     /// A retried update of a register is applied again.
     RetryAppliedTwice = 80,
     /// A coordinator judges the expiry of a register by its own clock alone.

@@ -284,6 +284,9 @@ impl World {
 
     /// Takes an image of a disk, or brings one back.
     fn set_back(&mut self, node: usize) {
+        if self.plan.rolls_back_unnoticed() && self.rng.chance(900) {
+            return self.take_snapshot(node);
+        }
         if self.nodes[node].image.is_none() {
             let this = &mut self.nodes[node];
             this.image = (this.life > 0).then(|| this.disk.image());
@@ -298,7 +301,7 @@ impl World {
             return;
         };
         if image.visible.cluster_bound() == this.disk.visible.cluster_bound() {
-            // Nothing in it tells that it is old: outside what is promised.
+            // Nothing in it tells that it is old; `rollback.rs` covers that.
             this.image = Some(image);
         } else {
             this.disk = image;
@@ -438,6 +441,7 @@ impl World {
                 self.lags.remove(&(a, b));
             }
             Mend::Rot(node) => self.replace_rotten(node),
+            Mend::Snapshot(node) => self.restore_snapshot(node),
         }
     }
 }

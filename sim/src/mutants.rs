@@ -33,9 +33,10 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         // Of these two the first that shows depends on how many nodes have the wrong idea.
         Mutant::ProposalOnUndecided | Mutant::AcceptorsFromTarget => &[I::Agreed, I::Progress],
         Mutant::BallotReused => &[I::Agreed, I::Mint],
-        Mutant::ContextUnheard | Mutant::DotCounterRestarts | Mutant::BlindWriteReplaces => {
-            &[I::Causal]
-        }
+        Mutant::ContextUnheard
+        | Mutant::DotCounterRestarts
+        | Mutant::BlindWriteReplaces
+        | Mutant::EpochSurvivesRestart => &[I::Causal],
         Mutant::DigestOfVersion => &[I::Converge, I::Durable],
         // Reads notice that replicas disagree before the end does.
         Mutant::TieByArrival | Mutant::MergeByMillisecond => &[I::Converge, I::Order, I::Durable],
@@ -126,7 +127,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::TruncatedWalTrusted
         | Mutant::RetryAppliedTwice
         | Mutant::ExpiryWithoutConsensus => crate::plan::LINEARIZABLE_SEEDS.start,
-        Mutant::DotCounterRestarts | Mutant::BlindWriteReplaces => {
+        Mutant::DotCounterRestarts | Mutant::BlindWriteReplaces | Mutant::EpochSurvivesRestart => {
             crate::plan::SIBLINGS_SEEDS.start
         }
         Mutant::BoundBeforeClockCheck

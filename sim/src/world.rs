@@ -42,6 +42,7 @@ mod disks;
 mod index;
 mod network;
 mod node;
+mod rollback;
 mod shards;
 mod stop;
 mod text;
@@ -192,6 +193,7 @@ pub(crate) enum Mend {
     Clock(usize),
     Lag(usize, usize),
     Rot(usize),
+    Snapshot(usize),
 }
 
 pub(crate) struct World {

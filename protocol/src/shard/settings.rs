@@ -27,7 +27,7 @@ pub struct ShardSettings {
     pub store_empty: bool,
     /// This node may have lost records that it had stored: below its floors absence is no information.
     pub lost: bool,
-    /// Random number, new at each start: exchanges of an earlier life are not mistaken for present ones.
+    /// Random number, new at each start: exchanges and dots of an earlier life are not mistaken for present ones.
     pub seed: u64,
     /// Allowed clock drift, in microseconds.
     pub drift_max: u64,

@@ -174,6 +174,22 @@ fn a_context_stays_short_and_covers_old_values_after_many_ring_changes() {
     assert_stored(&cluster, &[A, B, C], &["last"]);
 }
 
+#[test]
+fn a_rolled_back_replica_does_not_replace_the_value_that_it_lost() {
+    let mut cluster = cluster(3);
+    run(&mut cluster, A, blind("milk"));
+    assert_stored(&cluster, &[A, B, C], &["milk"]);
+    cluster.lose(A, b"k");
+    cluster.restart(A);
+    cluster.advance(4 * SECOND);
+    run(&mut cluster, A, blind("eggs"));
+    assert_stored(&cluster, &[B, C], &["milk", "eggs"]);
+
+    let seen = read(&mut cluster).sibling_context();
+    run(&mut cluster, A, put(b"k", b"both").replacing(seen));
+    assert_stored(&cluster, &[A, B, C], &["both"]);
+}
+
 /// Deletes and collects "old". It then reappears on C, which is isolated and adds "new" to it.
 fn with_a_stale_value() -> Cluster {
     let mut cluster = cluster(3);

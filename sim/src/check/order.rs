@@ -85,6 +85,16 @@ impl Floor {
         }
     }
 
+    /// An owner has lost its copy and does not know it, so it still counts in quorums.
+    pub fn lose_copy(&mut self) {
+        for Known { of, on, .. } in &mut self.sets {
+            on.rotate_left(1);
+            on[OWNERS_MAX] = None;
+            let on_majority = on.iter().skip(*of / 2 + 1).max().copied().flatten();
+            self.majority = self.majority.min(on_majority);
+        }
+    }
+
     /// The greatest version known to be on a majority of each set that there was.
     #[must_use]
     pub fn majority(&self) -> Option<Version> {
@@ -187,6 +197,17 @@ mod tests {
         floor.forget_one();
         assert!(read(&floor, &all, Some(version(5))).is_ok());
         assert!(read(&floor, &all, Some(version(4))).is_err());
+    }
+
+    #[test]
+    fn each_lost_copy_needs_a_larger_read_quorum() {
+        let mut floor = Floor::default();
+        floor.raise(&[part(1, 3, 3)], version(5));
+        for needed in [2, 3] {
+            floor.lose_copy();
+            assert!(read(&floor, &[part(1, needed, 3)], None).is_err());
+            assert!(read(&floor, &[part(1, needed - 1, 3)], None).is_ok());
+        }
     }
 
     #[test]

@@ -20,6 +20,8 @@ pub(super) struct Siblings {
     histories: BTreeMap<u64, History>,
     /// The context and the write ids that each read returned.
     reads: BTreeMap<u64, Vec<(Causal, Vec<u64>)>>,
+    /// When disks were rolled back unnoticed.
+    rollbacks: Vec<u64>,
 }
 
 impl Siblings {
@@ -38,6 +40,20 @@ impl Siblings {
 impl World {
     pub(crate) fn has_siblings(&self) -> bool {
         self.plan.conflict == ConflictMode::Siblings
+    }
+
+    /// One replica has silently lost what it stored since the time `since`.
+    pub(crate) fn on_rollback(&mut self, since: u64) {
+        let siblings = &mut self.clients.siblings;
+        siblings.rollbacks.push(self.now);
+        let histories = siblings.histories.values_mut();
+        for write in histories.flat_map(|history| history.0.values_mut()) {
+            if let Some((at, quorums)) = &mut write.acknowledged
+                && *at >= since
+            {
+                quorums.lose_copy();
+            }
+        }
     }
 
     fn sibling_history(&mut self, key: u64) -> &mut History {
@@ -151,6 +167,10 @@ impl World {
         });
         let (now, mut quorums) = (self.now, Floor::default());
         quorums.raise(&self.shaken(op.begun, parts), version);
+        let rollbacks = self.clients.siblings.rollbacks.iter();
+        for _ in rollbacks.filter(|&&at| at >= op.begun) {
+            quorums.lose_copy();
+        }
         if let Some(write) = self.sibling_history(written.key).0.get_mut(&written.write) {
             write.acknowledged = Some((now, quorums));
         }

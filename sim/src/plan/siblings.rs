@@ -2,9 +2,11 @@
 
 use std::ops::Range;
 
+use torc_protocol::time::MS;
 use torc_ring::ConflictMode;
 
-use super::{Formation, Plan};
+use super::{Formation, MAJORITIES, Plan};
+use crate::rng::Rng;
 
 /// The seeds that draw a `siblings` bucket.
 pub const SIBLINGS_SEEDS: Range<u64> = 2_000_000_000_000..3_000_000_000_000;
@@ -17,5 +19,30 @@ impl Plan {
             self.formation = Formation::Joined;
         }
         self.keys = self.keys.min(40);
+        let mut rng = Rng::new(self.seed ^ 0x0b5e_7bac);
+        if self.rolls_back_unnoticed() && rng.chance(300) {
+            self.favour_rollbacks(&mut rng);
+        }
+    }
+
+    /// Disks are rolled back often, and clients still write when their nodes return.
+    fn favour_rollbacks(&mut self, rng: &mut Rng) {
+        (self.n, (self.r, self.w)) = (3, MAJORITIES);
+        (self.nodes, self.keys) = (self.nodes.max(3), rng.pick(&[5, 20, 40]));
+        (self.clients, self.think) = (self.clients.max(4), rng.pick(&[50 * MS, 200 * MS]));
+        let faults = &mut self.faults;
+        (faults.images, faults.every) = (10, 300 * MS);
+        if rng.chance(700) {
+            // Each of these rules a rollback out for a while.
+            (faults.configs, faults.changes, faults.halfway) = (0, 0, 0);
+            (faults.wipes, faults.rot) = (0, 0);
+        }
+    }
+
+    /// Returns whether disks may be rolled back by too little for the start check to notice. Without fsync,
+    /// any crash already loses writes.
+    #[must_use]
+    pub fn rolls_back_unnoticed(&self) -> bool {
+        SIBLINGS_SEEDS.contains(&self.seed) && self.fsync
     }
 }

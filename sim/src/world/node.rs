@@ -12,6 +12,7 @@ use torc_protocol::time::{MS, Mono, Now, SECOND, Wall};
 use torc_protocol::wire;
 use torc_ring::{ClusterId, Config, ConfigVersion, Member, NodeId, RingVersion, Secret};
 
+use super::rollback::Snapshot;
 use super::stop::Stopping;
 use super::{Ev, World};
 use crate::check::books::Hints;
@@ -128,6 +129,8 @@ pub(crate) struct Node {
     pub(crate) relics: bool,
     /// What the disk was like at some earlier time.
     pub(crate) image: Option<Disk>,
+    /// A copy of the disk that is about to be restored.
+    pub(super) snapshot: Option<Snapshot>,
     pub(crate) offset: i64,
     /// How much faster its clock is, in millionths.
     pub(crate) rate: i64,
@@ -157,6 +160,7 @@ impl Node {
             disk: Disk::new(plan.fsync, plan.mutant),
             relics: false,
             image: None,
+            snapshot: None,
             offset: 0,
             rate: 0,
             paused_until: 0,

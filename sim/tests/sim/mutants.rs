@@ -22,6 +22,7 @@ const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/mutant_seeds
 fn may_show(mutant: Mutant, plan: &Plan) -> bool {
     match mutant {
         Mutant::RecoveringCounts => plan.faults.power > 0,
+        Mutant::EpochSurvivesRestart => plan.rolls_back_unnoticed() && plan.faults.images > 0,
         Mutant::RoleWithoutCloses => plan.sloppy && plan.floor_interval > 0,
         _ => true,
     }

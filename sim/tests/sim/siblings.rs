@@ -17,6 +17,7 @@ mod aside {
         assert!(summary.failures.is_empty(), "{:?}", summary.failures);
         for path in [
             "rare: siblings read",
+            "fault: disk rolled back unnoticed",
             "rare: hint delivered",
             "rare: copy rebuilt",
             "rare: tombstone collected",

@@ -2,8 +2,8 @@
 //!
 //! A context entry covers all earlier dots of its node and epoch, so each dot must be minted on a state
 //! that has seen those. Therefore the writes of a key are served in batches, one at a time, and a set
-//! is committed before it is sent anywhere. The epoch is the ring version, which changes whenever a
-//! node gains a partition or may have lost records.
+//! is committed before it is sent anywhere. The epoch changes whenever the stored state may lack an
+//! earlier dot: with the ring version, and with each start, because a disk can be rolled back unnoticed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -257,7 +257,8 @@ fn apply(
         .map_or(0, |newest| newest.hlc.0.saturating_add(1));
     let mut dot = Dot {
         node: cx.topo.node(),
-        epoch: load.ring.0,
+        // Random, because a counter on disk would be rolled back too.
+        epoch: cx.topo.settings.seed.wrapping_add(load.ring.0),
         hlc: write.record.version().hlc.max(Hlc(next)),
     };
     mutants::before_sibling_write(cx, set, &mut seen, &mut dot);

@@ -51,6 +51,9 @@ pub(super) fn before_sibling_write(
     if cx.topo.has(Mutant::BlindWriteReplaces) && seen.is_empty() {
         seen.extend(set.context());
     }
+    if cx.topo.has(Mutant::EpochSurvivesRestart) {
+        dot.epoch = cx.topo.ring_version().0;
+    }
     if cx.topo.has(Mutant::DotCounterRestarts) {
         let is_of_earlier_run =
             |old: &Dot| old.node == dot.node && old.hlc < cx.topo.settings.durable_bound;

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
-use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX};
+use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX};
 use torc_e2e::http::Request;
 use torc_e2e::process::torc;
 use torc_e2e::wait;
@@ -27,10 +27,10 @@ fn issue(pki: &Path, name: &str) {
 }
 
 /// Applies `change` to the certificate files and waits until every node has reloaded them.
-fn reload(cluster: &Cluster, change: impl FnOnce()) {
-    let offsets: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
+fn reload(nodes: &[Node], change: impl FnOnce()) {
+    let offsets: Vec<usize> = nodes.iter().map(|node| node.log().len()).collect();
     change();
-    for (node, offset) in cluster.nodes.iter().zip(offsets) {
+    for (node, offset) in nodes.iter().zip(offsets) {
         wait::until("a reload", READY_MAX, || {
             let log = node.log_since(offset);
             if log.contains("reloaded peer certificates") {
@@ -48,16 +48,18 @@ fn the_ca_is_replaced_without_a_restart() {
     let next = Cluster::empty(Options::default());
     let pki = cluster.pki();
     let new_ca = read(next.pki(), "ca.pem");
-    reload(&cluster, || {
+    reload(&cluster.nodes, || {
         fs::write(pki.join("ca.pem"), new_ca.clone() + &read(pki, "ca.pem")).unwrap();
     });
     fs::copy(next.pki().join("ca.key"), pki.join("ca.key")).unwrap();
-    reload(&cluster, || {
+    reload(&cluster.nodes, || {
         for node in &cluster.nodes {
             issue(pki, &node.name);
         }
     });
-    reload(&cluster, || fs::write(pki.join("ca.pem"), new_ca).unwrap());
+    reload(&cluster.nodes, || {
+        fs::write(pki.join("ca.pem"), new_ca).unwrap();
+    });
 
     // The joiner knows only the new CA. It dials the members, and they dial it back.
     cluster.use_pki_of(&next);
@@ -65,6 +67,64 @@ fn the_ca_is_replaced_without_a_restart() {
     cluster.add().start(&join);
     cluster.wait_members(3);
     cluster.nodes[0].put("/kv/default/key?w=all", "value");
+}
+
+/// Follows "A node's key has leaked" in `CLOUD/security.md`.
+#[test]
+fn replacing_the_ca_locks_out_a_leaked_key() {
+    let mut cluster = small_cluster(2);
+    let pki = cluster.pki().to_owned();
+    let join = Formation::Join(vec![cluster.nodes[0].peer]);
+    cluster.nodes[0].put("/kv/default/key?w=all", "value");
+    // The third node has its own files, and keeps them: they are the leaked ones.
+    let (leaked, next) = (
+        Cluster::empty(Options::default()),
+        Cluster::empty(Options::default()),
+    );
+    let install = |from: &Path, to: &Path, name: &str| {
+        issue(from, name);
+        for file in [format!("{name}.key"), format!("{name}.pem")] {
+            fs::copy(from.join(&file), to.join(&file)).unwrap();
+        }
+    };
+    install(&pki, leaked.pki(), "node-3");
+    let (old_ca, new_ca) = (read(&pki, "ca.pem"), read(next.pki(), "ca.pem"));
+    // It may even know the new CA's certificate, which is public.
+    fs::write(leaked.pki().join("ca.pem"), old_ca.clone() + &new_ca).unwrap();
+    for dir in [&pki, leaked.pki()] {
+        fs::remove_file(dir.join("ca.key")).unwrap();
+    }
+    cluster.use_pki_of(&leaked);
+    cluster.add().start(&join);
+    cluster.wait_members(3);
+
+    let trusted = &cluster.nodes[..2];
+    reload(trusted, || {
+        fs::write(pki.join("ca.pem"), new_ca.clone() + &old_ca).unwrap();
+    });
+    reload(trusted, || {
+        for node in trusted {
+            install(next.pki(), &pki, &node.name);
+        }
+    });
+    reload(trusted, || fs::write(pki.join("ca.pem"), &new_ca).unwrap());
+
+    // Its process still runs, but has lost its connections.
+    for node in trusted {
+        node.wait_metric("torc_nodes_live", &[], |live| (1.5..2.5).contains(&live));
+    }
+    trusted[0].wait_command("ring remove node-3 --force --yes", "done");
+    cluster.nodes[2].kill();
+    cluster.wait_members(2);
+
+    // The key cannot join again as a new node either.
+    fs::remove_dir_all(&cluster.nodes[2].data).unwrap();
+    cluster.nodes[2].assert_exits(&join, "refused this node: the certificate is not accepted");
+    assert_eq!(cluster.nodes[0].members().unwrap().len(), 2);
+    assert_eq!(
+        cluster.nodes[1].get("/kv/default/key?r=all"),
+        Some("value".into())
+    );
 }
 
 #[test]

@@ -19,16 +19,18 @@ impl Identity {
         Self::read(dir, &self.name).map(Some)
     }
 
-    /// Returns whether none of the trusted CAs has issued `chain`.
-    pub(crate) fn distrusts_issuer(&self, chain: &[CertificateDer<'static>]) -> bool {
+    /// Returns whether `previous` trusted a CA that this identity does not.
+    pub(crate) fn drops_ca_of(&self, previous: &Self) -> bool {
+        previous.cas.iter().any(|ca| !self.cas.contains(ca))
+    }
+
+    /// Returns whether a handshake with `chain` would be accepted now.
+    pub(crate) fn trusts(&self, chain: &[CertificateDer<'static>]) -> bool {
         let peer = Self {
             chain: chain.to_vec(),
             ..self.clone()
         };
         let unnamed = Path::new("");
-        matches!(
-            peer.check_as_peers_do(unnamed, unnamed),
-            Err(PkiError::OtherCa { .. })
-        )
+        peer.check_as_peers_do(unnamed, unnamed).is_ok()
     }
 }

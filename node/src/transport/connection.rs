@@ -28,7 +28,7 @@ use super::{Build, Inner, tls};
 use crate::pki::PEER_DNS_NAME;
 
 /// Time for a handshake and both greetings.
-const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
 /// Time for a name's resolution.
 const RESOLVE_TIME: Duration = Duration::from_secs(2);
 /// Addresses of one name that are tried.

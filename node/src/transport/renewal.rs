@@ -1,12 +1,14 @@
 //! Picks up renewed peer certificates and CAs while the node runs.
 //!
-//! Invariant: files that are incomplete or invalid never replace a working identity.
+//! Invariants: files that are incomplete or invalid never replace a working identity, and no connection
+//! outlives the removal of its CA for longer than a handshake may take.
 
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use tracing::{info, warn};
 
+use super::connection::HANDSHAKE_TIME;
 use super::{Reason, Transport, TransportError, tls};
 use crate::pki::Identity;
 
@@ -44,6 +46,8 @@ impl Transport {
     /// Reloads the identity whenever its files in `dir` change, until the transport stops.
     pub(crate) async fn watch_certificates(self, dir: PathBuf) {
         let mut current = self.0.settings.identity.clone();
+        // Until then, handshakes that began before a CA was removed may still become connections.
+        let mut recheck_until = None;
         while !self.0.state.read().stopped {
             tokio::time::sleep(POLL_INTERVAL).await;
             let (dir, old) = (dir.clone(), current.clone());
@@ -51,10 +55,19 @@ impl Transport {
                 return;
             };
             let result = match reloaded {
-                Ok(Some(renewed)) => self.set_identity(&renewed).map(|()| current = renewed),
+                Ok(Some(renewed)) => self.set_identity(&renewed).map(|()| {
+                    if renewed.drops_ca_of(&current) {
+                        recheck_until = Some(Instant::now() + HANDSHAKE_TIME + POLL_INTERVAL);
+                    }
+                    current = renewed;
+                }),
                 Ok(None) => Ok(()),
                 Err(error) => Err(error.into()),
             };
+            if let Some(until) = recheck_until {
+                recheck_until = (Instant::now() < until).then_some(until);
+                self.close_untrusted(&current);
+            }
             let error = result.err().map(|error| error.to_string());
             if error.is_some() && error != self.certificate_reload_error() {
                 warn!(
@@ -66,7 +79,7 @@ impl Transport {
         }
     }
 
-    /// Uses `identity` for new connections, and closes those with peers whose CA it no longer trusts.
+    /// Uses `identity` for new connections.
     fn set_identity(&self, identity: &Identity) -> Result<(), TransportError> {
         let server = tls::server_config(identity, tls::ALPN)?;
         *self.0.credentials.lock() = Credentials::new(identity)?;
@@ -74,16 +87,19 @@ impl Transport {
         if !state.stopped {
             self.0.endpoint.set_server_config(Some(server));
         }
+        info!("reloaded peer certificates");
+        Ok(())
+    }
+
+    /// Closes the connections that `identity` would not accept now.
+    fn close_untrusted(&self, identity: &Identity) {
+        let state = self.0.state.read();
         let links: Vec<_> = state.peers.values().flat_map(|peer| peer.links()).collect();
         drop(state);
         for link in links {
-            if tls::peer_chain(&link.connection)
-                .is_some_and(|chain| identity.distrusts_issuer(&chain))
-            {
+            if !tls::peer_chain(&link.connection).is_some_and(|chain| identity.trusts(&chain)) {
                 link.close(Reason::Replaced, "the CA has changed");
             }
         }
-        info!("reloaded peer certificates");
-        Ok(())
     }
 }

@@ -3,13 +3,14 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use serde_json::{Value, json};
 use torc_client::api::{Bucket, BucketRequest, BucketUsage, QuorumSetting};
 use torc_client::{Admin, Change, Quorum};
 
 use crate::args::{BucketCommand, BucketSettings, Output};
 use crate::change::{self, agree, confirm, connect};
 use crate::exit::Unreachable;
-use crate::output;
+use crate::{output, token};
 
 /// The wait for an index ends after this long without progress.
 const INDEX_STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -28,8 +29,13 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
                     "bucket `{name}` already exists; change it with `torc bucket update`"
                 );
             }
+            let tokens = token::limited_to(&connection, &name).await?;
             let bucket = put(&connection, &name, settings).await?;
-            show(&bucket, admin.output)?;
+            warn_of_tokens(&tokens, &format!("have access to the new bucket `{name}`"));
+            match admin.output {
+                Output::Json => output::json(&with_tokens(json!(bucket), &tokens))?,
+                Output::Text => show(&bucket, Output::Text)?,
+            }
         }
         BucketCommand::Update {
             name,
@@ -67,14 +73,36 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
         BucketCommand::Delete { name, yes, admin } => {
             let what = format!("this deletes bucket `{name}` and all of its keys");
             confirm(yes, &what, "Delete the bucket?")?;
-            connect(&admin)?.delete_bucket(&name).await?;
+            let connection = connect(&admin)?;
+            let tokens = token::limited_to(&connection, &name).await?;
+            connection.delete_bucket(&name).await?;
+            warn_of_tokens(
+                &tokens,
+                &format!("would have access to a new bucket `{name}`"),
+            );
             match admin.output {
-                Output::Json => output::json(&serde_json::json!({ "deleted": name }))?,
+                Output::Json => output::json(&with_tokens(json!({ "deleted": name }), &tokens))?,
                 Output::Text => output::line(format!("deleted {name}"))?,
             }
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn warn_of_tokens(tokens: &[String], effect: &str) {
+    if !tokens.is_empty() {
+        output::warnings(&[format!(
+            "these existing tokens {effect}: {}; to prevent that, run `torc token revoke NAME`",
+            tokens.join(", ")
+        )]);
+    }
+}
+
+fn with_tokens(mut result: Value, tokens: &[String]) -> Value {
+    if !tokens.is_empty() {
+        result["tokens"] = json!(tokens);
+    }
+    result
 }
 
 async fn list(admin: &Admin, output: Output) -> anyhow::Result<()> {
@@ -88,12 +116,12 @@ async fn list(admin: &Admin, output: Output) -> anyhow::Result<()> {
         let usage = usage
             .iter()
             .find(|usage| usage.name == bucket.settings.name);
-        let mut row = serde_json::json!(bucket);
+        let mut row = json!(bucket);
         row["keys"] = usage.map(|usage| usage.keys).into();
         row["bytes"] = usage.map(|usage| usage.bytes).into();
         row
     });
-    output::json(&serde_json::json!({ "buckets": rows.collect::<Vec<_>>() }))
+    output::json(&json!({ "buckets": rows.collect::<Vec<_>>() }))
 }
 
 async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Result<Bucket> {

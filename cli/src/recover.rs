@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use clap::Args;
-use torc_client::api::RecoveryPlan;
+use torc_client::api::{RecoveryOptions, RecoveryPreview};
 
 use crate::args::{ChangeArgs, Output};
 use crate::change::{confirm, connect, follow};
@@ -20,19 +20,25 @@ pub(crate) struct RecoverArgs {
     /// Accept the loss of acknowledged writes; without it, only the plan is printed
     #[arg(long = "unsafe")]
     accept_loss: bool,
+    /// In linearizable buckets, start revisions this far above the survivors' time; raise it if a client may
+    /// hold a fencing token above the revision that the plan prints [default and minimum: 1000000000]
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<u64>,
     #[command(flatten)]
     how: ChangeArgs,
 }
 
 pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     let (admin, format) = (connect(&args.how.admin)?, args.how.admin.output);
-    let plan = admin
-        .plan_recovery(&args.keep)
+    let mut options = RecoveryOptions::new(args.keep);
+    options.bump_revision = args.bump_revision;
+    let preview = admin
+        .plan_recovery_with(&options)
         .await
         .map_err(explain_old_node)?;
     match format {
-        Output::Text => output::line(text(&plan))?,
-        Output::Json => writeln!(io::stderr(), "{}", text(&plan))?,
+        Output::Text => output::line(text(&preview))?,
+        Output::Json => writeln!(io::stderr(), "{}", text(&preview))?,
     }
     if !args.accept_loss {
         return Err(
@@ -44,7 +50,7 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
         "a forced recovery cannot be undone",
         "Force the recovery?",
     )?;
-    let decided = admin.force_recovery(&args.keep, &plan).await?;
+    let decided = admin.force_recovery_with(&options, &preview.plan).await?;
     if !args.how.no_wait {
         return follow(&admin, decided.ring_version, format).await;
     }
@@ -55,7 +61,8 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn text(plan: &RecoveryPlan) -> String {
+fn text(preview: &RecoveryPreview) -> String {
+    let plan = &preview.plan;
     let share = |count| format!("{count} of {}", plan.partitions);
     let rows = plan.buckets.iter().map(|bucket| {
         vec![
@@ -70,12 +77,20 @@ fn text(plan: &RecoveryPlan) -> String {
     } else {
         ""
     };
+    let revisions = preview.revision_floor.map_or_else(String::new, |floor| {
+        format!(
+            "\nNew revisions in linearizable buckets will exceed {floor}. Clients may hold higher \
+             fencing tokens if the excluded nodes kept running, had clocks that were ahead, or \
+             restored a backup without the kept nodes. In that case raise --bump-revision until \
+             this number exceeds every token."
+        )
+    });
     format!(
         "Recovery from config version {} permanently excludes {}.\n\n\
          {table}\n\nData stored only on the excluded nodes is lost: writes, deletes, locks and \
          token revocations may roll back.\n\
          Keep the excluded nodes stopped: if they cannot reach the kept nodes, they would run as \
-         a second cluster.{upgrade}",
+         a second cluster.{revisions}{upgrade}",
         plan.config_version,
         plan.excluded.join(", ")
     )

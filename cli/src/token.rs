@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use torc_client::api::{Role, TokenInfo, TokenRequest, TokenSecret};
-use torc_client::read_token;
+use torc_client::{Admin, read_token};
 use torc_node::config::format_duration;
 
 use crate::args::{AdminArgs, Output, time};
@@ -146,6 +146,29 @@ pub(crate) async fn auth(command: AuthCommand) -> anyhow::Result<ExitCode> {
     show(&admin, &json!({"enabled": enabled}), state(enabled))
 }
 
+/// Returns the sorted names of the unexpired tokens that are limited to a bucket of this name.
+pub(crate) async fn limited_to(admin: &Admin, bucket: &str) -> anyhow::Result<Vec<String>> {
+    let tokens = match admin.tokens().await {
+        Ok(list) => list.tokens,
+        // Version 0.1.0 has no tokens.
+        Err(error) if error.problem().is_some_and(|it| it.status == 404) => Vec::new(),
+        Err(error) => return Err(error.into()),
+    };
+    let mut names: Vec<String> = tokens
+        .into_iter()
+        .filter(|token| token.bucket.as_deref() == Some(bucket))
+        .filter(|token| expiry(token).is_none_or(|end| end > SystemTime::now()))
+        .map(|token| token.name)
+        .collect();
+    names.sort();
+    Ok(names)
+}
+
+fn expiry(token: &TokenInfo) -> Option<SystemTime> {
+    let since_1970 = Duration::from_millis(token.expires_ms?);
+    Some(UNIX_EPOCH + since_1970)
+}
+
 fn show(admin: &AdminArgs, json: &impl serde::Serialize, text: &str) -> anyhow::Result<ExitCode> {
     match admin.output {
         Output::Json => output::json(json)?,
@@ -157,10 +180,7 @@ fn show(admin: &AdminArgs, json: &impl serde::Serialize, text: &str) -> anyhow::
 fn table(tokens: &[TokenInfo]) -> String {
     let scope = |part: Option<&str>| part.unwrap_or("-").escape_debug().to_string();
     let rows = tokens.iter().map(|token| {
-        let expires = match token
-            .expires_ms
-            .map(|ms| UNIX_EPOCH + Duration::from_millis(ms))
-        {
+        let expires = match expiry(token) {
             None => "never".to_owned(),
             Some(end) if end <= SystemTime::now() => "expired".to_owned(),
             Some(end) => humantime::format_rfc3339_seconds(end).to_string(),

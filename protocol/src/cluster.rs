@@ -39,6 +39,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::{ClusterVersion, Config, ConfigVersion, Member, NodeId};
 
+pub use self::start::Freshness;
+
 use self::trust::{Anchor, ClockTrust, Trust};
 use crate::io::cluster::{
     BootstrapRefusal, CLUSTER_BOUND, CLUSTER_CLOCK_SHARD, ClusterEvent, ClusterInput,

@@ -184,6 +184,29 @@ pub enum AuthError {
     NoAdmin,
 }
 
+/// The proof of identity that a request presents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Credential {
+    /// The hash of the presented secret, if any.
+    pub secret: Option<SecretHash>,
+    /// Whether the request's listener requires a token even while the cluster does not.
+    pub required: bool,
+}
+
+/// Why a credential may not change the config.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs)] // the messages say it
+pub enum AccessError {
+    #[error("a token is required")]
+    NoToken,
+    #[error("the token is unknown or was revoked")]
+    UnknownToken,
+    #[error("the token has expired")]
+    Expired,
+    #[error("the token lacks the `admin` permission")]
+    NotAdmin,
+}
+
 /// The cluster's tokens, and whether requests need one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Auth {
@@ -216,6 +239,23 @@ impl Auth {
     #[must_use]
     pub fn tokens(&self) -> &[ApiToken] {
         &self.tokens
+    }
+
+    /// Checks that `credential` may change the config that has these tokens.
+    ///
+    /// # Errors
+    /// When a token is required, and the credential is not that of an unexpired admin token.
+    pub fn authorize_admin(&self, credential: Credential, now_ms: u64) -> Result<(), AccessError> {
+        if !self.enabled && !credential.required {
+            return Ok(());
+        }
+        let secret = credential.secret.ok_or(AccessError::NoToken)?;
+        match self.tokens.iter().find(|token| token.hash == secret) {
+            None => Err(AccessError::UnknownToken),
+            Some(token) if token.is_expired(now_ms) => Err(AccessError::Expired),
+            Some(token) if token.role != Role::Admin => Err(AccessError::NotAdmin),
+            Some(_) => Ok(()),
+        }
     }
 
     /// Adds a token. If it exists with the same secret and permissions, only its expiry is updated.
@@ -338,6 +378,31 @@ mod tests {
         assert_eq!(auth.revoked_others.len(), REVOKED_MAX);
         assert_eq!(auth.create(token(0, Role::Admin)), Err(AuthError::Revoked));
         assert!(!auth.may_become(&Auth::default()));
+    }
+
+    #[test]
+    fn only_a_valid_admin_token_may_change_the_config() {
+        let mut auth = Auth::default();
+        let mut admin = token(1, Role::Admin);
+        admin.expires_ms = Some(10);
+        auth.create(admin).unwrap();
+        auth.create(token(2, Role::Write)).unwrap();
+        let check = |auth: &Auth, number: Option<usize>, required, now_ms| {
+            let secret = number.map(|number| token(number, Role::Read).hash);
+            auth.authorize_admin(Credential { secret, required }, now_ms)
+        };
+        assert_eq!(check(&auth, None, false, 0), Ok(()));
+        assert_eq!(check(&auth, None, true, 0), Err(AccessError::NoToken));
+        auth.set_enabled(true, 0).unwrap();
+        for (number, now_ms, expected) in [
+            (None, 0, Err(AccessError::NoToken)),
+            (Some(1), 9, Ok(())),
+            (Some(1), 10, Err(AccessError::Expired)),
+            (Some(2), 0, Err(AccessError::NotAdmin)),
+            (Some(3), 0, Err(AccessError::UnknownToken)),
+        ] {
+            assert_eq!(check(&auth, number, false, now_ms), expected);
+        }
     }
 
     #[test]

@@ -11,8 +11,8 @@ use crate::version::Feature;
 
 /// The highest revision floor. It leaves room below 2^52, the limit of a timestamp's microseconds.
 pub const REVISION_FLOOR_MAX: u64 = 4_000_000_000_000_000;
-/// Added by a forced recovery, to pass the revisions that the lost nodes may have issued.
-const RECOVERY_BUMP: u64 = 1_000_000_000;
+/// The least that a forced recovery adds, to pass the revisions that the lost nodes may have issued.
+pub const RECOVERY_BUMP: u64 = 1_000_000_000;
 
 /// The revision floors of all buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +34,19 @@ impl RevisionFloors {
     pub fn raise(&mut self, bucket: BucketId, floor: u64) {
         if floor > self.of(bucket) {
             self.buckets.insert(bucket, floor);
+        }
+    }
+
+    /// Returns the number that every new revision exceeds, in any bucket.
+    #[must_use]
+    pub fn of_all(&self) -> u64 {
+        self.all
+    }
+
+    /// Adds `amount` to every floor, up to [`REVISION_FLOOR_MAX`].
+    pub fn bump(&mut self, amount: u64) {
+        for floor in self.buckets.values_mut().chain([&mut self.all]) {
+            *floor = floor.saturating_add(amount).min(REVISION_FLOOR_MAX);
         }
     }
 
@@ -65,9 +78,7 @@ impl Section for RevisionFloors {
 
     fn on_forced_recovery(&mut self, now_micros: u64) {
         self.all = self.all.max(now_micros);
-        for floor in self.buckets.values_mut().chain([&mut self.all]) {
-            *floor = floor.saturating_add(RECOVERY_BUMP).min(REVISION_FLOOR_MAX);
-        }
+        self.bump(RECOVERY_BUMP);
     }
 }
 

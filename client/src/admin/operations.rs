@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::Admin;
-use crate::api::{ClusterView, Finding, RecoveryPlan, RecoveryRequest, UpgradeStatus};
+use crate::api::{
+    ClusterView, Finding, RecoveryOptions, RecoveryPlan, RecoveryPreview, UpgradeStatus,
+};
 use crate::status::spare;
 use crate::{Decided, Error, Status};
 
@@ -47,11 +49,19 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::plan`]; also unless `keep` names exactly the reachable members, a minority.
     pub async fn plan_recovery(&self, keep: &[String]) -> Result<RecoveryPlan, Error> {
-        let request = RecoveryRequest {
-            keep: keep.to_vec(),
-            config_version: None,
-        };
-        self.post("/ring/recover/plan", &request)
+        let options = RecoveryOptions::new(keep.to_vec());
+        Ok(self.plan_recovery_with(&options).await?.plan)
+    }
+
+    /// Like [`Admin::plan_recovery`], with options and the resulting revision floor.
+    ///
+    /// # Errors
+    /// Like [`Admin::plan_recovery`]; also when the bump is too large, or the node is too old for it.
+    pub async fn plan_recovery_with(
+        &self,
+        options: &RecoveryOptions,
+    ) -> Result<RecoveryPreview, Error> {
+        self.post("/ring/recover/plan", options)
             .await?
             .json("a recovery plan")
     }
@@ -65,9 +75,22 @@ impl Admin {
         keep: &[String],
         plan: &RecoveryPlan,
     ) -> Result<Decided, Error> {
-        let request = RecoveryRequest {
-            keep: keep.to_vec(),
+        self.force_recovery_with(&RecoveryOptions::new(keep.to_vec()), plan)
+            .await
+    }
+
+    /// Like [`Admin::force_recovery`], with options.
+    ///
+    /// # Errors
+    /// Like [`Admin::plan_recovery_with`]; also when `plan` is outdated.
+    pub async fn force_recovery_with(
+        &self,
+        options: &RecoveryOptions,
+        plan: &RecoveryPlan,
+    ) -> Result<Decided, Error> {
+        let request = RecoveryOptions {
             config_version: Some(plan.config_version),
+            ..options.clone()
         };
         self.post("/ring/recover", &request)
             .await?

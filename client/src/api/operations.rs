@@ -72,6 +72,55 @@ pub struct RecoveryPlan {
     pub buckets: Vec<BucketLoss>,
 }
 
+/// A [`RecoveryRequest`] with all of its options.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = RecoveryRequest)]
+#[non_exhaustive]
+pub struct RecoveryOptions {
+    /// Names or ids of the surviving members.
+    pub keep: Vec<String>,
+    /// The plan's config version. Required to force the recovery.
+    pub config_version: Option<u64>,
+    /// How far revisions in `linearizable` buckets jump. The default and minimum is 1000000000.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bump_revision: Option<u64>,
+}
+
+impl RecoveryOptions {
+    /// Returns the default options for a recovery that keeps these members.
+    #[must_use]
+    pub fn new(keep: Vec<String>) -> Self {
+        Self {
+            keep,
+            config_version: None,
+            bump_revision: None,
+        }
+    }
+}
+
+/// The effect of a forced recovery, on revisions too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RecoveryPreview {
+    /// The excluded members and the possible loss.
+    #[serde(flatten)]
+    pub plan: RecoveryPlan,
+    /// New revisions in every `linearizable` bucket will exceed this. Nodes before 0.3.0 omit it.
+    pub revision_floor: Option<u64>,
+}
+
+impl RecoveryPreview {
+    /// Combines a plan with its revision floor.
+    #[must_use]
+    pub fn new(plan: RecoveryPlan, revision_floor: u64) -> Self {
+        Self {
+            plan,
+            revision_floor: Some(revision_floor),
+        }
+    }
+}
+
 /// A bucket's possible loss in a forced recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BucketLoss {

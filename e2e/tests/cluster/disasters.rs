@@ -49,6 +49,7 @@ fn admin_json(node: &Node, target: &str) -> serde_json::Value {
 #[test]
 fn a_restarted_survivor_recovers_and_the_excluded_are_refused() {
     const RECOVER: &str = "ring recover --keep node-1 --unsafe --yes";
+    const BUMP: u64 = 1_000_000_000_000;
     let mut cluster = filled(3);
     cluster.nodes[0].assert_command(RECOVER, 1, "majority of the members is reachable");
     cluster.nodes[0].assert_command("bucket create locks --conflict linearizable", 0, "locks");
@@ -82,10 +83,13 @@ fn a_restarted_survivor_recovers_and_the_excluded_are_refused() {
     survivor.assert_command("ring remove node-2 --force --yes", 3, "torc ring recover");
     survivor.assert_command("ring recover --keep node-1 --yes", 2, "may roll back");
     survivor.assert_command("ring recover --keep node-1 --unsafe", 2, "--yes");
-    survivor.assert_command(RECOVER, 0, "Keep the excluded nodes stopped");
+    survivor.assert_command("ring recover --keep node-1", 2, "raise --bump-revision");
+    let bumped = |bump: u64| format!("{RECOVER} --bump-revision {bump}");
+    survivor.assert_command(&bumped(u64::MAX), 1, "bump is too large");
+    survivor.assert_command(&bumped(BUMP), 0, "Keep the excluded nodes stopped");
     cluster.wait_members(1);
     assert!(
-        revision(&cluster.nodes[0]) > fencing_token + 1_000_000_000,
+        revision(&cluster.nodes[0]) > fencing_token + BUMP,
         "revisions are bumped"
     );
     assert_serves(&cluster.nodes[0], keys());

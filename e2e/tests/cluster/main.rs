@@ -10,3 +10,4 @@ mod released_client;
 mod released_data;
 mod ring;
 mod soak;
+mod tokens;

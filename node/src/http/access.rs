@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use http::HeaderValue;
-use torc_ring::auth::Role;
+use torc_protocol::client::ClientError;
+use torc_protocol::cluster::Freshness;
+use torc_ring::auth::{Credential, Role};
 
 use super::path::{parse_bucket, parse_key_path};
-use super::problem::{Problem, Refused};
+use super::problem::{Access, Problem, Refused};
 use super::response::Reply;
 use super::route::{Permission, Route, Subject};
 use super::{Call, Guard, Side, audit, keys, query};
@@ -16,6 +18,9 @@ use crate::status::NotReady;
 
 /// How often a waiting request's token is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a request waits for a starting node to catch up. A node without peers gives up on them after 3 s.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn identify(handle: &Handle, side: Side, authorization: Option<&HeaderValue>) -> Caller {
     let hash = authorization.and_then(|header| {
@@ -36,6 +41,27 @@ pub(super) fn identify(handle: &Handle, side: Side, authorization: Option<&Heade
     )
 }
 
+/// Returns whether a request should wait for [`catch_up`]. Key requests fail at once instead, so that their
+/// clients try another node.
+pub(super) fn awaits_config(caller: &Caller, route: &Route) -> bool {
+    caller.freshness == Freshness::CatchingUp
+        && route.permission != Permission::Public
+        && !route.touches_keys()
+}
+
+/// Waits until a starting node has its peers' config, and identifies the caller by that.
+pub(super) async fn catch_up(guard: &mut Guard) {
+    let handle = &guard.facade.handle;
+    let caught_up = async {
+        while handle.tokens().freshness == Freshness::CatchingUp {
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+        }
+    };
+    // After a timeout, `authorize` refuses the request.
+    let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
+    guard.caller = guard.caller.refreshed(handle);
+}
+
 pub(super) fn authorize(call: &Call<'_>, caller: &Caller, route: &Route) -> Result<(), Refused> {
     if route.permission == Permission::Public {
         return Ok(());
@@ -46,6 +72,20 @@ pub(super) fn authorize(call: &Call<'_>, caller: &Caller, route: &Route) -> Resu
         if !is_status || call.handle().settings().expects_tokens() {
             return Err(Problem::not_ready(&NotReady::NoConfig));
         }
+    }
+    let is_stale = match caller.freshness {
+        Freshness::CatchingUp => true,
+        Freshness::Unconfirmed => route.touches_keys(),
+        Freshness::Current => false,
+    };
+    if is_stale {
+        let access = if call.parts.method.is_safe() {
+            Access::Read
+        } else {
+            Access::Write
+        };
+        let reason = Err(NotReady::StartCheck);
+        return Err(Problem::client(ClientError::NotReady, access, reason));
     }
     caller.authenticate()?;
     let (role, subject) = match route.permission {
@@ -126,6 +166,10 @@ pub(super) fn throttle(call: &Call<'_>) -> Result<(), Refused> {
 }
 
 impl Call<'_> {
+    pub(super) fn credential(&self) -> Credential {
+        self.guard.caller.credential()
+    }
+
     /// Checks a key of a route whose subject is `Handler`.
     pub(super) fn permit(&self, role: Role, bucket: &str, key: &[u8]) -> Result<(), Refused> {
         Ok(self.guard.caller.require_on(role, bucket, Some(key))?)

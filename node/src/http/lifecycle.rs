@@ -30,14 +30,16 @@ pub(super) async fn upgrade_status(call: &Call<'_>) -> Reply {
 pub(super) async fn finalize(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     gather(call, body).await?;
-    Ok(json_response(&upgrade::finalize(call.handle()).await?))
+    Ok(json_response(
+        &upgrade::finalize(call.handle(), call.credential()).await?,
+    ))
 }
 
 /// Preview a forced recovery
 #[utoipa::path(post, path = "/ring/recover/plan", tag = "cluster",
-    request_body = api::RecoveryRequest,
+    request_body = api::RecoveryOptions,
     responses(
-        (status = 200, description = "The possible data loss", body = api::RecoveryPlan),
+        (status = 200, description = "The possible data loss", body = api::RecoveryPreview),
         (status = 409, description = "The kept members are not the reachable minority"),
     ),
 )]
@@ -53,7 +55,7 @@ pub(super) async fn plan_recovery(call: &Call<'_>, body: Incoming) -> Reply {
 ///
 /// Permanently excludes all other members. Acknowledged writes may be lost.
 #[utoipa::path(post, path = "/ring/recover", tag = "cluster",
-    request_body = api::RecoveryRequest,
+    request_body = api::RecoveryOptions,
     responses(
         (status = 200, description = "Decided", body = Decided),
         (status = 409, description = "The kept members are not the reachable minority, or the plan is outdated"),
@@ -63,6 +65,6 @@ pub(super) async fn recover(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let request = read(call, body).await?;
     Ok(json_response(
-        &recovery::force(call.handle(), request).await?,
+        &recovery::force(call.handle(), call.credential(), request).await?,
     ))
 }

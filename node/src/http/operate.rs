@@ -1,20 +1,24 @@
 //! Routes that change the ring and the buckets.
 
 use bytes::Bytes;
-use http::StatusCode;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
 use torc_client::{ChangeView, Decided, PlanView, api};
-use torc_protocol::cluster_admin::{AdminReply, AdminRequest, BucketChange};
+use torc_protocol::cluster_admin::{AdminRequest, BucketChange};
 
 use super::admin::bucket_name;
 use super::problem::{Problem, Refused};
 use super::response::{Reply, json_response, json_status, no_content, omit};
 use super::{Call, body, query};
-use crate::service::admin;
+use crate::service::{admin, tokens};
 
 /// Largest body.
 const BODY_BYTES_MAX: usize = 256 << 10;
+const TOKENS: HeaderName = HeaderName::from_static("x-torc-tokens");
+const TOKEN_COUNT: HeaderName = HeaderName::from_static("x-torc-token-count");
+/// Names in `X-Torc-Tokens`. This many fit the 4 KiB that proxies allow for a response's headers.
+const TOKENS_NAMED_MAX: usize = 50;
 
 /// Preview ring changes
 #[utoipa::path(post, path = "/ring/plan", tag = "cluster",
@@ -44,7 +48,9 @@ pub(super) async fn commit(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let request: api::RingChanges = read(call, body).await?;
     let _ = call.audit_subject.set(json!(request).to_string());
-    Ok(json_response(&admin::commit(call.handle(), request).await?))
+    Ok(json_response(
+        &admin::commit(call.handle(), call.credential(), request).await?,
+    ))
 }
 
 /// Abort the running ring change
@@ -58,7 +64,7 @@ pub(super) async fn commit(call: &Call<'_>, body: Incoming) -> Reply {
 pub(super) async fn abort(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     gather(call, body).await?;
-    let decided = admin::decide(call.handle(), AdminRequest::Abort).await?;
+    let decided = admin::decide(call.handle(), call.credential(), AdminRequest::Abort).await?;
     Ok(json_response(&decided))
 }
 
@@ -75,7 +81,8 @@ pub(super) async fn change(call: &Call<'_>) -> Reply {
 
 /// Create a bucket or change its settings
 ///
-/// Changing `n` moves data like a ring change, and must be done alone.
+/// Changing `n` moves data like a ring change, and must be done alone. Existing tokens that are limited to a
+/// new bucket's name have access to it; the response lists them in `tokens`, and in the same headers as a deletion.
 #[utoipa::path(put, path = "/buckets/{bucket}", tag = "cluster",
     request_body = api::BucketRequest,
     responses(
@@ -87,16 +94,26 @@ pub(super) async fn change(call: &Call<'_>) -> Reply {
 pub(super) async fn put_bucket(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let name = bucket_name(call)?;
-    let bucket = admin::put_bucket(call.handle(), name, read(call, body).await?).await?;
+    let request = read(call, body).await?;
+    let bucket = admin::put_bucket(call.handle(), call.credential(), name, request).await?;
     if bucket.settings.id.is_some() {
         return Ok(json_response(&bucket));
     }
     let mut created = json!(bucket);
     omit(&mut created, &["id"]);
-    Ok(json_status(StatusCode::CREATED, &created))
+    let tokens = tokens::limited_to(call.handle(), &bucket.settings.name);
+    if !tokens.is_empty() {
+        created["tokens"] = json!(tokens);
+    }
+    let mut response = json_status(StatusCode::CREATED, &created);
+    name_tokens(response.headers_mut(), &tokens);
+    Ok(response)
 }
 
 /// Delete a bucket and all of its keys
+///
+/// Tokens that are limited to the bucket stay valid, and would have access to a new bucket of this name.
+/// `X-Torc-Tokens` names the first 50 of them, and `X-Torc-Token-Count` counts all.
 #[utoipa::path(delete, path = "/buckets/{bucket}", tag = "cluster",
     responses(
         (status = 204, description = "Deleted"),
@@ -107,12 +124,24 @@ pub(super) async fn put_bucket(call: &Call<'_>, body: Incoming) -> Reply {
 pub(super) async fn delete_bucket(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
     let name = bucket_name(call)?;
-    ask(call, AdminRequest::Bucket(BucketChange::Delete { name })).await?;
-    Ok(no_content())
+    let request = AdminRequest::Bucket(BucketChange::Delete { name: name.clone() });
+    admin::decide(call.handle(), call.credential(), request).await?;
+    let mut response = no_content();
+    name_tokens(
+        response.headers_mut(),
+        &tokens::limited_to(call.handle(), &name),
+    );
+    Ok(response)
 }
 
-pub(super) async fn ask(call: &Call<'_>, request: AdminRequest) -> Result<AdminReply, Refused> {
-    Ok(admin::ask(call.handle(), request).await?)
+fn name_tokens(headers: &mut HeaderMap, tokens: &[String]) {
+    let named = &tokens[..tokens.len().min(TOKENS_NAMED_MAX)];
+    if !named.is_empty()
+        && let Ok(names) = HeaderValue::try_from(named.join(", "))
+    {
+        headers.insert(TOKENS, names);
+        headers.insert(TOKEN_COUNT, tokens.len().into());
+    }
 }
 
 pub(super) fn no_parameters(call: &Call<'_>) -> Result<(), Refused> {

@@ -20,7 +20,11 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const SLOW: Duration = Duration::from_secs(1);
 
 /// Answers one request; never fails, for every failure has a document.
-pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) -> Response<Body> {
+pub(super) async fn serve(
+    mut guard: Guard,
+    side: Side,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let started = Instant::now();
     let facade = Arc::clone(&guard.facade);
     let (parts, body) = request.into_parts();
@@ -31,6 +35,12 @@ pub(super) async fn serve(guard: Guard, side: Side, request: Request<Incoming>) 
         &parts.method,
         parts.uri.query(),
     );
+    if resource
+        .and_then(|found| found.route(&parts.method))
+        .is_some_and(|route| access::awaits_config(&guard.caller, route))
+    {
+        Box::pin(access::catch_up(&mut guard)).await;
+    }
     let heads = Heads::scan(&parts.headers);
     let trace = facade.ids.of(&heads);
     let call = Call {

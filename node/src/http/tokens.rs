@@ -44,7 +44,10 @@ pub(super) async fn disable(call: &Call<'_>) -> Reply {
 
 async fn set_enabled(call: &Call<'_>, enabled: bool) -> Reply {
     no_parameters(call)?;
-    tokens::update(call.handle(), |auth, now| auth.set_enabled(enabled, now)).await?;
+    tokens::update(call.handle(), call.credential(), |auth, now| {
+        auth.set_enabled(enabled, now)
+    })
+    .await?;
     Ok(no_content())
 }
 
@@ -79,7 +82,7 @@ pub(super) async fn create(call: &Call<'_>, body: Incoming) -> Reply {
     let _ = call
         .audit_subject
         .set(format!("{} ({})", request.name, request.role));
-    let created = tokens::create(call.handle(), request).await?;
+    let created = tokens::create(call.handle(), call.credential(), request).await?;
     let mut response = json_status(StatusCode::CREATED, &created);
     response
         .headers_mut()
@@ -103,6 +106,9 @@ pub(super) async fn revoke(call: &Call<'_>) -> Reply {
         .path()
         .strip_prefix("/tokens/")
         .unwrap_or_default();
-    tokens::update(call.handle(), |auth, now| auth.revoke(name, now)).await?;
+    tokens::update(call.handle(), call.credential(), |auth, now| {
+        auth.revoke(name, now)
+    })
+    .await?;
     Ok(no_content())
 }

@@ -270,7 +270,8 @@ impl ClusterTask {
     async fn flush(&mut self) -> Result<(), NodeError> {
         if let Some(latest) = self.cluster.latest() {
             self.tools.handle.set_decided(latest.version);
-            self.tools.handle.set_tokens(latest);
+            let freshness = self.cluster.freshness(self.tools.handle.now());
+            self.tools.handle.set_tokens(latest, freshness);
         }
         while let Some(output) = self.cluster.next_output() {
             self.perform(output).await?;

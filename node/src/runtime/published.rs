@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use torc_protocol::cluster::Freshness;
 use torc_protocol::floor::FloorStatus;
 use torc_protocol::shard_io::View;
 use torc_protocol::time::{Now, SECOND};
@@ -184,7 +185,8 @@ impl RuntimeHandle {
 
     /// Puts another view in place.
     pub fn set_view(&self, view: Arc<View>) {
-        self.set_tokens(&view.config);
+        let rate = self.settings().security.token_rate;
+        self.published().tokens.write().update(&view.config, rate);
         let ring = view.config.ring_version;
         let mut change = self.published().change.lock();
         if view.config.target.is_none() {
@@ -196,10 +198,11 @@ impl RuntimeHandle {
         *self.published().view.write() = Some(view);
     }
 
-    /// Publishes the tokens of a decided config, unless those of a newer one are known.
-    pub(super) fn set_tokens(&self, config: &torc_ring::Config) {
-        let rate = self.settings().security.token_rate;
-        self.published().tokens.write().update(config, rate);
+    /// Publishes the tokens of the newest decided config, and how far they can be relied on.
+    pub(crate) fn set_tokens(&self, config: &torc_ring::Config, freshness: Freshness) {
+        let mut tokens = self.published().tokens.write();
+        tokens.update(config, self.settings().security.token_rate);
+        tokens.freshness = freshness;
     }
 
     pub(crate) fn tokens(&self) -> RwLockReadGuard<'_, TokenIndex> {

@@ -7,6 +7,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use torc_protocol::cluster::Freshness;
 use torc_ring::auth::ApiToken;
 use torc_ring::{Config, ConfigVersion};
 
@@ -21,6 +22,8 @@ pub(crate) struct Grant {
 pub(crate) struct TokenIndex {
     /// `None` until the node knows a config.
     pub(crate) version: Option<ConfigVersion>,
+    /// Under the same lock as the tokens, so that a request never pairs old tokens with a newer state.
+    pub(crate) freshness: Freshness,
     pub(crate) enabled: bool,
     /// The map's hasher is randomly keyed and `blake3::Hash` compares in constant time, so a lookup's timing
     /// reveals nothing about a stored hash.
@@ -47,6 +50,7 @@ impl TokenIndex {
         });
         *self = Self {
             version: Some(config.version),
+            freshness: self.freshness,
             enabled: auth.is_enabled(),
             grants: grants.collect(),
         };

@@ -8,6 +8,7 @@ use torc_client::{Change, ChangeView, Decided, PlanView, api};
 use torc_protocol::cluster_admin::{
     AdminError, AdminReply, AdminRequest, BucketChange, BucketSettings, ChangePhase, Status,
 };
+use torc_ring::auth::Credential;
 use torc_ring::config::REPLICAS_MAX;
 use torc_ring::layout::COLOCATE_MAX;
 use torc_ring::{
@@ -63,8 +64,8 @@ impl From<JoinError> for Failure {
     }
 }
 
-/// Sends a request to the cluster machine.
-pub(crate) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminReply, Failure> {
+/// Sends a request to the cluster machine. Changes go through [`decide`].
+pub(super) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminReply, Failure> {
     let error = match handle.admin(request).await {
         Ok(reply) => return Ok(reply),
         Err(error) => error,
@@ -92,9 +93,13 @@ pub(crate) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminR
     Err(Failure::Refused { error, detail })
 }
 
-/// Sends a request that changes the configuration.
-pub(crate) async fn decide(handle: &Handle, request: AdminRequest) -> Result<Decided, Failure> {
-    match ask(handle, request).await? {
+/// Sends a request that changes the configuration, if that configuration authorizes `client`.
+pub(crate) async fn decide(
+    handle: &Handle,
+    client: Credential,
+    request: AdminRequest,
+) -> Result<Decided, Failure> {
+    match ask(handle, request.by(Some(client))).await? {
         AdminReply::Committed { version, ring } => Ok(Decided {
             config_version: version.0,
             ring_version: ring.0,
@@ -133,10 +138,14 @@ pub(crate) async fn plan(handle: &Handle, request: api::RingChanges) -> Result<P
     }
 }
 
-pub(crate) async fn commit(handle: &Handle, request: api::RingChanges) -> Result<Decided, Failure> {
+pub(crate) async fn commit(
+    handle: &Handle,
+    client: Credential,
+    request: api::RingChanges,
+) -> Result<Decided, Failure> {
     let changes = resolve(handle, request.changes).await?;
     let version = request.config_version.map(ConfigVersion);
-    decide(handle, AdminRequest::Commit { changes, version }).await
+    decide(handle, client, AdminRequest::Commit { changes, version }).await
 }
 
 pub(crate) async fn change(handle: &Handle) -> Result<ChangeView, Failure> {
@@ -152,6 +161,7 @@ pub(crate) async fn change(handle: &Handle) -> Result<ChangeView, Failure> {
 /// Creates or updates a bucket. A new one has no id in the result: the proposer assigns it.
 pub(crate) async fn put_bucket(
     handle: &Handle,
+    client: Credential,
     name: String,
     written: api::BucketRequest,
 ) -> Result<api::Bucket, Failure> {
@@ -200,7 +210,7 @@ pub(crate) async fn put_bucket(
             version: Some(config.version),
         };
         tries += 1;
-        match decide(handle, AdminRequest::Bucket(change)).await {
+        match decide(handle, client, AdminRequest::Bucket(change)).await {
             Ok(reply) => break (config, bucket, created, reply),
             // Somebody else was quicker.
             Err(Failure::Refused {
@@ -219,7 +229,7 @@ pub(crate) async fn put_bucket(
     if let Some(floor) = written.revision_floor
         && Some(floor) > result.revision_floor
     {
-        let raised = registers::raise_revision_floor(handle, &name, floor).await;
+        let raised = registers::raise_revision_floor(handle, client, &name, floor).await;
         result.revision_floor = Some(raised.map_err(|error| Failure::Incomplete {
             done: "the bucket's other settings were stored, but raising `revision_floor` failed",
             error,

@@ -1,8 +1,10 @@
-//! Authentication and authorization. Every check is local, so it works without a quorum.
+//! Authentication and authorization. Every check is local, so it works without a quorum. The cluster machine
+//! checks a config change again, against the config that it changes.
 
 use std::sync::Arc;
 
-use torc_ring::auth::{ApiToken, Role};
+use torc_protocol::cluster::Freshness;
+use torc_ring::auth::{AccessError, ApiToken, Credential, Role, SecretHash};
 
 use super::Handle;
 use crate::runtime::tokens::Grant;
@@ -20,6 +22,17 @@ pub(crate) enum Denial {
     Scope(Role, Arc<Grant>),
 }
 
+impl From<AccessError> for Denial {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::NoToken => Self::NoToken,
+            AccessError::UnknownToken => Self::UnknownToken,
+            AccessError::Expired => Self::Expired,
+            AccessError::NotAdmin => Self::Role(Role::Admin),
+        }
+    }
+}
+
 /// The sender of a request.
 #[derive(Debug)]
 pub(crate) struct Caller {
@@ -30,6 +43,8 @@ pub(crate) struct Caller {
     pub(crate) enforced: bool,
     /// False while the node has no config, and so cannot know whether tokens are required.
     pub(crate) has_policy: bool,
+    /// How far the node could rely on its tokens when it looked this one up.
+    pub(crate) freshness: Freshness,
     pub(crate) grant: Option<Arc<Grant>>,
     expired: bool,
 }
@@ -46,6 +61,7 @@ impl Caller {
             exposed,
             enforced: tokens.enabled || exposed,
             has_policy: tokens.version.is_some(),
+            freshness: tokens.freshness,
             grant,
             expired,
         }
@@ -54,6 +70,14 @@ impl Caller {
     /// Looks the same secret up again, for a request that has been running for a while.
     pub(crate) fn refreshed(&self, handle: &Handle) -> Self {
         Self::new(handle, self.hash, self.exposed)
+    }
+
+    /// Returns what the cluster machine needs to authorize a config change.
+    pub(crate) fn credential(&self) -> Credential {
+        Credential {
+            secret: self.hash.map(|hash| SecretHash(hash.into())),
+            required: self.exposed,
+        }
     }
 
     /// Returns the presented token if it is valid.

@@ -7,6 +7,7 @@ use torc_client::{Decided, api};
 use torc_protocol::cluster_admin::{
     AdminError, AdminReply, AdminRequest, RecoveryRefusal, RecoveryRequest,
 };
+use torc_ring::auth::Credential;
 use torc_ring::recovery::Recovery;
 use torc_ring::{Config, ConfigVersion, PartitionId, Ring};
 
@@ -19,12 +20,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 async fn resolve(
     handle: &Handle,
-    keep: &[String],
+    request: &api::RecoveryOptions,
     commit: Option<ConfigVersion>,
 ) -> Result<RecoveryRequest, Failure> {
     let config = admin::status(handle).await?.config;
     let names = Names::new(&config, &[]);
-    let keep = keep
+    let keep = request
+        .keep
         .iter()
         .map(|name| names.find(name))
         .collect::<Result<_, _>>()?;
@@ -32,16 +34,17 @@ async fn resolve(
         keep,
         supported: upgrade::supported(handle).await,
         commit,
+        bump_revision: request.bump_revision.unwrap_or(0),
     })
 }
 
 pub(crate) async fn plan(
     handle: &Handle,
-    request: api::RecoveryRequest,
-) -> Result<api::RecoveryPlan, Failure> {
+    request: api::RecoveryOptions,
+) -> Result<api::RecoveryPreview, Failure> {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
-        let request = resolve(handle, &request.keep, None).await?;
+        let request = resolve(handle, &request, None).await?;
         let members = handle.view().map_or(0, |view| view.config.current.len());
         let majority_responds = 2 * request.supported.len() > members;
         match admin::ask(handle, AdminRequest::Recover(request)).await {
@@ -53,6 +56,7 @@ pub(crate) async fn plan(
                 error: AdminError::Recovery(refusal),
                 ..
             }) if Instant::now() < deadline
+                && !matches!(refusal, RecoveryRefusal::BumpTooLarge { .. })
                 && !(majority_responds && refusal == RecoveryRefusal::MajorityReachable) => {}
             Err(failure) => return Err(failure),
         }
@@ -62,15 +66,16 @@ pub(crate) async fn plan(
 
 pub(crate) async fn force(
     handle: &Handle,
-    request: api::RecoveryRequest,
+    client: Credential,
+    request: api::RecoveryOptions,
 ) -> Result<Decided, Failure> {
     let Some(version) = request.config_version else {
         return Err(Failure::Invalid(
             "`config_version` is required: take it from POST /ring/recover/plan".to_owned(),
         ));
     };
-    let resolved = resolve(handle, &request.keep, Some(ConfigVersion(version))).await?;
-    let decided = admin::decide(handle, AdminRequest::Recover(resolved)).await?;
+    let resolved = resolve(handle, &request, Some(ConfigVersion(version))).await?;
+    let decided = admin::decide(handle, client, AdminRequest::Recover(resolved)).await?;
     tracing::warn!(keep = ?request.keep, version = decided.config_version, "forced a recovery");
     Ok(decided)
 }
@@ -89,7 +94,7 @@ pub(super) fn record(recovery: &Recovery) -> api::RecoveryRecord {
     }
 }
 
-fn describe(present: &Config, forced: &Config) -> api::RecoveryPlan {
+fn describe(present: &Config, forced: &Config) -> api::RecoveryPreview {
     let ring = Ring::compute(present);
     let buckets = present.buckets.iter().map(|bucket| {
         let mut loss = api::BucketLoss {
@@ -112,7 +117,7 @@ fn describe(present: &Config, forced: &Config) -> api::RecoveryPlan {
         loss
     });
     let recovery = forced.extensions.recoveries.0.last();
-    api::RecoveryPlan {
+    let plan = api::RecoveryPlan {
         config_version: present.version.0,
         excluded: recovery
             .map(|recovery| record(recovery).excluded)
@@ -120,5 +125,6 @@ fn describe(present: &Config, forced: &Config) -> api::RecoveryPlan {
         finalizes_upgrade: forced.cluster_version > present.cluster_version,
         partitions: ring.partitions(),
         buckets: buckets.collect(),
-    }
+    };
+    api::RecoveryPreview::new(plan, forced.extensions.revision_floors.of_all())
 }

@@ -1,12 +1,13 @@
 //! Settings of `linearizable` buckets.
 
 use torc_protocol::cluster_admin::AdminError;
+use torc_ring::auth::Credential;
 use torc_ring::revisions::REVISION_FLOOR_MAX;
 use torc_ring::{Bucket, Config, ConflictMode, Feature};
 
 use super::Handle;
 use super::admin::Failure;
-use super::config_update::update_extensions;
+use super::config_update::update_extensions_by;
 
 /// Refuses settings that do not fit the bucket's conflict mode.
 pub(super) fn check_settings(
@@ -42,10 +43,11 @@ pub(super) fn check_settings(
 /// Raises a bucket's revision floor to at least `floor`, and returns the new one.
 pub(super) async fn raise_revision_floor(
     handle: &Handle,
+    client: Credential,
     name: &str,
     floor: u64,
 ) -> Result<u64, AdminError> {
-    update_extensions(handle, |config, extensions| {
+    update_extensions_by(handle, Some(client), |config, extensions| {
         let bucket = config.bucket(name).ok_or_else(|| AdminError::NoBucket {
             name: name.to_owned(),
         })?;

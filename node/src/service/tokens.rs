@@ -7,10 +7,10 @@ use tokio::time::{sleep, timeout};
 use torc_client::api::{CreatedToken, TokenRequest, TokenSecret};
 use torc_protocol::cluster_admin::AdminError;
 use torc_ring::Feature;
-use torc_ring::auth::{ApiToken, Auth, AuthError, SecretHash};
+use torc_ring::auth::{ApiToken, Auth, AuthError, Credential, SecretHash};
 use tracing::{info, warn};
 
-use super::config_update::update_extensions;
+use super::config_update::update_extensions_by;
 use super::{Handle, admin};
 use crate::config::parse_duration;
 use crate::error::NodeError;
@@ -46,9 +46,18 @@ pub(crate) fn read_admin_token(path: &Path) -> Result<SecretHash, NodeError> {
 /// Agrees on an edit, which gets the time in milliseconds. Waits briefly until it holds on all live members.
 pub(crate) async fn update<T>(
     handle: &Handle,
+    client: Credential,
     edit: impl Fn(&mut Auth, u64) -> Result<T, AuthError>,
 ) -> Result<T, TokenError> {
-    let (result, before) = update_extensions(handle, |config, extensions| {
+    update_by(handle, Some(client), edit).await
+}
+
+async fn update_by<T>(
+    handle: &Handle,
+    client: Option<Credential>,
+    edit: impl Fn(&mut Auth, u64) -> Result<T, AuthError>,
+) -> Result<T, TokenError> {
+    let (result, before) = update_extensions_by(handle, client, |config, extensions| {
         config.require(Feature::Tokens).map_err(AdminError::from)?;
         let result = edit(&mut extensions.auth, handle.now().wall.0 / 1_000)?;
         Ok::<_, TokenError>((result, config.version))
@@ -73,6 +82,7 @@ pub(crate) async fn update<T>(
 
 pub(crate) async fn create(
     handle: &Handle,
+    client: Credential,
     request: TokenRequest,
 ) -> Result<CreatedToken, TokenError> {
     let expiry = |text: &str| {
@@ -99,11 +109,23 @@ pub(crate) async fn create(
         prefix: request.prefix,
         expires_ms: request.expires.as_deref().map(expiry).transpose()?,
     };
-    update(handle, |auth, _| auth.create(token.clone())).await?;
+    update(handle, client, |auth, _| auth.create(token.clone())).await?;
     Ok(CreatedToken {
         token: secret,
         info: (&token).into(),
     })
+}
+
+/// Returns the sorted names of the unexpired tokens that are limited to a bucket of this name.
+pub(crate) fn limited_to(handle: &Handle, bucket: &str) -> Vec<String> {
+    let (index, now_ms) = (handle.tokens(), handle.now().wall.0 / 1_000);
+    let tokens = index.grants.values().map(|grant| &grant.token);
+    let mut names: Vec<String> = tokens
+        .filter(|token| token.bucket.as_deref() == Some(bucket) && !token.is_expired(now_ms))
+        .map(|token| token.name.clone())
+        .collect();
+    names.sort();
+    names
 }
 
 /// Adds the token of `--admin-token-file` unless the cluster has it or has revoked it. Retries until the node stops.
@@ -123,7 +145,7 @@ pub(crate) async fn register_admin(handle: Handle, hash: SecretHash) {
             sleep(Duration::from_millis(50)).await;
             continue;
         }
-        match update(&handle, add).await {
+        match update_by(&handle, None, add).await {
             Ok(name) => {
                 info!(target: "audit", token = "-", action = "--admin-token-file", subject = name, source = "local", outcome = "ok", "audit");
             }

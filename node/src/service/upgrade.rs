@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use torc_client::{Decided, api};
 use torc_protocol::cluster_admin::AdminRequest;
+use torc_ring::auth::Credential;
 use torc_ring::{ClusterVersion, NodeId};
 
 use super::Handle;
@@ -50,7 +51,7 @@ pub(crate) async fn status(handle: &Handle) -> Result<api::UpgradeStatus, Failur
     })
 }
 
-pub(crate) async fn finalize(handle: &Handle) -> Result<Decided, Failure> {
+pub(crate) async fn finalize(handle: &Handle, client: Credential) -> Result<Decided, Failure> {
     let supported = supported(handle).await;
-    admin::decide(handle, AdminRequest::Finalize { supported }).await
+    admin::decide(handle, client, AdminRequest::Finalize { supported }).await
 }

@@ -1,7 +1,10 @@
 //! Operators' requests: planned and checked here, carried out by [`super::vote`] and [`super::drive`].
 //!
-//! Invariant: a commit is answered only when a majority of the members that decided it has stored the
-//! decision; one that is not decided in time is *unknown*, and says so.
+//! Invariants:
+//! - A commit is answered only when a majority of the members that decided it has stored the decision; one
+//!   that is not decided in time is *unknown*, and says so.
+//! - A client's change is authorized by the config that it follows. If this node has missed a newer config,
+//!   such as a revocation, that one takes the change's version, and a retry is checked against it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,6 +72,11 @@ impl Cluster {
     }
 
     fn admin(&mut self, id: AdminId, request: AdminRequest, now: Now) -> Result<(), AdminError> {
+        if let AdminRequest::OnBehalf(credential, request) = request {
+            let auth = &self.latest().ok_or(AdminError::NotServing)?.extensions.auth;
+            auth.authorize_admin(credential, now.wall.0 / MS)?;
+            return self.admin(id, *request, now);
+        }
         let waiting = self.admin.commits.len() + self.admin.statuses.len();
         if waiting >= PENDING_MAX {
             return Err(AdminError::TooMany);
@@ -81,7 +89,9 @@ impl Cluster {
         }
         let latest = self.deciding()?;
         match request {
-            AdminRequest::Status | AdminRequest::Recover(_) => Ok(()),
+            AdminRequest::Status | AdminRequest::Recover(_) | AdminRequest::OnBehalf(..) => {
+                unreachable!("handled above")
+            }
             AdminRequest::Plan(changes) => {
                 let joint = self.staged(&latest, &changes, now)?;
                 let reply = AdminReply::Planned {
@@ -196,6 +206,10 @@ impl Cluster {
         wish: Arc<Config>,
         now: Now,
     ) {
+        assert!(
+            base.version == self.configs.latest_version() && wish.version.0 == base.version.0 + 1,
+            "a change follows the config that authorized it"
+        );
         self.admin.commits.push(Commit {
             id,
             base,

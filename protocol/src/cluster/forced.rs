@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use torc_ring::revisions::{RECOVERY_BUMP, REVISION_FLOOR_MAX};
 use torc_ring::{ClusterVersion, Config, Member, NodeId};
 
 use super::admin::ALIVE;
@@ -34,7 +35,8 @@ impl Cluster {
         if has_majority && !latest.is_forced() {
             return Err(RecoveryRefusal::MajorityReachable.into());
         }
-        let forced = latest.force_recovery(&request.keep, now.wall.0)?;
+        let mut forced = latest.force_recovery(&request.keep, now.wall.0)?;
+        self.bump_revisions(&mut forced, request.bump_revision, now)?;
         self.check_survivors(&latest, &request.keep, &request.supported, now)?;
         if request.commit.is_none() {
             let joint = Box::new(forced);
@@ -53,6 +55,25 @@ impl Cluster {
         }
         self.publish_to(*request.keep.first().unwrap_or(&self.node), &forced);
         self.await_decision(id, latest, forced.into(), now);
+        Ok(())
+    }
+
+    /// Raises the revision floors of `forced`, which already have the least bump above this node's time.
+    fn bump_revisions(
+        &self,
+        forced: &mut Config,
+        bump: u64,
+        now: Now,
+    ) -> Result<(), RecoveryRefusal> {
+        let floors = &mut forced.extensions.revision_floors;
+        // Revisions follow the members' clocks, which may have been ahead of this one.
+        let reached = self.clock.bound().max(self.peers.highest_bound());
+        floors.bump(reached.micros().saturating_sub(self.ordering_time(now).0));
+        let most = RECOVERY_BUMP + (REVISION_FLOOR_MAX - floors.of_all());
+        if bump > most {
+            return Err(RecoveryRefusal::BumpTooLarge { most });
+        }
+        floors.bump(bump.saturating_sub(RECOVERY_BUMP));
         Ok(())
     }
 

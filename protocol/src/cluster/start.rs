@@ -1,10 +1,12 @@
 //! The start check: has this node forgotten something that others remember? It also waits until the
-//! clock has been compared with theirs, so that a wrong one never reaches a durable bound.
+//! clock has been compared with theirs, so that a wrong one never reaches a durable bound, and until the
+//! node has applied every config that they know, so that it never serves a revoked token or a deleted bucket.
 
 use std::collections::BTreeSet;
 
 use torc_ring::{ClusterId, NodeId};
 
+use super::admin::ALIVE;
 use super::{Cluster, Phase};
 use crate::io::cluster::{ClusterEvent, ClusterOutput};
 use crate::types::hlc::Hlc;
@@ -17,6 +19,19 @@ const WAIT: u64 = 3 * SECOND;
 const WAIT_HEARD: u64 = 10 * SECOND;
 const ASK_EVERY: u64 = 300 * MS;
 const TELL_EVERY: u64 = 5 * SECOND;
+
+/// How far a node can rely on its config.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Freshness {
+    /// The node has just started, or a member that it has reached has a newer config.
+    CatchingUp,
+    /// The start check has not passed, but no reachable member has a newer config. Operators must be able
+    /// to inspect and recover such a node.
+    Unconfirmed,
+    /// The start check is over.
+    #[default]
+    Current,
+}
 
 #[derive(Debug)]
 pub(super) struct StartCheck {
@@ -36,6 +51,30 @@ impl StartCheck {
 }
 
 impl Cluster {
+    /// Returns how far this node can rely on its config.
+    #[must_use]
+    pub fn freshness(&self, now: Now) -> Freshness {
+        match &self.phase {
+            Phase::Checking(check) if now.mono.since(check.since) < WAIT || self.is_behind(now) => {
+                Freshness::CatchingUp
+            }
+            Phase::Checking(_) => Freshness::Unconfirmed,
+            // Its disk was rolled back.
+            Phase::Halted => Freshness::CatchingUp,
+            _ => Freshness::Current,
+        }
+    }
+
+    /// Whether this node or a live member knows a config that this node has not applied. A dead member does
+    /// not count: the others may need this node's vote to learn what it knew.
+    fn is_behind(&self, now: Now) -> bool {
+        let applied = self.configs.applied();
+        let is_ahead = |&id: &NodeId| {
+            self.peers.decided(id) > applied && self.peers.heard_within(id, ALIVE, now.mono)
+        };
+        applied < self.configs.latest_version() || self.others().iter().any(is_ahead)
+    }
+
     pub(super) fn begin_start_check(&mut self, now: Now) {
         let check = StartCheck {
             bound: self.clock.bound(),
@@ -117,7 +156,7 @@ impl Cluster {
 
     pub(super) fn serve_if_ready(&mut self, now: Now) {
         let passed = matches!(&self.phase, Phase::Checking(check) if check.passed);
-        if passed && self.configs.applied().0 > 0 {
+        if passed && !self.is_behind(now) {
             self.judge_clock(now);
             self.phase = Phase::Serving;
             self.let_shards_serve();

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use torc_ring::auth::{AccessError, Credential};
 use torc_ring::change::StageError;
 use torc_ring::{
     Bucket, ClusterVersion, Config, ConfigError, ConfigVersion, ConflictMode, Extensions,
@@ -52,6 +53,19 @@ pub enum AdminRequest {
         /// The newest version that each reachable peer supports.
         supported: BTreeMap<NodeId, ClusterVersion>,
     },
+    /// Carry out a request only if the config that it would change grants the credential the admin role.
+    OnBehalf(Credential, Box<AdminRequest>),
+}
+
+impl AdminRequest {
+    /// Returns this request on behalf of a client, or unchanged if the node itself makes it.
+    #[must_use]
+    pub fn by(self, client: Option<Credential>) -> Self {
+        match client {
+            Some(credential) => Self::OnBehalf(credential, Box::new(self)),
+            None => self,
+        }
+    }
 }
 
 /// The parameters of a forced recovery.
@@ -63,6 +77,8 @@ pub struct RecoveryRequest {
     pub supported: BTreeMap<NodeId, ClusterVersion>,
     /// The config version of the plan to carry out; `None` only plans.
     pub commit: Option<ConfigVersion>,
+    /// How far revisions jump; at least [`torc_ring::revisions::RECOVERY_BUMP`] is used.
+    pub bump_revision: u64,
 }
 
 /// The reason why a request about a forced recovery is refused.
@@ -87,6 +103,8 @@ pub enum RecoveryRefusal {
         "a forced recovery cannot be aborted: if a kept node is lost too, run `torc ring recover` again"
     )]
     CannotAbort,
+    #[error("the revision bump is too large: revisions can rise by at most {most}")]
+    BumpTooLarge { most: u64 },
 }
 
 /// A change of one bucket.
@@ -348,6 +366,9 @@ pub enum AdminError {
         /// One reason for each such member.
         reasons: Vec<String>,
     },
+    /// The newest config does not grant the client the admin role.
+    #[error(transparent)]
+    Denied(#[from] AccessError),
 }
 
 #[cfg(test)]

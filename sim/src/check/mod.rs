@@ -10,6 +10,7 @@ pub mod covered;
 pub mod deleted;
 pub mod exchanges;
 pub mod feed;
+pub mod fencing;
 pub mod floors;
 pub mod mint;
 pub mod order;

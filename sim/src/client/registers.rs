@@ -14,6 +14,7 @@ use torc_protocol::version::Digest;
 use torc_ring::ConflictMode;
 
 use super::What;
+use crate::check::fencing::Fence;
 use crate::check::register::{Call, History, Response, number_of_put};
 use crate::check::{Invariant, Violation};
 use crate::world::{World, number_of_bytes};
@@ -22,6 +23,8 @@ use crate::world::{World, number_of_bytes};
 #[derive(Debug, Default)]
 pub(super) struct Registers {
     histories: BTreeMap<u64, History>,
+    /// Where a forced recovery divides each history.
+    fences: BTreeMap<u64, Fence>,
     tick: u64,
     /// By client: its last update with an idempotency key, and when that was first sent.
     retryable: BTreeMap<usize, (Attempt, u64)>,
@@ -272,12 +275,26 @@ impl World {
         }
     }
 
+    /// Notes that a forced recovery may roll every register back. Returns the highest revision seen.
+    pub(crate) fn roll_back_registers(&mut self) -> u64 {
+        let registers = &mut self.clients.registers;
+        registers.retryable.clear();
+        for (&key, history) in &mut registers.histories {
+            registers.fences.insert(key, Fence::roll_back(history));
+        }
+        let revisions = registers.fences.values().map(|fence| fence.revision);
+        revisions.max().unwrap_or(0)
+    }
+
     /// Checks the histories so far.
     pub(crate) fn check_registers(&mut self) {
-        let mut histories = self.clients.registers.histories.iter();
-        let checked = histories.try_for_each(|(&key, history)| history.check(key));
-        // A forced recovery may roll writes back.
-        if self.goes_on() && !self.plan.majority_lost {
+        let registers = &self.clients.registers;
+        let checked = registers.histories.iter().try_for_each(|(&key, history)| {
+            history.check(key)?;
+            let fence = registers.fences.get(&key);
+            fence.map_or(Ok(()), |fence| fence.check(key, history))
+        });
+        if self.goes_on() {
             self.check(checked);
         }
     }

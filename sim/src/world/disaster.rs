@@ -1,7 +1,7 @@
 //! A majority of the members is destroyed, whatever they were doing, and an operator forces a recovery.
 //!
 //! Acknowledged writes may be lost with them. Every record that a surviving owner held must reach all new
-//! owners, within a fixed time.
+//! owners, within a fixed time. Registers must be linearizable again, with higher revisions than before.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,13 +12,15 @@ use torc_protocol::time::SECOND;
 use torc_protocol::version::Version;
 use torc_ring::{ClusterVersion, Config, NodeId};
 
-use super::World;
+use super::{EPOCH, Ev, World};
 use crate::check::{Invariant, Violation, covered};
 use crate::place::Places;
 
 /// Time for the last messages of destroyed nodes to arrive, and for their silence to be noticed.
 const SETTLE: u64 = 20 * SECOND;
 const RECOVERY_TIMEOUT: u64 = 60 * SECOND;
+/// Client operations on registers after the recovery.
+const OPS_AFTER: u64 = 60;
 
 impl World {
     pub(super) fn lose_majority(&mut self) {
@@ -41,7 +43,13 @@ impl World {
         self.heard.clear();
         self.places = Places::default();
         let surviving = self.surviving_records(&base);
-        self.force_recovery(&base, &keep);
+        let highest_revision = self.roll_back_registers();
+        // The manual asks for a bump only if clocks were ahead.
+        let bump = match self.plan.faults.jumps {
+            0 => 0,
+            _ => highest_revision.saturating_sub(EPOCH + self.now),
+        };
+        self.force_recovery(&base, &keep, bump);
         for (key, version) in surviving {
             let record_key = self.record_key(key);
             let mut nodes = 0..self.nodes.len();
@@ -54,6 +62,14 @@ impl World {
                 let id = self.nodes[owner].member.id;
                 self.check(covered::complete((id, key), Some(version), found));
             }
+        }
+        if self.goes_on() && self.has_registers() {
+            self.count("registers used after a forced recovery");
+            self.plan.ops += OPS_AFTER;
+            for client in 0..self.plan.clients as usize {
+                self.schedule(0, Ev::Client { client });
+            }
+            self.live();
         }
     }
 
@@ -111,7 +127,7 @@ impl World {
         (0..self.plan.keys).filter_map(newest).collect()
     }
 
-    fn force_recovery(&mut self, base: &Arc<Config>, keep: &BTreeSet<NodeId>) {
+    fn force_recovery(&mut self, base: &Arc<Config>, keep: &BTreeSet<NodeId>, bump_revision: u64) {
         let survivors: Vec<usize> = keep.iter().filter_map(|&id| self.index_of(id)).collect();
         let request = AdminRequest::Recover(RecoveryRequest {
             keep: keep.clone(),
@@ -120,6 +136,7 @@ impl World {
                 .map(|&id| (id, ClusterVersion::LATEST))
                 .collect(),
             commit: Some(base.version),
+            bump_revision,
         });
         let deadline = self.now + RECOVERY_TIMEOUT;
         let mut crashes = self.rng.below(3);
@@ -136,7 +153,7 @@ impl World {
                 crashes -= 1;
                 let node = self.rng.pick(&survivors);
                 let (life, after) = (self.nodes[node].life, self.rng.tailed(SECOND / 50));
-                self.schedule(after, super::Ev::Crash { node, life });
+                self.schedule(after, Ev::Crash { node, life });
             }
             self.pass(2 * SECOND);
         }

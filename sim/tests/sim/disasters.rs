@@ -45,6 +45,10 @@ mod aside {
         let counts = run_with("disaster");
         assert!(counts["forced recovery"] > 50, "{counts:?}");
         assert!(
+            counts["registers used after a forced recovery"] > 10,
+            "{counts:?}"
+        );
+        assert!(
             counts["record survived a forced recovery"] > 200,
             "{counts:?}"
         );

@@ -7,6 +7,7 @@ use torc_ring::change::StageError;
 
 use super::{Problem, Refused, shorten};
 use crate::service::admin::Failure;
+use crate::service::auth::Denial;
 
 impl From<Failure> for Refused {
     fn from(failure: Failure) -> Self {
@@ -37,6 +38,7 @@ impl Problem {
         let unavailable =
             |kind, title, text| Self::new(StatusCode::SERVICE_UNAVAILABLE, kind, title, text);
         let problem = match error {
+            AdminError::Denied(error) => return Denial::from(error).into(),
             AdminError::NotServing | AdminError::NotMember => {
                 unavailable("not-ready", "Not ready", text).retry(1)
             }

@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::Value;
+use torc_protocol::cluster::Freshness;
 use torc_protocol::shard_io::View;
 use torc_ring::auth::{ApiToken, Auth, Role, SecretHash};
 
@@ -361,4 +362,30 @@ async fn revocation_ends_a_running_batch() {
     facade.backend.release();
     assert_eq!(client.answer(false).await.json()["error"]["status"], 401);
     assert_eq!(facade.backend.count(), 1);
+}
+
+#[tokio::test]
+async fn a_starting_node_decides_nothing_by_its_old_config() {
+    let facade = secure(Facade::start().await);
+    let handle = &facade.backend.handle;
+    let set_freshness = |freshness| handle.set_tokens(&handle.view().unwrap().config, freshness);
+
+    set_freshness(Freshness::CatchingUp);
+    assert_eq!(get(&facade, "none", "/health/live").await.status, 200);
+    for (token, target) in [("read", "/kv/default/k"), ("new", "/kv/new/k")] {
+        assert_eq!(get(&facade, token, target).await.status, 503);
+    }
+    let write = facade.ask("PUT", "/kv/default/k", &[], b"v").await;
+    assert_eq!(write.json()["outcome"], "not-written");
+    let catch_up = async {
+        // Lets the request arrive first. If it comes later, it gets the same response.
+        assert_eq!(get(&facade, "none", "/health/live").await.status, 200);
+        edit(&facade, |auth| auth.revoke("read", 2).unwrap());
+        set_freshness(Freshness::Unconfirmed);
+    };
+    let (waited, ()) = tokio::join!(get(&facade, "read", "/ring"), catch_up);
+    assert_eq!(waited.status, 401);
+
+    assert_eq!(get(&facade, "admin", "/ring").await.status, 200);
+    assert_eq!(get(&facade, "admin", "/kv/default/k").await.status, 503);
 }

@@ -2,6 +2,7 @@
 
 use torc_protocol::cluster_admin::{RecoveryRefusal, RecoveryRequest};
 use torc_ring::ClusterVersion;
+use torc_ring::revisions::{RECOVERY_BUMP, REVISION_FLOOR_MAX};
 
 use super::*;
 
@@ -14,6 +15,7 @@ fn request(world: &World, keep: &[usize]) -> RecoveryRequest {
             .map(|node| (node.id, ClusterVersion::LATEST))
             .collect(),
         commit: world.latest().map(|config| config.version),
+        bump_revision: 0,
     }
 }
 
@@ -135,4 +137,48 @@ fn a_recovery_replaces_a_ring_change_and_can_be_repeated_but_not_aborted() {
     recover(&mut world, &[0, 1]).unwrap();
     assert_recovers(&mut world, &[0, 1]);
     assert_eq!(world.latest().unwrap().extensions.recoveries.0.len(), 2);
+}
+
+/// Returns the revision floor of a recovery that keeps the first node.
+fn planned_floor(world: &mut World, bump_revision: u64) -> Result<u64, AdminError> {
+    let request = RecoveryRequest {
+        commit: None,
+        bump_revision,
+        ..request(world, &[0])
+    };
+    match world.ask(0, AdminRequest::Recover(request))? {
+        AdminReply::Planned { joint, .. } => Ok(joint.extensions.revision_floors.of_all()),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn revisions_jump_by_the_requested_bump_and_never_by_less_than_the_default() {
+    let mut world = formed(4, 3);
+    lose(&mut world, 1..3);
+    let mut plan = |bump| planned_floor(&mut world, bump);
+    let default = plan(RECOVERY_BUMP).unwrap();
+    assert_eq!(plan(1), Ok(default));
+    assert_eq!(plan(RECOVERY_BUMP + 7), Ok(default + 7));
+    let most = RECOVERY_BUMP + REVISION_FLOOR_MAX - default;
+    assert_eq!(plan(most), Ok(REVISION_FLOOR_MAX));
+    assert_eq!(
+        plan(most + 1),
+        Err(RecoveryRefusal::BumpTooLarge { most }.into())
+    );
+}
+
+#[test]
+fn revisions_pass_the_time_that_the_lost_clocks_had_reached() {
+    const DAY: u64 = 86_400 * SECOND;
+    let [punctual, ahead] = [0, DAY].map(|ahead| {
+        let mut world = formed(5, 3);
+        for node in &mut world.nodes[1..] {
+            node.clock_ahead = ahead.cast_signed();
+        }
+        world.run(30 * SECOND);
+        lose(&mut world, 1..3);
+        planned_floor(&mut world, 0).unwrap()
+    });
+    assert!(ahead + 20 * SECOND > punctual + DAY, "{punctual}, {ahead}");
 }

@@ -1,5 +1,5 @@
-//! The keeper: syncs the mark, and under [`Durability::Interval`] the log, beside the committer; notices when
-//! there are no compactions any more.
+//! The keeper: syncs the mark, and under [`Durability::Interval`] the log, beside the committer; probes the
+//! disk, and notices when there are no compactions any more.
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -10,10 +10,13 @@ use parking_lot::{Condvar, Mutex};
 use crate::backlog::Backlog;
 use crate::error::FatalStep;
 use crate::options::Durability;
+use crate::pending::Source;
 use crate::rocks::Inner;
 
 /// How often the mark is synced when it has changed: the window in which a power cut may hide a loss.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
+/// How often the mark is rewritten, so that an idle store notices a hung disk too.
+const PROBE_EVERY: Duration = Duration::from_secs(2);
 /// How often compactions are looked after.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -55,6 +58,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
         });
     let mut mark_due = Instant::now() + TICK;
     let mut log_due = interval.map(|every| Instant::now() + every);
+    let mut probe_due = Instant::now() + PROBE_EVERY;
     let mut look_due = Instant::now();
     let mut backlog = Backlog::default();
     loop {
@@ -67,6 +71,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
             }
         }
         let Some(inner) = inner.upgrade() else { return };
+        let pending = inner.pending.begin(Source::Keeper);
         if let (Some(due), Some(every)) = (log_due, interval)
             && Instant::now() >= due
         {
@@ -82,6 +87,11 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
             let _ = inner.judge_mark(synced);
             mark_due = Instant::now() + TICK;
         }
+        if Instant::now() >= probe_due {
+            let _ = inner.judge_mark(inner.mark.probe());
+            probe_due = Instant::now() + PROBE_EVERY;
+        }
+        drop(pending);
         if Instant::now() >= look_due {
             look_due = Instant::now() + LOOK_EVERY;
             inner.space.note_stuck(backlog.look(&inner));

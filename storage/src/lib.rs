@@ -30,6 +30,7 @@ mod mem;
 mod merge;
 mod options;
 mod pace;
+mod pending;
 mod place;
 mod properties;
 mod read;

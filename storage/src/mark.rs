@@ -212,6 +212,15 @@ impl Mark {
         Ok(())
     }
 
+    /// Rewrites the mark unchanged and syncs it: a write that reaches the disk without syncing the WAL.
+    pub(crate) fn probe(&self) -> std::io::Result<()> {
+        let mut inner = self.inner.lock();
+        let state = inner.state;
+        self.put(&mut inner, state)?;
+        drop(inner);
+        self.file.sync_data()
+    }
+
     /// The last thing that is written on an orderly close: everything is synced.
     pub(crate) fn finish(&self) -> std::io::Result<()> {
         let mut inner = self.inner.lock();

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,6 +25,7 @@ use crate::manifest;
 use crate::mark::{self, Mark, Progress};
 use crate::options::{Durability, Options};
 use crate::pace::Pace;
+use crate::pending::PendingWrites;
 use crate::place::Place;
 use crate::properties::Properties;
 use crate::recent::Recent;
@@ -75,6 +77,7 @@ pub(crate) struct Inner {
     pub(crate) from_memory: ReadOptions,
     pub(crate) anywhere: ReadOptions,
     pub(crate) pace: Pace,
+    pub(crate) pending: PendingWrites,
     pub(crate) mark: Mark,
     pub(crate) space: Space,
     pub(crate) stall: Stall,
@@ -165,6 +168,7 @@ impl Store {
             from_memory,
             anywhere: ReadOptions::default(),
             pace: Pace::new(),
+            pending: PendingWrites::new(),
             stall: Stall::default(),
             reclaimer: Reclaimer::default(),
             mark,
@@ -324,6 +328,12 @@ impl Store {
     /// Whether the disk is full, as far as clients' writes are concerned.
     pub fn is_disk_full(&self) -> bool {
         self.inner.space.free_and_full().1
+    }
+
+    /// Returns how long the oldest unfinished write or fsync has taken so far, or zero. Never blocks. An idle store
+    /// probes its disk every two seconds.
+    pub fn pending_write_age(&self) -> Duration {
+        self.inner.pending.oldest()
     }
 
     /// Whether corrupt data was met: then no writes are taken any more.

@@ -8,6 +8,7 @@ use torc_protocol::store::{StoreError, Write};
 
 use crate::commit::{Backend, Waiting};
 use crate::options::Durability;
+use crate::pending::Source;
 use crate::rocks::Inner;
 use crate::schema::{self, HINTS, INDEX, RECORDS};
 use crate::space::{self, Room};
@@ -137,6 +138,7 @@ impl Backend for Writer {
             outcomes.extend(group.iter().map(|_| Err(StoreError::Failed)));
             return;
         }
+        let _pending = inner.pending.begin(Source::Commit);
         inner.wait_for_memtable();
         let room = inner.room();
         if room.is_none() {
@@ -172,6 +174,7 @@ impl Backend for Writer {
     fn sync_log(&self) -> Option<SyncLog> {
         let (inner, syncing) = (Arc::clone(&self.inner), Arc::clone(&self.syncing));
         let sync_log = move || {
+            let _pending = inner.pending.begin(Source::Syncer);
             syncing.store(true, Ordering::Release);
             let synced = inner.sync_log();
             syncing.store(false, Ordering::Release);
@@ -193,6 +196,7 @@ impl Backend for Writer {
         outcomes: &mut Vec<Result<(), StoreError>>,
     ) -> bool {
         let inner = &self.inner;
+        let _pending = inner.pending.begin(Source::Commit);
         if inner.space.room() != Room::All || inner.memtables_are_full() {
             return false;
         }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::call::{Operation, Repeat};
 use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, host_and_port};
 use crate::options::{ClientConfig, Query, ReadOptions, Routing, WriteOptions};
 use crate::problem::Problem;
 use crate::ring::{RingView, Routes};
@@ -118,14 +118,7 @@ impl Client {
     /// # Errors
     /// Like [`Self::new`].
     pub fn with_credentials(config: ClientConfig, credentials: Credentials) -> Result<Self, Error> {
-        // The scheme belongs to the transport: the ring names nodes without one.
-        let bare = |address: &String| {
-            address
-                .strip_prefix("https://")
-                .map_or(address.as_str(), |rest| rest.trim_end_matches('/'))
-                .to_owned()
-        };
-        let addresses: Vec<String> = config.nodes.iter().map(bare).collect();
+        let addresses: Vec<String> = config.nodes.iter().map(|a| host_and_port(a)).collect();
         let nodes = Nodes::new(&addresses, config.routing != Routing::InOrder)?;
         let transport = Transport::new(&config, credentials.for_addresses(&config.nodes));
         Ok(Self {

@@ -8,9 +8,13 @@ use std::sync::Arc;
 use http::HeaderValue;
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::connect::HttpConnector;
+use rustls::client::WebPkiServerVerifier;
+use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig as TlsConfig, RootCertStore};
+use rustls::{ClientConfig as TlsConfig, ConfigBuilder, RootCertStore, WantsVerifier};
+
+use crate::self_signed::SelfSignedVerifier;
 
 const TOKEN_LEN_MAX: usize = 1_024;
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -84,19 +88,19 @@ impl Credentials {
         Ok(self)
     }
 
-    /// Uses TLS and trusts only the CAs in this PEM file.
+    /// Uses TLS and trusts only the CAs and self-signed server certificates in this PEM file.
     ///
     /// # Errors
     /// When the file is unreadable or holds no certificate.
     pub fn with_ca_file(mut self, path: &Path) -> Result<Self, CredentialsError> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(
-            CertificateDer::pem_slice_iter(&read(path)?).map_while(Result::ok),
-        );
-        if roots.is_empty() {
-            return Err(CredentialsError::BadCa(path.to_owned()));
-        }
-        self.tls = Some(tls_config(roots));
+        let pem = read(path)?;
+        let trusted = CertificateDer::pem_slice_iter(&pem).map_while(Result::ok);
+        let verifier =
+            verifier(trusted.collect()).ok_or_else(|| CredentialsError::BadCa(path.to_owned()))?;
+        let config = tls_builder()
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        self.tls = Some(Arc::new(config.with_no_client_auth()));
         Ok(self)
     }
 
@@ -152,12 +156,25 @@ impl Credentials {
     }
 }
 
+/// Returns `None` if no certificate is usable.
+pub(crate) fn verifier(trusted: Vec<CertificateDer<'static>>) -> Option<SelfSignedVerifier> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(trusted.iter().cloned());
+    let chains =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()));
+    Some(SelfSignedVerifier {
+        trusted,
+        chains: chains.build().ok()?,
+    })
+}
+
+fn tls_builder() -> ConfigBuilder<TlsConfig, WantsVerifier> {
+    TlsConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default TLS versions")
+}
+
 fn tls_config(roots: RootCertStore) -> Arc<TlsConfig> {
-    let config =
-        TlsConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .expect("ring supports the default TLS versions")
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-    Arc::new(config)
+    let config = tls_builder().with_root_certificates(roots);
+    Arc::new(config.with_no_client_auth())
 }

@@ -46,7 +46,7 @@ pub enum Error {
     #[error("no nodes configured; specify at least one data address, such as 127.0.0.1:8081")]
     NoNodes,
     /// An address is none.
-    #[error("invalid node address `{given}`; expected HOST:PORT or http://HOST:PORT")]
+    #[error("invalid node address `{given}`; expected HOST:PORT or http[s]://HOST[:PORT]")]
     BadNode {
         /// What was given.
         given: String,

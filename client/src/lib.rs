@@ -40,6 +40,7 @@ mod problem;
 mod register;
 mod ring;
 mod scan;
+mod self_signed;
 mod siblings;
 mod status;
 mod text;

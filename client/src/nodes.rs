@@ -62,6 +62,24 @@ impl Node {
     }
 }
 
+/// Reduces an `http://` or `https://` URL to `host:port`, with the scheme's default port if it has none. Returns
+/// anything else unchanged. The scheme belongs to the transport: the ring names nodes without one.
+pub(crate) fn host_and_port(address: &str) -> String {
+    let reduce = |(scheme, port): (&str, u16)| {
+        let rest = address.strip_prefix(scheme)?.trim_end_matches('/');
+        let has_port = rest.parse::<Authority>().ok()?.host() != rest;
+        Some(if has_port {
+            rest.to_owned()
+        } else {
+            format!("{rest}:{port}")
+        })
+    };
+    let reduced = [("http://", 80), ("https://", 443)]
+        .into_iter()
+        .find_map(reduce);
+    reduced.unwrap_or_else(|| address.to_owned())
+}
+
 /// `host:port` out of that, or out of `http://host:port`.
 fn parse(address: &str) -> Result<Authority, Error> {
     let bad = || Error::BadNode {
@@ -195,6 +213,29 @@ mod tests {
             "a b:1",
         ] {
             assert!(Node::new(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_url_without_a_port_gets_the_default_of_its_scheme() {
+        let parsed = |address| Some(parse(&host_and_port(address)).ok()?.to_string());
+        for (address, expected) in [
+            ("https://db.test", "db.test:443"),
+            ("https://[::1]/", "[::1]:443"),
+            ("http://db.test", "db.test:80"),
+            ("https://db.test:8081/", "db.test:8081"),
+        ] {
+            assert_eq!(parsed(address).as_deref(), Some(expected));
+        }
+        for bad in [
+            "db.test",
+            "https://",
+            "https://a:",
+            "https://a:b",
+            "https://a/x",
+            "https://u@a",
+        ] {
+            assert_eq!(parsed(bad), None, "{bad}");
         }
     }
 

@@ -14,7 +14,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Reads `host:port`, optionally after `http://` or `https://`, and looks it up.
+    /// Reads `host:port` or an `http://` or `https://` URL, whose port is optional, and looks it up.
     ///
     /// # Errors
     /// When it is no address, nobody knows it, or it is another machine and `allow_remote` is not set.
@@ -23,11 +23,17 @@ impl Address {
             given: given.chars().take(200).collect(),
         };
         let text = given.trim();
-        let text = text
-            .strip_prefix("http://")
-            .or(text.strip_prefix("https://"))
-            .unwrap_or(text);
+        let url = [("http://", 80), ("https://", 443)]
+            .into_iter()
+            .find_map(|(scheme, port)| Some((text.strip_prefix(scheme)?, port)));
+        let text = url.map_or(text, |(rest, _)| rest);
         let text = text.strip_suffix('/').unwrap_or(text);
+        let text = &match url {
+            Some((_, port)) if text.ends_with(']') || !text.contains(':') => {
+                format!("{text}:{port}")
+            }
+            _ => text.to_owned(),
+        };
         let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_[]".contains(c);
         let (host, port) = text.rsplit_once(':').ok_or_else(bad)?;
         let port_is_one = port.parse::<u16>().is_ok_and(|port| port > 0);
@@ -37,7 +43,7 @@ impl Address {
         let found: Vec<SocketAddr> = text
             .to_socket_addrs()
             .map_err(|source| Error::LookUp {
-                address: text.to_owned(),
+                address: text.clone(),
                 source,
             })?
             .collect();
@@ -46,12 +52,12 @@ impl Address {
             && !allow_remote
         {
             return Err(Error::Remote {
-                address: text.to_owned(),
+                address: text.clone(),
                 ip: remote.ip(),
             });
         }
         Ok(Self {
-            text: text.to_owned(),
+            text: text.clone(),
             socket,
         })
     }
@@ -73,6 +79,7 @@ mod tests {
             "http://127.0.0.2:1/",
             "localhost:8081",
             "https://localhost:1",
+            "https://localhost",
             "[::1]:5",
             "0.0.0.0:7",
         ] {

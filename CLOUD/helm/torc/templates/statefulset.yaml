@@ -164,13 +164,14 @@ spec:
               protocol: UDP
           # Opening a store after a crash reads its log: the listeners come after that.
           startupProbe:
-            httpGet: {path: /health/live, port: http, scheme: {{ include "torc.scheme" . | upper }}}
+            httpGet: {path: /health/live, port: admin, scheme: {{ include "torc.scheme" . | upper }}}
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 120
-          # A node without a majority is alive: restarting it helps nobody.
+          # A node without a majority is alive: restarting it helps nobody. The admin port still
+          # responds when clients have used up the data port's connections.
           livenessProbe:
-            httpGet: {path: /health/live, port: http, scheme: {{ include "torc.scheme" . | upper }}}
+            httpGet: {path: /health/live, port: admin, scheme: {{ include "torc.scheme" . | upper }}}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6

@@ -6,7 +6,10 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use torc_e2e::cluster::{Cluster, Options, READY_MAX, REQUEST_MAX};
+use torc_e2e::http::{Connection, Request};
 use torc_e2e::process::torc;
+use torc_e2e::wait;
 
 use super::manifests::{find, folder};
 
@@ -388,6 +391,29 @@ fn a_pod_has_the_time_that_it_needs_to_stop_in_order() {
     );
     let not_ready = &pod["containers"][0]["readinessProbe"];
     assert!(not_ready["periodSeconds"].as_u64() <= Some(sleep));
+}
+
+#[test]
+fn clients_at_the_connection_limit_do_not_get_a_pod_restarted() {
+    let options = Options {
+        config: Some("[limits]\nconnections = 16\n".to_owned()),
+        ..Options::default()
+    };
+    let cluster = Cluster::start(1, options);
+    let node = &cluster.nodes[0];
+    let mut clients = Vec::new();
+    wait::until("the connection limit", READY_MAX, || {
+        clients.extend(Connection::open(node.http, REQUEST_MAX));
+        let status = node.ask(&Request::get("/health/live"))?.status;
+        (status == 503).then_some(()).ok_or(status.to_string())
+    });
+    for (path, port) in &asked()[..2] {
+        let response = match port.as_str() {
+            "admin" => node.ask_admin(&Request::get(path)),
+            _ => node.ask(&Request::get(path)),
+        };
+        assert_eq!(response.map(|it| it.status), Ok(200), "{path} on {port}");
+    }
 }
 
 /// Paths that probes and Prometheus ask, in the order of [`ROUTES`].

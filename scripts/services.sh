@@ -37,6 +37,7 @@ look() {
   need promtool prometheus
   need debootstrap debootstrap
   need ip iproute2
+  need openssl openssl
   need shellcheck shellcheck
   python3 -c 'import ensurepip' 2>/dev/null || packages="$packages python3-venv"
   have chromium-browser || have google-chrome || need chromium "chromium fonts-dejavu-core"

@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use torc_client::api::PlanReport;
 use torc_client::{
     Admin, Change, ChangeView, Decided, LastView, LayoutView, PlanView, RingView, plural,
 };
@@ -24,10 +25,12 @@ const OTHERS_DEADLINE: Duration = Duration::from_secs(2);
 pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
     match command {
         RingCommand::Plan(PlanArgs { changes, admin }) => {
-            let plan = connect(&admin)?.plan(&parse(&changes)?).await?;
+            let plan = connect(&admin)?
+                .plan_with_warnings(&parse(&changes)?)
+                .await?;
             match admin.output {
                 Output::Json => output::json(&plan)?,
-                Output::Text => output::line(show_plan(&plan))?,
+                Output::Text => output::line(show_report(&plan))?,
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -85,12 +88,12 @@ pub(crate) async fn agree(
     yes: bool,
     output: Output,
 ) -> anyhow::Result<PlanView> {
-    let plan = admin.plan(changes).await?;
+    let report = admin.plan_with_warnings(changes).await?;
     if output == Output::Text {
-        output::line(show_plan(&plan))?;
+        output::line(show_report(&report))?;
     }
     confirm(yes, CHANGES_RING, "Apply this change?")?;
-    Ok(plan)
+    Ok(report.plan)
 }
 
 async fn abort(how: &ChangeArgs) -> anyhow::Result<ExitCode> {
@@ -291,7 +294,16 @@ fn show_change(seen: &ChangeView) -> String {
     )
 }
 
-pub(crate) fn show_plan(plan: &PlanView) -> String {
+fn show_report(report: &PlanReport) -> String {
+    let mut text = show_plan(&report.plan);
+    for warning in &report.warnings {
+        // Writing into a String cannot fail.
+        let _ = write!(text, "\n\nWARNING: {warning}");
+    }
+    text
+}
+
+fn show_plan(plan: &PlanView) -> String {
     let mut text = String::new();
     for layout in &plan.layouts {
         text.push_str(&show_layout(layout, plan.partitions));

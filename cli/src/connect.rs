@@ -14,13 +14,15 @@ use crate::exit::Usage;
 static FLAGS: OnceLock<AccessArgs> = OnceLock::new();
 /// A command talks to one cluster: addresses that it learns from the ring get the credentials of the first ones.
 static CREDENTIALS: OnceLock<Credentials> = OnceLock::new();
+/// The context that supplied this command's addresses or credentials.
+static CONTEXT: OnceLock<String> = OnceLock::new();
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct AccessArgs {
     /// File with the token to send to nodes [env: TORC_TOKEN_FILE, or the token itself in TORC_TOKEN]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Access")]
     token_file: Option<PathBuf>,
-    /// CA certificate for verifying nodes; enables TLS [env: TORC_CA]
+    /// CA certificate, or a node's self-signed one, for verifying nodes; enables TLS [env: TORC_CA]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Access")]
     ca: Option<PathBuf>,
 }
@@ -66,7 +68,11 @@ pub(crate) fn credentials(addresses: &[String]) -> anyhow::Result<Credentials> {
     }
     let context = context::current().map_err(|error| Usage(format!("{error:#}")))?;
     let context = context
-        .filter(|context| context.applies_to(addresses))
+        .filter(|(_, context)| context.applies_to(addresses))
+        .map(|(name, context)| {
+            let _ = CONTEXT.set(name);
+            context
+        })
         .unwrap_or_default();
     let mut credentials = Credentials::default();
     if let Some(token) = given_token()?.or(context.token) {
@@ -76,6 +82,11 @@ pub(crate) fn credentials(addresses: &[String]) -> anyhow::Result<Credentials> {
         credentials = credentials.with_ca_file(&ca)?;
     }
     Ok(credentials.for_addresses(addresses))
+}
+
+/// Returns the name of the context that this command connects with, if any.
+pub(crate) fn context_in_use() -> Option<&'static str> {
+    CONTEXT.get().map(String::as_str)
 }
 
 fn remembered(addresses: &[String]) -> anyhow::Result<Credentials> {

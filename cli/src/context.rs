@@ -148,10 +148,15 @@ impl Contexts {
     }
 }
 
-pub(crate) fn current() -> anyhow::Result<Option<Context>> {
+/// Returns the selected context and its name.
+pub(crate) fn current() -> anyhow::Result<Option<(String, Context)>> {
     let mut all = Contexts::load()?;
     all.selected()
-        .map(|name| all.contexts.remove(&name).ok_or_else(|| unknown(&name)))
+        .map(|name| {
+            all.contexts
+                .remove_entry(&name)
+                .ok_or_else(|| unknown(&name))
+        })
         .transpose()
 }
 
@@ -172,7 +177,7 @@ pub(crate) fn with_defaults(command: Command) -> Command {
             .mut_subcommands(|command| apply(command, context))
     }
     match current() {
-        Ok(Some(context)) => apply(command, Box::leak(Box::new(context))),
+        Ok(Some((_, context))) => apply(command, Box::leak(Box::new(context))),
         _ => command,
     }
 }

@@ -1,7 +1,7 @@
 //! From errors to exit codes, and to one line on standard error.
 
 use std::fmt;
-use std::io::{self, Write as _};
+use std::io;
 use std::process::ExitCode;
 
 use torc_client::{Error as ClientError, Problem};
@@ -67,9 +67,24 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
         line.push_str("; ");
         line.push_str(hint);
     }
-    // Nothing can be done where even this cannot be written.
-    let _ = writeln!(io::stderr(), "torc: {line}");
-    ExitCode::from(code(error))
+    let code = code(error);
+    if let Some(name) = crate::connect::context_in_use()
+        && (code == UNREACHABLE || error.chain().any(is_access_error))
+    {
+        let name = name.escape_debug();
+        line = format!("{line}; context `{name}` is in use, see `torc context list`");
+    }
+    torc_node::logs::write_error(&format!("torc: {line}"));
+    ExitCode::from(code)
+}
+
+/// Whether a wrong address, token or CA may be the cause.
+fn is_access_error(cause: &(dyn std::error::Error + 'static)) -> bool {
+    match cause.downcast_ref() {
+        Some(ClientError::Refused { problem, .. }) => matches!(problem.status, 401 | 403),
+        Some(ClientError::Malformed { .. }) => true,
+        _ => cause.is::<torc_client::CredentialsError>(),
+    }
 }
 
 /// The error and its causes; a cause that the message before it tells already is not told twice.

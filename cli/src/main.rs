@@ -28,6 +28,7 @@ mod repair;
 mod ring;
 mod scan;
 mod serve;
+mod serve_runtime;
 mod siblings;
 mod status;
 mod token;
@@ -56,10 +57,9 @@ fn main() -> ExitCode {
     let matches = context::with_defaults(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     connect::set_flags(cli.access);
-    match run(cli.command) {
-        Ok(code) => code,
-        Err(error) => exit::report(&error),
-    }
+    let code = run(cli.command).unwrap_or_else(|error| exit::report(&error));
+    torc_node::logs::flush();
+    code
 }
 
 fn run(command: Command) -> anyhow::Result<ExitCode> {

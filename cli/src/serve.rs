@@ -17,9 +17,6 @@ use torc_node::node::Cuts;
 use crate::args::ServeArgs;
 use crate::exit::Usage;
 
-/// Tasks that a busy thread runs before it looks at sockets and timers again: enough for a batch of requests to get
-/// through the node before the next one is read. With tokio's 61, batches are cut into pieces.
-const EVENT_INTERVAL: u32 = 255;
 /// Time that an orphan has to stop in order before it is ended.
 const ORPHAN_STOP_MAX: Duration = Duration::from_secs(12);
 
@@ -34,11 +31,8 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         Some((parent, cuts)) => (Some(parent), Some(cuts)),
         None => (None, None),
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .event_interval(EVENT_INTERVAL)
-        .build()
-        .context("cannot start the runtime")?;
+    let runtime =
+        crate::serve_runtime::start(settings.durability).context("cannot start the runtime")?;
     runtime.block_on(async {
         let stop = stop(parent)?;
         torc_node::node::run(settings, stop, cuts).await?;
@@ -114,12 +108,14 @@ pub(crate) fn assignments(set: &[String]) -> Result<Vec<(&str, String, String)>,
 }
 
 /// Ends with the first SIGTERM, SIGINT, or the parent's end. A second signal ends the process at once, also while
-/// nobody waits for the first yet.
+/// nobody waits for the first yet. SIGHUP is ignored from now on.
 pub(crate) fn stop(
     parent: Option<oneshot::Receiver<()>>,
 ) -> anyhow::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
+    // Log rotation and certificate renewal hooks send it. The handler outlives the stream.
+    drop(signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?);
     let (stopping, stop) = oneshot::channel::<()>();
     tokio::spawn(async move {
         let orphaned = async {

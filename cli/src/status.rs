@@ -17,6 +17,8 @@ use crate::output;
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_UNTIL: Duration = Duration::from_millis(200);
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Time for each of several addresses to show that it responds.
+const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
@@ -31,6 +33,9 @@ pub(crate) struct StatusArgs {
     /// Exit 0 only if every partition keeps its quorum without this node
     #[arg(long, value_name = "NODE", conflicts_with_all = ["watch", "until"])]
     pub(crate) safe_to_stop: Option<String>,
+    /// Exit 0 only if the cluster is healthy now; 1 if it is degraded, 3 if unavailable
+    #[arg(long, conflicts_with_all = ["watch", "until", "safe_to_stop"])]
+    pub(crate) check: bool,
     /// Maximum time to wait with --until
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "60s", requires = "until")]
     pub(crate) timeout: Duration,
@@ -44,7 +49,7 @@ pub(crate) enum Until {
 }
 
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
-    let admin = crate::connect::admin(args.admin.admin.clone(), DEADLINE)?;
+    let admin = connect(args.admin.admin.clone()).await?;
     if let Some(node) = &args.safe_to_stop {
         return safe_to_stop(&admin, node, args.admin.output).await;
     }
@@ -57,9 +62,26 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let status = admin.status().await?;
     show(&admin, &status, args.admin.output).await?;
     Ok(match status.verdict {
+        Verdict::Degraded if args.check => ExitCode::from(REFUSED),
         Verdict::Healthy | Verdict::Degraded => ExitCode::SUCCESS,
         Verdict::Unavailable => ExitCode::from(UNREACHABLE),
     })
+}
+
+/// Prefers the first address that responds. A hung node accepts connections, and would use up the whole deadline.
+async fn connect(mut addresses: Vec<String>) -> anyhow::Result<Admin> {
+    // This also selects the credentials, which depend on all addresses.
+    let in_order = crate::connect::admin(addresses.clone(), DEADLINE)?;
+    if addresses.len() > 1 {
+        for at in 0..addresses.len() {
+            let node = crate::connect::admin(vec![addresses[at].clone()], PROBE_DEADLINE)?;
+            if node.ready().await.is_ok() {
+                addresses.rotate_left(at);
+                return crate::connect::admin(addresses, DEADLINE);
+            }
+        }
+    }
+    Ok(in_order)
 }
 
 /// Until Ctrl-C. A node that does not answer is shown as such and asked again.

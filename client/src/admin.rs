@@ -1,6 +1,7 @@
 //! A node's admin listener: the ring, a key's owners, the picture of the whole.
 
 mod operations;
+mod safe_to_stop;
 mod storage;
 
 use std::time::Duration;
@@ -10,7 +11,7 @@ use http::{HeaderValue, Method};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::{Buckets, RingChanges};
+use crate::api::{Buckets, PlanReport, RingChanges};
 use crate::call::{Operation, Repeat};
 use crate::change::{BucketView, BucketWish, Change, ChangeView, Decided, PlanView};
 use crate::client::{Client, found};
@@ -164,6 +165,14 @@ impl Admin {
     /// # Errors
     /// When no node could be asked, or the one asked refused: the changes cannot be made.
     pub async fn plan(&self, changes: &[Change]) -> Result<PlanView, Error> {
+        Ok(self.plan_with_warnings(changes).await?.plan)
+    }
+
+    /// Returns [`Admin::plan`] together with the node's warnings about the resulting ring.
+    ///
+    /// # Errors
+    /// Like [`Admin::plan`].
+    pub async fn plan_with_warnings(&self, changes: &[Change]) -> Result<PlanReport, Error> {
         let body = RingChanges {
             changes: changes.to_vec(),
             config_version: None,

@@ -37,6 +37,7 @@ mod lock;
 mod nodes;
 mod options;
 mod problem;
+mod quorums;
 mod register;
 mod ring;
 mod scan;

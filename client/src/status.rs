@@ -1,10 +1,13 @@
-//! One verdict on a cluster, from what one of its nodes sees.
+//! One verdict on a cluster, from what one node sees and what the others report to it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::api::{ClusterNode, ClusterView};
 use crate::change::ChangeView;
-use crate::ring::{RingView, Routes};
+use crate::quorums::{
+    Names, RECOVERING, ReplicaSets, full_disks, impaired_node, lost_by_coordinator,
+};
+use crate::ring::RingView;
 use crate::text::plural;
 
 /// Whether the cluster does what it promises.
@@ -107,30 +110,8 @@ impl Status {
         agreement_age_seconds: Option<f64>,
     ) -> Self {
         let change = change.filter(|seen| !seen.is_idle()).map(Into::into);
-        let mut nodes: Vec<NodeStatus> = ring
-            .members
-            .iter()
-            .map(|member| {
-                let seen = cluster
-                    .nodes
-                    .iter()
-                    .find(|node| node.member.id == member.id);
-                NodeStatus {
-                    name: member.name.clone(),
-                    id: member.id.clone(),
-                    zone: member.zone.clone(),
-                    http: member.http.clone(),
-                    alive: seen.map_or(member.alive, |node| node.member.alive),
-                    share: member.share,
-                    hints_waiting: seen.map_or(0, |node| node.hints_waiting),
-                    hint_bytes: seen.map_or(0, |node| node.hint_bytes),
-                    requests_per_second: seen.and_then(|node| node.requests_per_second),
-                    disk_bytes: seen.and_then(|node| node.disk_bytes),
-                }
-            })
-            .collect();
-        nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let spare = spare(ring, &nodes);
+        let nodes = nodes(ring, cluster);
+        let (spare, margin) = spare(ring, cluster, &nodes);
         let mut reasons = Vec::new();
         for node in nodes.iter().filter(|node| !node.alive) {
             reasons.push(format!("{} ({}) is down.", node.name, node.http));
@@ -169,8 +150,11 @@ impl Status {
         if let Some(reason) = &cluster.not_ready {
             reasons.push(format!("{here} is not ready: {reason}."));
         }
+        let is_alive = |name: &str| nodes.iter().any(|node| node.alive && node.name == name);
         for finding in cluster.findings.iter().filter(|finding| finding.unhealthy) {
-            if !reasons.contains(&finding.message) {
+            // A dead node has its own reason.
+            let is_current = finding.unreachable_peer().is_none_or(is_alive);
+            if is_current && !reasons.contains(&finding.message) {
                 reasons.push(finding.message.clone());
             }
         }
@@ -210,9 +194,7 @@ impl Status {
         Self {
             verdict,
             reasons,
-            failures_survived: spare
-                .and_then(|spare| u32::try_from(spare).ok())
-                .unwrap_or(0),
+            failures_survived: margin,
             seen_from: here.clone(),
             config_version: ring.config_version,
             change,
@@ -222,8 +204,33 @@ impl Status {
     }
 }
 
-/// What a member is said to be that may have lost records, and has not got them back yet.
-const RECOVERING: &str = "recovering";
+/// Returns the members in order of their names.
+fn nodes(ring: &RingView, cluster: &ClusterView) -> Vec<NodeStatus> {
+    let mut nodes: Vec<NodeStatus> = ring
+        .members
+        .iter()
+        .map(|member| {
+            let seen = cluster
+                .nodes
+                .iter()
+                .find(|node| node.member.id == member.id);
+            NodeStatus {
+                name: member.name.clone(),
+                id: member.id.clone(),
+                zone: member.zone.clone(),
+                http: member.http.clone(),
+                alive: seen.map_or(member.alive, |node| node.member.alive),
+                share: member.share,
+                hints_waiting: seen.map_or(0, |node| node.hints_waiting),
+                hint_bytes: seen.map_or(0, |node| node.hint_bytes),
+                requests_per_second: seen.and_then(|node| node.requests_per_second),
+                disk_bytes: seen.and_then(|node| node.disk_bytes),
+            }
+        })
+        .collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    nodes
+}
 
 /// One sentence about a change that is running.
 fn moving(change: Option<&ChangeStatus>) -> String {
@@ -248,48 +255,36 @@ fn moving(change: Option<&ChangeStatus>) -> String {
     )
 }
 
-/// Live owners beyond what reads and writes need, of the partition that has the fewest of them; below zero
-/// where a quorum is missing; `None` when the ring makes no sense.
-pub(crate) fn spare(ring: &RingView, nodes: &[NodeStatus]) -> Option<i64> {
-    let routes = Routes::compute(ring).ok()?;
-    let tables = routes.ring();
-    let alive = |id: &torc_ring::NodeId| {
-        let id = id.to_string();
-        nodes.iter().any(|node| node.alive && node.id == id)
+/// Returns [`ReplicaSets::spare`] without the dead and impaired nodes, and how many more nodes may fail. The second
+/// also counts full disks, which still serve reads and deletes, and cut links, which affect only their two ends.
+fn spare(ring: &RingView, cluster: &ClusterView, nodes: &[NodeStatus]) -> (Option<i64>, u32) {
+    let Some(sets) = ReplicaSets::of(ring) else {
+        return (None, 0);
     };
-    let living: Vec<_> = routes
-        .config()
-        .current
+    // A joining node holds no replicas yet, and may have the name of the member that it replaces.
+    let joining = ring.members.iter().filter(|m| m.state == "joining");
+    let joining: Vec<&String> = joining.map(|m| &m.id).collect();
+    let dead = nodes
         .iter()
-        .map(|member| member.id)
-        .filter(alive)
-        .collect();
-    let recovers = |id: &torc_ring::NodeId| {
-        let id = id.to_string();
-        let mut members = ring.members.iter();
-        members.any(|m| m.id == id && m.state == RECOVERING)
-    };
-    let mut least = None;
-    for bucket in &routes.config().buckets {
-        for index in 0..tables.partitions() {
-            let owners = tables.owners(bucket.n, torc_ring::PartitionId(index as u16));
-            let live = owners.iter().filter(|id| living.contains(id));
-            let readable = live.clone().filter(|id| !recovers(id)).count();
-            // At most as many as there are replicas: 16.
-            let over =
-                |there: usize, required: usize| i64::from(there as u8) - i64::from(required as u8);
-            let reads = over(readable, bucket.r.required(owners.len()));
-            let writes = over(live.count(), bucket.w.required(owners.len()));
-            let spare = reads.min(writes);
-            least = Some(least.map_or(spare, |least: i64| least.min(spare)));
-        }
+        .filter(|n| !n.alive && !joining.contains(&&n.id));
+    let mut lost: Names<'_> = dead.map(|node| node.name.as_str()).collect();
+    let problems = cluster.findings.iter().filter(|finding| finding.unhealthy);
+    lost.extend(problems.filter_map(impaired_node));
+    if cluster.not_ready.is_some() {
+        lost.insert(&cluster.seen_from.name);
     }
-    least
+    let spare = sets.spare(&lost);
+    lost.extend(full_disks(cluster));
+    let coordinators = lost_by_coordinator(&cluster.findings, &lost);
+    let views = coordinators.values().chain([&lost]);
+    let margin = views.filter_map(|lost| sets.spare(lost)).min();
+    (spare, u32::try_from(margin.unwrap_or(0)).unwrap_or(0))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::Finding;
     use crate::ring::tests::view;
 
     #[test]
@@ -321,6 +316,33 @@ mod tests {
                 .iter()
                 .any(|reason| reason.contains("too few live replicas"))
         );
+    }
+
+    #[test]
+    fn a_stalled_disk_or_a_cut_link_uses_up_the_tolerated_failure() {
+        let cut = Finding::peer_unreachable("node-3", "node-2");
+        let stalled = Finding {
+            kind: Finding::DISK_STALLED.to_owned(),
+            message: "The disk of node-3 hangs.".to_owned(),
+            ..cut.clone()
+        };
+        for (finding, without_node_2) in [(cut, Verdict::Degraded), (stalled, Verdict::Unavailable)]
+        {
+            let mut ring = view(3);
+            let cluster = ClusterView {
+                findings: vec![finding.clone()],
+                ..ClusterView::default()
+            };
+            let status = Status::judge(&ring, &cluster, None, None);
+            assert_eq!(
+                (status.verdict, status.failures_survived, status.reasons),
+                (Verdict::Degraded, 0, vec![finding.message])
+            );
+            ring.members[1].alive = false;
+            let status = Status::judge(&ring, &cluster, None, None);
+            assert_eq!(status.verdict, without_node_2);
+            assert!(!status.reasons.concat().contains("cannot reach"));
+        }
     }
 
     #[test]

@@ -4,6 +4,8 @@
  * SHIM_CLOCK=FILE   the wall clock is off by the nanoseconds in FILE (eight bytes, native order),
  *                        which may change at any time. The monotonic clock is left alone.
  * SHIM_DISK_RATE=N  write(2) to a regular file takes as long as it would at N bytes per second.
+ * SHIM_HANG_SYNCS=FILE   fsync(2) and fdatasync(2) block while FILE exists.
+ * SHIM_HANG_WRITES=FILE  so do they, and write(2) and pwrite(2) to regular files other than standard output and error.
  * SHIM_ROOT=DIR     every change under DIR, and every fsync of something under DIR, is appended to
  * SHIM_LOG=FILE     this file in the order in which it took effect (powercut/journal.rs reads it).
  *
@@ -57,9 +59,12 @@ static int log_fd = -1;
 static char root[PATH_MAX];
 static size_t root_len;
 static uint64_t disk_rate;
+static const char *hang_syncs, *hang_writes;
 static const volatile int64_t *clock_offset;
 
 __attribute__((constructor)) static void start(void) {
+  hang_syncs = getenv("SHIM_HANG_SYNCS");
+  hang_writes = getenv("SHIM_HANG_WRITES");
   const char *rate = getenv("SHIM_DISK_RATE");
   if (rate) disk_rate = strtoull(rate, NULL, 10);
   const char *clock_path = getenv("SHIM_CLOCK");
@@ -216,6 +221,14 @@ EXPORT int close(int fd) {
 
 /* ---- contents ---- */
 
+static void hang_while_exists(const char *path, int fd) {
+  struct stat file;
+  if (!path || fd <= 2 || fstat(fd, &file) != 0 || !S_ISREG(file.st_mode)) return;
+  int saved = errno;
+  while (access(path, F_OK) == 0) usleep(20000);
+  errno = saved;
+}
+
 static ssize_t write_at(int fd, const struct iovec *data, int pieces, int64_t offset) {
   pthread_mutex_lock(&lock);
   struct stat now;
@@ -235,6 +248,7 @@ static ssize_t write_at(int fd, const struct iovec *data, int pieces, int64_t of
 }
 
 EXPORT ssize_t write(int fd, const void *data, size_t len) {
+  hang_while_exists(hang_writes, fd);
   struct stat file;
   if (disk_rate && fd > 2 && fstat(fd, &file) == 0 && S_ISREG(file.st_mode)) usleep(len * 1000000 / disk_rate);
   if (!is_ours(fd)) return syscall(SYS_write, fd, data, len);
@@ -243,6 +257,7 @@ EXPORT ssize_t write(int fd, const void *data, size_t len) {
 }
 
 EXPORT ssize_t pwrite(int fd, const void *data, size_t len, off_t offset) {
+  hang_while_exists(hang_writes, fd);
   if (!is_ours(fd)) return syscall(SYS_pwrite64, fd, data, len, offset);
   struct iovec one = {(void *)data, len};
   return write_at(fd, &one, 1, offset);
@@ -297,6 +312,7 @@ EXPORT int posix_fallocate(int fd, off_t offset, off_t len) { return fallocate(f
 EXPORT int posix_fallocate64(int fd, off64_t offset, off64_t len) { return posix_fallocate(fd, offset, len); }
 
 static int sync_with(long call, int fd) {
+  hang_while_exists(hang_writes ? hang_writes : hang_syncs, fd);
   if (!is_ours(fd)) return syscall(call, fd);
   pthread_mutex_lock(&lock);
   uint64_t covered = changes;

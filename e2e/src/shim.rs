@@ -57,6 +57,27 @@ pub fn slow_disk(bytes_per_second: usize) -> [(String, String); 2] {
     ]
 }
 
+/// The calls that block on a hanging disk.
+#[derive(Clone, Copy, Debug)]
+pub enum Hang {
+    /// Writes and fsyncs, as on a frozen file system.
+    Writes,
+    /// Only fsyncs, as on a dead device behind the page cache.
+    Syncs,
+}
+
+/// Returns the environment in which a node's disk hangs while the file `switch` exists.
+pub fn hanging_disk(hang: Hang, switch: &Path) -> [(String, String); 2] {
+    let variable = match hang {
+        Hang::Writes => "SHIM_HANG_WRITES",
+        Hang::Syncs => "SHIM_HANG_SYNCS",
+    };
+    [
+        ("LD_PRELOAD".to_owned(), library().display().to_string()),
+        (variable.to_owned(), switch.display().to_string()),
+    ]
+}
+
 /// A wall clock that can be put wrong while a node runs.
 #[derive(Debug)]
 pub struct Clock {

@@ -19,6 +19,7 @@ mod service;
 pub mod side;
 mod status;
 pub mod transport;
+mod zones;
 
 pub use self::service::config_update;
 pub use self::transport::gossip;

@@ -1,9 +1,31 @@
 //! Logs: for people on a terminal, JSON otherwise.
+//!
+//! One thread writes them from a bounded queue, so a stalled reader costs lines and never blocks the node.
 
-use std::io::IsTerminal;
+mod queue;
 
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, IsTerminal};
+use std::sync::OnceLock;
+use std::time::Duration;
+use std::{panic, thread};
+
+use tracing::{Level, Metadata, warn};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
+
+pub(crate) use self::queue::LogStats;
+use self::queue::{LogQueue, Stream};
+
+/// Bytes of ordinary lines that may wait for the output. Audit lines have as many again.
+const QUEUE_BYTES_MAX: usize = 4 << 20;
+/// How long an error or a panic waits for its line to be written: the process may abort next.
+const ERROR_FLUSH_MAX: Duration = Duration::from_millis(500);
+/// How long an exiting process waits for the output.
+const EXIT_FLUSH_MAX: Duration = Duration::from_secs(2);
+
+static QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
 /// What is logged where nothing else is said.
 pub const FILTER_DEFAULT: &str = "info";
@@ -27,10 +49,14 @@ pub enum LogError {
         /// What the library says.
         source: TryInitError,
     },
+    /// The system gives no thread.
+    #[error("cannot start the log writer: {0}")]
+    Thread(#[source] io::Error),
 }
 
 /// Sends logs to standard error: readable on a terminal, one JSON object a line otherwise. `filter` is what
-/// `TORC_LOG` says (`info`, `torc_node=debug,warn`); [`FILTER_DEFAULT`] without it.
+/// `TORC_LOG` says (`info`, `torc_node=debug,warn`); [`FILTER_DEFAULT`] without it. Call [`flush`] before the
+/// process exits.
 ///
 /// # Errors
 /// When the filter is malformed, or logs are set up already.
@@ -52,11 +78,10 @@ pub fn start(filter: Option<&str>) -> Result<(), LogError> {
         })?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(parsed)
-        // Otherwise a line that cannot be written ends its thread, and so the node: when a disk is full, or whoever
-        // started the node has logged out.
+        // They would be written directly to standard error.
         .log_internal_errors(false)
-        .with_writer(std::io::stderr);
-    let started = if std::io::stderr().is_terminal() {
+        .with_writer(LineWriter::GENERAL);
+    let started = if io::stderr().is_terminal() {
         builder.with_target(false).finish().try_init()
     } else {
         builder
@@ -67,7 +92,111 @@ pub fn start(filter: Option<&str>) -> Result<(), LogError> {
             .finish()
             .try_init()
     };
-    started.map_err(|source| LogError::Twice { source })
+    started.map_err(|source| LogError::Twice { source })?;
+    thread::Builder::new()
+        .name("torc-log".into())
+        .spawn(write_lines)
+        .map_err(LogError::Thread)?;
+    QUEUE.get_or_init(|| LogQueue::new(QUEUE_BYTES_MAX));
+    // The default hook would block on a stalled output, and keep the process from exiting.
+    panic::set_hook(Box::new(|info| {
+        let thread = thread::current();
+        let name = thread.name().unwrap_or("<unnamed>");
+        let trace = Backtrace::capture();
+        write_error(&match trace.status() {
+            BacktraceStatus::Captured => format!("thread '{name}' {info}\n{trace}"),
+            _ => format!("thread '{name}' {info}"),
+        });
+    }));
+    Ok(())
+}
+
+/// Writes a plain line to standard error. Once logs are started it follows the queued lines, and the wait is bounded.
+pub fn write_error(text: &str) {
+    let mut writer = LineWriter {
+        flushes: true,
+        ..LineWriter::GENERAL
+    };
+    // There is nowhere to report a failure.
+    let _ = io::Write::write_all(&mut writer, format!("{text}\n").as_bytes());
+}
+
+/// Waits up to two seconds for the queued lines to be written.
+pub fn flush() {
+    if let Some(queue) = QUEUE.get() {
+        queue.flush(EXIT_FLUSH_MAX);
+    }
+}
+
+pub(crate) fn stats() -> LogStats {
+    QUEUE.get().map(LogQueue::stats).unwrap_or_default()
+}
+
+/// The writer thread. It marks each gap in the log once the output has caught up.
+fn write_lines() {
+    let queue = QUEUE.wait();
+    let mut reported = LogStats::default();
+    loop {
+        if !queue.write_next(&mut io::stderr()) {
+            continue;
+        }
+        let stats = queue.stats();
+        if let dropped @ 1.. = stats.dropped - reported.dropped {
+            warn!(dropped, "log lines dropped: the output stalled or failed");
+        }
+        if let dropped @ 1.. = stats.audit_dropped - reported.audit_dropped {
+            warn!(target: "audit", dropped, "audit lines dropped: the output stalled or failed");
+        }
+        reported = stats;
+    }
+}
+
+/// Takes one whole line for each write, as the formatter provides them.
+struct LineWriter {
+    stream: Stream,
+    flushes: bool,
+}
+
+impl LineWriter {
+    const GENERAL: Self = Self {
+        stream: Stream::General,
+        flushes: false,
+    };
+}
+
+impl MakeWriter<'_> for LineWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        Self::GENERAL
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
+        Self {
+            stream: match event.target() {
+                "audit" => Stream::Audit,
+                _ => Stream::General,
+            },
+            flushes: *event.level() == Level::ERROR,
+        }
+    }
+}
+
+impl io::Write for LineWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let Some(queue) = QUEUE.get() else {
+            return io::stderr().write(line);
+        };
+        queue.push(self.stream, line);
+        if self.flushes && !queue.is_stalled() {
+            queue.flush(ERROR_FLUSH_MAX);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Says which settings of earlier versions were passed by.

@@ -17,14 +17,18 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "certificate-invalid",
     "clock-ahead",
     "clock-untrusted",
+    Finding::DISK_STALLED,
     "identity-conflict",
+    "log-stalled",
     "majority-lost",
     "memory-exhausted",
     Finding::NOT_READY,
     "peer-refused",
+    Finding::PEER_UNREACHABLE,
     "store-corrupt",
     "upgrade-not-finalized",
     "writes-refused",
+    "zone-missing",
 ];
 
 /// A node's gossip about itself, as JSON. The first release sends none.
@@ -183,6 +187,9 @@ pub enum NotReady {
         /// For so long.
         seconds: u64,
     },
+    /// A write or fsync does not complete.
+    #[error("this node's disk is stalled")]
+    DiskStalled,
     /// It is stopping.
     #[error("this node is shutting down")]
     Stopping,

@@ -1,17 +1,8 @@
 //! Rolling upgrades and forced recovery.
 
-use std::time::{Duration, Instant};
-
 use super::Admin;
-use crate::api::{
-    ClusterView, Finding, RecoveryOptions, RecoveryPlan, RecoveryPreview, UpgradeStatus,
-};
-use crate::status::spare;
-use crate::{Decided, Error, Status};
-
-/// How long members get to show that they are alive, for every 64 of them: three rounds of pings.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+use crate::api::{ClusterView, RecoveryOptions, RecoveryPlan, RecoveryPreview, UpgradeStatus};
+use crate::{Decided, Error};
 
 impl Admin {
     /// Returns the cluster as one node sees it.
@@ -95,74 +86,5 @@ impl Admin {
         self.post("/ring/recover", &request)
             .await?
             .json("a committed change")
-    }
-
-    /// Checks that every partition, and the membership, keeps a majority without `node` (a name or an id).
-    /// The inner error is the reason why not. Also works against nodes of the first release.
-    ///
-    /// # Errors
-    /// Like [`Admin::ring`].
-    pub async fn safe_to_stop(&self, node: &str) -> Result<Result<(), String>, Error> {
-        let responsive = self.responsive_members().await?;
-        let (ring, cluster) = (self.ring().await?, self.cluster().await?);
-        let Some(stopped) = ring.members.iter().find(|m| m.name == node || m.id == node) else {
-            return Ok(Err("no member has this name or id".to_owned()));
-        };
-        if ring.changing {
-            return Ok(Err(
-                "the ring is changing; wait with `torc ring follow`".to_owned()
-            ));
-        }
-        let mut nodes = Status::judge(&ring, &cluster, None, None).nodes;
-        for other in &mut nodes {
-            let refuses_writes = |f: &Finding| {
-                f.node == other.name && (f.kind == Finding::NOT_READY || f.kind == "store-corrupt")
-            };
-            let impaired = cluster.findings.iter().any(refuses_writes)
-                || cluster
-                    .nodes
-                    .iter()
-                    .any(|n| n.member.id == other.id && n.disk_full == Some(true))
-                || (other.id == cluster.seen_from.id && (!cluster.ready || cluster.disk_full));
-            other.alive &= other.id != stopped.id && !impaired && responsive.contains(&other.id);
-        }
-        let down: Vec<&str> = nodes
-            .iter()
-            .filter(|n| !n.alive)
-            .map(|n| n.name.as_str())
-            .collect();
-        let has_quorums = spare(&ring, &nodes).map_or(ring.buckets.is_empty(), |spare| spare >= 0);
-        Ok(if !has_quorums {
-            Err(format!(
-                "some partitions have no quorum without {}",
-                down.join(", ")
-            ))
-        } else if 2 * down.len() >= nodes.len() {
-            Err(format!(
-                "the members have no majority without {}",
-                down.join(", ")
-            ))
-        } else {
-            Ok(())
-        })
-    }
-
-    /// Returns the ids of the members heard from after this call began. The failure detector alone would
-    /// still count a node that was stopped a moment ago.
-    async fn responsive_members(&self) -> Result<Vec<String>, Error> {
-        let began = Instant::now();
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let waited = began.elapsed();
-            let mut nodes = self.change().await?.nodes;
-            let members = nodes.len();
-            nodes.retain(|node| {
-                node.silent_ms
-                    .is_some_and(|ms| Duration::from_millis(ms) + POLL_INTERVAL <= waited)
-            });
-            if nodes.len() == members || waited > HEARTBEAT_TIMEOUT * (1 + members as u32 / 64) {
-                return Ok(nodes.into_iter().map(|node| node.id).collect());
-            }
-        }
     }
 }

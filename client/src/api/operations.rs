@@ -19,6 +19,35 @@ pub struct Finding {
 impl Finding {
     /// The kind reported by a node that runs but does not serve.
     pub const NOT_READY: &str = "not-ready";
+    /// The kind reported by a node whose disk does not complete writes.
+    pub const DISK_STALLED: &str = "disk-stalled";
+    /// The kind reported by a node that hears nothing from a live member.
+    pub const PEER_UNREACHABLE: &str = "peer-unreachable";
+
+    /// Creates the finding that `node` cannot reach `peer`.
+    ///
+    /// Its message begins with `NODE cannot reach PEER:` in every release. Nodes of 0.2.0 relay findings, and would
+    /// drop a separate field.
+    #[must_use]
+    pub fn peer_unreachable(node: &str, peer: &str) -> Self {
+        Self {
+            kind: Self::PEER_UNREACHABLE.to_owned(),
+            node: node.to_owned(),
+            message: format!(
+                "{node} cannot reach {peer}: check the routes and firewalls between their peer \
+                 ports (UDP) in both directions, and whether {peer} hangs."
+            ),
+            unhealthy: true,
+        }
+    }
+
+    /// Returns the other end of the link if this is a [`Finding::peer_unreachable`].
+    #[must_use]
+    pub fn unreachable_peer(&self) -> Option<&str> {
+        let rest = self.message.strip_prefix(&self.node)?;
+        let (peer, _) = rest.strip_prefix(" cannot reach ")?.split_once(':')?;
+        (self.kind == Self::PEER_UNREACHABLE && !peer.contains(' ')).then_some(peer)
+    }
 }
 
 /// The state of a rolling upgrade.

@@ -6,7 +6,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::BucketBrief;
-use crate::{Change, Owner, OwnersView, RingMember, RingTable};
+use crate::{Change, Owner, OwnersView, PlanView, RingMember, RingTable};
 
 /// The ring, with everything that a client needs to compute the replicas of a key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -56,6 +56,26 @@ pub struct Owners {
     /// Its replicas after the running ring change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_owners: Option<Vec<Owner>>,
+}
+
+/// The effect of ring changes, with warnings about the resulting ring.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PlanReport {
+    /// The data that would move.
+    #[serde(flatten)]
+    pub plan: PlanView,
+    /// Likely mistakes, each with its remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+impl PlanReport {
+    /// Combines a plan and its warnings.
+    #[must_use]
+    pub fn new(plan: PlanView, warnings: Vec<String>) -> Self {
+        Self { plan, warnings }
+    }
 }
 
 /// Ring changes to plan or commit.

@@ -30,6 +30,50 @@ groups:
           description: "GET /health/ready on the node gives the reason."
           runbook: "docs/runbook.md#torcnodenotready"
 
+      - alert: TorcDiskStalled
+        expr: torc_finding{kind="disk-stalled"} == 1
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} does not complete writes"
+          description: "The node is not ready and counts toward no write quorum. Check its volume and kernel log, and stop no other node meanwhile."
+          runbook: "docs/runbook.md#torcdiskstalled"
+
+      - alert: TorcPeerUnreachable
+        expr: torc_finding{kind="peer-unreachable"} == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a live member"
+          description: "`torc status` names the link. Check routes and firewalls for the peer port (UDP) in both directions."
+          runbook: "docs/runbook.md#torcpeerunreachable"
+
+      - alert: TorcLogStalled
+        expr: torc_finding{kind="log-stalled"} == 1
+        for: 30s
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its log"
+          description: "The node keeps serving, but drops lines when its queue is full. Check the reader of its standard error."
+          runbook: "docs/runbook.md#torclogstalled"
+
+      - alert: TorcAuditLinesDropped
+        expr: increase(torc_log_lines_dropped_total{log="audit"}[1h]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "the audit log of {{ $labels.instance }} has a gap"
+          description: "Admin requests or denials were not recorded. Restore the log's reader, then review tokens, buckets and members."
+          runbook: "docs/runbook.md#torcauditlinesdropped"
+
+      - alert: TorcZoneMissing
+        expr: max by (job) (torc_finding{kind="zone-missing"}) == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "only some members have a zone"
+          description: "A node without a zone can get a replica of every key. `torc status` names it; move it with `torc ring rezone`."
+          runbook: "docs/runbook.md#torczonemissing"
+
       - alert: TorcQuorumFailures
         expr: job:torc_quorum_failures:ratio_rate5m > 0.01
         for: 1m
@@ -69,8 +113,9 @@ groups:
           runbook: "docs/runbook.md#torcfloorfrozen"
 
       - alert: TorcRingChangeStuck
+        # Nodes of 0.2.0 export only `torc_partitions`, which covers the bucket `default`.
         expr: >-
-          sum by (job) (torc_partitions{state="gaining"}) > 0
+          (max by (job) (torc_ring_changing) > 0 or sum by (job) (torc_partitions{state="gaining"}) > 0)
           and on (job) sum by (job) (increase(torc_transfer_bytes_total[15m])) == 0
         for: 15m
         labels: {severity: ticket}

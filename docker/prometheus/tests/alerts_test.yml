@@ -71,6 +71,77 @@ tests:
               summary: "ring change has made no progress for 30 minutes"
               description: "Until it ends, moving keys need a quorum in both the old and the new ring. `torc ring follow` shows which node it is waiting for: restart that node, or abort the change with `torc ring abort`."
               runbook: "docs/runbook.md#torcringchangestuck"
+  - name: a ring change is stuck in a bucket other than default
+    interval: 1m
+    input_series:
+      - {series: 'torc_ring_changing{job="torc", instance="node-1:9081"}', values: '0x10 1x60'}
+      - {series: 'torc_partitions{job="torc", instance="node-1:9081", state="gaining"}', values: '0x70'}
+      - {series: 'torc_transfer_bytes_total{job="torc", instance="node-1:9081"}', values: '0x10 0+1000000x10 10000000x50'}
+    alert_rule_test:
+      - {eval_time: 48m, alertname: TorcRingChangeStuck, exp_alerts: []}
+      - eval_time: 54m
+        alertname: TorcRingChangeStuck
+        exp_alerts:
+          - exp_labels: {job: torc, severity: ticket}
+            exp_annotations:
+              summary: "ring change has made no progress for 30 minutes"
+              description: "Until it ends, moving keys need a quorum in both the old and the new ring. `torc ring follow` shows which node it is waiting for: restart that node, or abort the change with `torc ring abort`."
+              runbook: "docs/runbook.md#torcringchangestuck"
+  - name: a node hangs or has no zone
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="disk-stalled"}', values: '0x4 1x20'}
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="peer-unreachable"}', values: '0x4 1x20'}
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="log-stalled"}', values: '0x4 1x20'}
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="zone-missing"}', values: '0x4 1x20'}
+      - {series: 'torc_log_lines_dropped_total{job="torc", instance="node-1:9081", log="audit"}', values: '0x4 3x20'}
+      - {series: 'torc_log_lines_dropped_total{job="torc", instance="node-1:9081", log="general"}', values: '0+100x24'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: TorcDiskStalled, exp_alerts: []}
+      - eval_time: 7m
+        alertname: TorcDiskStalled
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: disk-stalled, severity: page}
+            exp_annotations:
+              summary: "the disk of node-1:9081 does not complete writes"
+              description: "The node is not ready and counts toward no write quorum. Check its volume and kernel log, and stop no other node meanwhile."
+              runbook: "docs/runbook.md#torcdiskstalled"
+      - {eval_time: 4m, alertname: TorcPeerUnreachable, exp_alerts: []}
+      - eval_time: 7m
+        alertname: TorcPeerUnreachable
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: peer-unreachable, severity: page}
+            exp_annotations:
+              summary: "node-1:9081 cannot reach a live member"
+              description: "`torc status` names the link. Check routes and firewalls for the peer port (UDP) in both directions."
+              runbook: "docs/runbook.md#torcpeerunreachable"
+      - {eval_time: 4m, alertname: TorcLogStalled, exp_alerts: []}
+      - eval_time: 7m
+        alertname: TorcLogStalled
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: log-stalled, severity: ticket}
+            exp_annotations:
+              summary: "node-1:9081 cannot write its log"
+              description: "The node keeps serving, but drops lines when its queue is full. Check the reader of its standard error."
+              runbook: "docs/runbook.md#torclogstalled"
+      - {eval_time: 4m, alertname: TorcAuditLinesDropped, exp_alerts: []}
+      - eval_time: 7m
+        alertname: TorcAuditLinesDropped
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, log: audit, severity: ticket}
+            exp_annotations:
+              summary: "the audit log of node-1:9081 has a gap"
+              description: "Admin requests or denials were not recorded. Restore the log's reader, then review tokens, buckets and members."
+              runbook: "docs/runbook.md#torcauditlinesdropped"
+      - {eval_time: 4m, alertname: TorcZoneMissing, exp_alerts: []}
+      - eval_time: 16m
+        alertname: TorcZoneMissing
+        exp_alerts:
+          - exp_labels: {job: torc, severity: ticket}
+            exp_annotations:
+              summary: "only some members have a zone"
+              description: "A node without a zone can get a replica of every key. `torc status` names it; move it with `torc ring rezone`."
+              runbook: "docs/runbook.md#torczonemissing"
   - name: nothing that was deleted is collected, because a node is away
     interval: 1m
     input_series:

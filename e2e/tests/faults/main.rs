@@ -8,6 +8,8 @@ mod crowds;
 mod disk_full;
 mod disk_space;
 mod failures;
+mod hangs;
 mod linearizable;
+mod operator_errors;
 mod power_loss;
 mod slow_disk;

@@ -21,7 +21,7 @@ pub(super) fn live() -> Response<Body> {
 /// Readiness probe
 #[utoipa::path(get, path = "/health/ready", tag = "health",
     responses(
-        (status = 200, description = "The node has a configuration and sees a majority", body = Probe),
+        (status = 200, description = "The node has a configuration, its disk completes writes, and it sees a majority", body = Probe),
         (status = 503, description = "The node is not ready"),
     ),
 )]

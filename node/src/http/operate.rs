@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
-use torc_client::{ChangeView, Decided, PlanView, api};
+use torc_client::{ChangeView, Decided, api};
 use torc_protocol::cluster_admin::{AdminRequest, BucketChange};
 
 use super::admin::bucket_name;
@@ -24,7 +24,7 @@ const TOKENS_NAMED_MAX: usize = 50;
 #[utoipa::path(post, path = "/ring/plan", tag = "cluster",
     request_body = api::RingChanges,
     responses(
-        (status = 200, description = "The data that would move", body = PlanView),
+        (status = 200, description = "The data that would move", body = api::PlanReport),
         (status = 409, description = "Another change is running or was committed first"),
     ),
 )]

@@ -7,7 +7,6 @@ use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_rustls::TlsAcceptor;
 use tracing::{info, warn};
 
@@ -63,8 +62,6 @@ impl Tls {
     /// Rereads the files until it is cancelled, and keeps the node's state up to date. Open connections
     /// are not affected, and unusable files are ignored.
     pub(super) async fn reload(mut self, handle: Handle) {
-        // Renewal hooks commonly send SIGHUP, which would otherwise end the process.
-        let _hangup = signal(SignalKind::hangup());
         let mut warned: Option<(String, Instant)> = None;
         let mut reload_error = None;
         loop {

@@ -38,6 +38,8 @@ pub struct Scrape {
     /// Measured round trip of each peer that is connected.
     pub(crate) rtt: Vec<(NodeId, Duration)>,
     pub(crate) store: Option<Properties>,
+    /// Age of the oldest unfinished disk write.
+    pub(crate) pending_write: Option<Duration>,
     pub(crate) certificate_end: Option<SystemTime>,
 }
 
@@ -326,6 +328,11 @@ impl Scrape {
             "Members that this node considers alive, including itself",
             self.state.alive(&config.current) as f64,
         )?;
+        out.gauge(
+            "torc_ring_changing",
+            "1 while a ring change is running, whichever buckets it moves",
+            f64::from(u8::from(config.target.is_some())),
+        )?;
         let Some(bucket) = config.bucket(DEFAULT_BUCKET) else {
             return Ok(());
         };
@@ -534,6 +541,21 @@ impl Scrape {
         )
     }
 
+    fn stalls(&self, out: &mut Out<'_>) -> fmt::Result {
+        if let Some(age) = self.pending_write {
+            let help =
+                "Age of the oldest unfinished disk write or fsync; from 5 s the node is not ready";
+            out.gauge("torc_disk_pending_write_seconds", help, age.as_secs_f64())?;
+        }
+        let log = crate::logs::stats();
+        out.words(
+            "torc_log_lines_dropped",
+            "Log lines lost because standard error stalled or failed",
+            "log",
+            &[("general", log.dropped), ("audit", log.audit_dropped)],
+        )
+    }
+
     fn process(out: &mut Out<'_>) -> fmt::Result {
         let p = Process::read();
         if let Some(seconds) = p.cpu_seconds {
@@ -592,6 +614,7 @@ impl Collector for Scrape {
         self.backups(&mut out)?;
         self.membership(&mut out)?;
         self.store(&mut out)?;
+        self.stalls(&mut out)?;
         self.side(&mut out)?;
         Self::process(&mut out)
     }

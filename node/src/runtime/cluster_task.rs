@@ -1,27 +1,29 @@
 //! The shell of the cluster machine: config, agreement, joins, liveness.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use torc_protocol::cluster::Cluster;
-use torc_protocol::cluster_admin::{AdminError, AdminId, AdminReply, AdminRequest, Progress};
+use torc_protocol::cluster_admin::{AdminError, AdminId, AdminReply, AdminRequest};
 use torc_protocol::cluster_io::{ClusterEvent, ClusterInput, ClusterOutput, LEFTOVERS_MAX};
 use torc_protocol::message::{PeerBody, PeerMessage};
 use torc_protocol::shard_io::{Input, View};
 use torc_protocol::store::{CommitId, StoreError};
 use torc_protocol::time::Mono;
-use torc_ring::{Config, ConfigVersion, Member, NodeId, RingVersion};
+use torc_ring::{Config, ConfigVersion, Member, NodeId};
 use torc_storage::{Committer, Store};
 use tracing::{debug, info, warn};
 
 use crate::error::NodeError;
 use crate::runtime::RuntimeHandle;
+use crate::runtime::findings::Detector;
+use crate::runtime::identity;
 use crate::runtime::load::Meter;
+use crate::runtime::shard_tally::{Gather, Shares};
 use crate::runtime::shard_task::{Inlets, Mail, ShardNews};
-use crate::runtime::{findings, identity};
 use crate::status::{NotReady, Report};
 use crate::transport::Transport;
 use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, News};
@@ -96,7 +98,7 @@ pub(crate) async fn run(
         next_operator: 0,
         left: None,
         dialled: Vec::new(),
-        ready_at: Instant::now(),
+        detector: Detector::new(),
     };
     let mut beat = tokio::time::interval(Duration::from_millis(500));
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -109,6 +111,7 @@ pub(crate) async fn run(
         let mut view = task.gossip.as_ref().map(|(_, view)| view.clone());
         tokio::select! {
             Some((from, message)) = outlets.peers.recv() => {
+                task.detector.heard(from);
                 if let PeerBody::Cluster(body) = message.body {
                     task.input(ClusterInput::Peer { from, hlc: message.hlc, message: body });
                 }
@@ -158,55 +161,10 @@ async fn changed(view: &mut Option<watch::Receiver<GossipView>>) {
     std::future::pending::<()>().await;
 }
 
-/// Which shards have said the same thing.
-#[derive(Default)]
-struct Gather {
-    ring: RingVersion,
-    shards: BTreeSet<usize>,
-}
-
-impl Gather {
-    /// Counts a shard; answers whether all have said it now.
-    fn add(&mut self, shard: usize, ring: RingVersion, of: usize) -> bool {
-        if ring > self.ring {
-            self.ring = ring;
-            self.shards.clear();
-        }
-        ring == self.ring && self.shards.insert(shard) && self.shards.len() == of
-    }
-}
-
 /// The node has left the ring of its own will, and its data is elsewhere.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Left {
     pub(crate) version: ConfigVersion,
-}
-
-/// How far each shard is with a joint phase.
-#[derive(Default)]
-struct Shares {
-    ring: RingVersion,
-    shards: BTreeMap<usize, Progress>,
-}
-
-impl Shares {
-    /// Takes a shard's share; answers the sum.
-    fn add(&mut self, shard: usize, ring: RingVersion, share: Progress) -> Progress {
-        if ring > self.ring {
-            self.ring = ring;
-            self.shards.clear();
-        }
-        if ring == self.ring {
-            self.shards.insert(shard, share);
-        }
-        let mut sum = Progress::default();
-        for share in self.shards.values() {
-            sum.done += share.done;
-            sum.total += share.total;
-            sum.bytes += share.bytes;
-        }
-        sum
-    }
 }
 
 struct ClusterTask {
@@ -225,8 +183,7 @@ struct ClusterTask {
     left: Option<Left>,
     /// The members as the transport knows them.
     dialled: Vec<Member>,
-    /// When this node was last ready, or started.
-    ready_at: Instant,
+    detector: Detector,
 }
 
 impl ClusterTask {
@@ -518,20 +475,14 @@ impl ClusterTask {
             return;
         };
         let handle = &self.tools.handle;
-        if handle.ready().is_ok() {
-            self.ready_at = Instant::now();
-        }
+        reports.retain(|node, _| !self.dead.contains(node));
         let own = Report {
             peer: Some(handle.settings().advertise_peer.clone()),
-            findings: findings::local(
-                handle,
-                &self.tools.transport,
-                &view.config,
-                self.ready_at.into_std(),
-            ),
+            findings: self
+                .detector
+                .check(handle, &self.tools.transport, &view.config, &reports),
         };
         gossip.set_report(&own);
-        reports.retain(|node, _| !self.dead.contains(node));
         handle.update_state(|state| {
             state.findings = own.findings;
             state.peer_findings = reports

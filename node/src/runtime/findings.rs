@@ -3,15 +3,19 @@
 //! A message names its node and the remedy, and stays the same while the condition lasts. Kinds are listed
 //! in `status::FINDING_KINDS`.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use torc_client::api::Finding;
 use torc_protocol::shard_io::ClockFault;
-use torc_ring::{ClusterVersion, Config, Feature};
+use torc_ring::{ClusterVersion, Config, Feature, NodeId};
 
 use super::RuntimeHandle;
-use crate::status::State;
+use super::links::{LinkMonitor, PeerState};
+use super::published::STALLED_AFTER;
+use crate::status::{Report, State};
 use crate::transport::{Reason, Transport};
+use crate::{logs, zones};
 
 /// A node that is not ready for less than this is only starting or stopping.
 const NOT_READY_GRACE: Duration = Duration::from_secs(3);
@@ -22,6 +26,77 @@ const REFUSED_SHOWN: Duration = Duration::from_secs(10);
 const CERTIFICATE_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Refusals that one node reports, which bounds its gossip.
 const REFUSALS_MAX: usize = 8;
+/// Unreachable members that one node names, likewise.
+const UNREACHABLE_MAX: usize = 8;
+/// How long dropped log lines are reported.
+const LOG_DROPS_SHOWN: Duration = Duration::from_secs(60);
+/// Kinds that are logged when they appear. The others are logged where they are detected.
+const LOGGED_KINDS: [&str; 3] = [
+    Finding::DISK_STALLED,
+    Finding::PEER_UNREACHABLE,
+    "zone-missing",
+];
+
+/// The state that detection keeps between checks.
+pub(super) struct Detector {
+    /// When this node was last ready, or started.
+    ready_at: Instant,
+    links: LinkMonitor,
+}
+
+impl Detector {
+    pub(super) fn new() -> Self {
+        Self {
+            ready_at: Instant::now(),
+            links: LinkMonitor::default(),
+        }
+    }
+
+    /// Records a message that came directly from `peer`.
+    pub(super) fn heard(&mut self, peer: NodeId) {
+        self.links.heard(peer, Instant::now());
+    }
+
+    /// Returns this node's findings. `reports` are those of the other live members.
+    pub(super) fn check(
+        &mut self,
+        handle: &RuntimeHandle,
+        transport: &Transport,
+        config: &Config,
+        reports: &BTreeMap<NodeId, Report>,
+    ) -> Vec<Finding> {
+        if handle.ready().is_ok() {
+            self.ready_at = Instant::now();
+        }
+        let state = handle.state();
+        let links = transport.peers();
+        let peer_state = |id| PeerState {
+            id,
+            alive: !state.dead.contains(&id),
+            connected: links
+                .binary_search_by_key(&id, |link| link.node)
+                .is_ok_and(|at| links[at].rtt.is_some()),
+        };
+        let peers = config.all_members().map(|member| member.id);
+        let peers = peers.filter(|&id| id != handle.node() && !config.is_excluded(id));
+        let peers: Vec<_> = peers.map(peer_state).collect();
+        let mut silent = self.links.check(&peers, Instant::now());
+        // A stalled disk can block a node's messages too, and is the better explanation.
+        silent.retain(|id| {
+            let mut findings = reports.get(id).into_iter().flat_map(|it| &it.findings);
+            !findings.any(|finding| finding.kind == Finding::DISK_STALLED)
+        });
+
+        let mut found = local(handle, transport, config, self.ready_at);
+        unreachable(&mut found, config, &silent);
+        for finding in &found.all {
+            if LOGGED_KINDS.contains(&finding.kind.as_str()) && !state.findings.contains(finding) {
+                tracing::warn!(finding = finding.kind, "{}", finding.message);
+            }
+        }
+        found.all
+    }
+}
 
 struct Findings<'a> {
     node: &'a str,
@@ -48,13 +123,13 @@ impl Findings<'_> {
     }
 }
 
-/// Returns this node's findings. `ready_at` is when it was last ready, or started.
-pub(super) fn local(
-    handle: &RuntimeHandle,
+/// Returns the findings that need no other member's report.
+fn local<'a>(
+    handle: &'a RuntimeHandle,
     transport: &Transport,
     config: &Config,
     ready_at: Instant,
-) -> Vec<Finding> {
+) -> Findings<'a> {
     let (settings, state) = (handle.settings(), handle.state());
     let node = settings.name.as_str();
     let mut found = Findings {
@@ -79,6 +154,12 @@ pub(super) fn local(
             );
         }
     }
+    if handle.is_disk_stalled() {
+        found.problem(Finding::DISK_STALLED, format!("The disk of {node} is stalled: a write or fsync has not completed within {STALLED_AFTER} s. Check its volume and kernel log; the node resumes when the disk does."));
+    }
+    if let Some(warning) = zones::missing_zone_warning(config) {
+        found.notice("zone-missing", warning);
+    }
     if state.disk_corrupt {
         found.problem("store-corrupt", format!("{node} has corrupt data and refuses writes: empty its data directory and start it with `--join ADDRESS --replace {node}`."));
     }
@@ -97,7 +178,36 @@ pub(super) fn local(
     writes(&mut found, &state, config);
     certificates(&mut found, &state, transport);
     identities(&mut found, transport);
-    found.all
+    log_output(&mut found);
+    found
+}
+
+fn unreachable(found: &mut Findings<'_>, config: &Config, silent: &[NodeId]) {
+    let node = found.node;
+    let named = silent.iter().take(UNREACHABLE_MAX);
+    for peer in named.filter_map(|&id| config.member(id)) {
+        found.all.push(Finding::peer_unreachable(node, &peer.name));
+    }
+    if let more @ 1.. = silent.len().saturating_sub(UNREACHABLE_MAX) {
+        let more = torc_client::plural(more, "more member");
+        found.problem(
+            Finding::PEER_UNREACHABLE,
+            format!("{node} cannot reach {more}."),
+        );
+    }
+}
+
+fn log_output(found: &mut Findings<'_>) {
+    let (node, stats) = (found.node, logs::stats());
+    if stats
+        .writing_since
+        .is_some_and(|at| at.elapsed().as_secs() >= STALLED_AFTER)
+        || stats
+            .dropped_at
+            .is_some_and(|at| at.elapsed() < LOG_DROPS_SHOWN)
+    {
+        found.notice("log-stalled", format!("{node} cannot write its log, so log and audit lines may be lost: check the reader of its standard error."));
+    }
 }
 
 /// Reports what keeps a ready node from coordinating writes.

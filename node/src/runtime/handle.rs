@@ -214,6 +214,10 @@ impl RuntimeHandle {
                 return ClientReply::Failed(error);
             }
         };
+        // A write needs its coordinator's disk. Refused now, it is safe to retry through another node.
+        if permit.is_some() && self.is_disk_stalled() {
+            return ClientReply::Failed(ClientError::NotReady);
+        }
         let (reply, answer) = oneshot::channel();
         let Some(queue) = self.0.shards.get(shard) else {
             return ClientReply::Failed(ClientError::NotReady);

@@ -16,8 +16,8 @@ use super::RuntimeHandle;
 use super::tokens::TokenIndex;
 use crate::status::{Agreement, Load, NotReady, State, TransferProgress};
 
-/// A shard that has done nothing for so many seconds hangs, most likely on its disk.
-const STALLED_AFTER: u64 = 5;
+/// Seconds after which an unfinished disk write, or a shard that has done nothing, counts as stalled.
+pub(super) const STALLED_AFTER: u64 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct Published {
@@ -250,11 +250,14 @@ impl RuntimeHandle {
     /// Whether the node serves, and why not.
     ///
     /// # Errors
-    /// Says what it lacks: a config, the start check, or a majority of members that are alive.
+    /// Says what it lacks: a working disk, a config, the start check, or a majority of members that are alive.
     pub fn ready(&self) -> Result<(), NotReady> {
         let state = self.published().state.read();
         if state.stopping {
             return Err(NotReady::Stopping);
+        }
+        if self.is_disk_stalled() {
+            return Err(NotReady::DiskStalled);
         }
         if let Some(reason) = &state.not_ready {
             return Err(reason.clone());
@@ -278,6 +281,11 @@ impl RuntimeHandle {
         } else {
             Err(NotReady::NoMajority { alive, members })
         }
+    }
+
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.parts()
+            .is_some_and(|parts| parts.store.pending_write_age().as_secs() >= STALLED_AFTER)
     }
 
     pub(crate) fn is_clock_trusted(&self) -> bool {

@@ -120,19 +120,26 @@ fn unexpected(reply: &AdminReply) -> Failure {
     Failure::Internal
 }
 
-pub(crate) async fn plan(handle: &Handle, request: api::RingChanges) -> Result<PlanView, Failure> {
+pub(crate) async fn plan(
+    handle: &Handle,
+    request: api::RingChanges,
+) -> Result<api::PlanReport, Failure> {
     let changes = resolve(handle, request.changes).await?;
     match ask(handle, AdminRequest::Plan(changes)).await? {
         AdminReply::Planned { present, joint } => {
+            let warnings = crate::zones::missing_zone_warning(&joint)
+                .into_iter()
+                .collect();
             let plan = plans::compute(Arc::from(joint)).await?.unwrap_or(Plan {
                 partitions: 0,
                 layouts: Vec::new(),
             });
-            Ok(PlanView {
+            let plan = PlanView {
                 config_version: present.version.0,
                 estimated_bytes: estimate(handle, &present, &plan),
                 ..views::plan(&plan)
-            })
+            };
+            Ok(api::PlanReport::new(plan, warnings))
         }
         other => Err(unexpected(&other)),
     }

@@ -24,7 +24,10 @@ impl Handle {
     /// Returns the status of every component.
     pub(crate) fn health(&self) -> Health {
         let state = self.state();
-        let store = if state.disk_corrupt {
+        let store = if self.is_disk_stalled() {
+            let reason = "disk stalled: writes do not complete".to_owned();
+            component(&Condition::Down { reason })
+        } else if state.disk_corrupt {
             degraded("corrupt data: writes are refused, reads served; replace this node")
         } else if state.disk_full {
             degraded(
@@ -131,6 +134,7 @@ impl Scrape {
                 .filter_map(|peer| Some((peer.node, peer.rtt?)))
                 .collect(),
             store: parts.map(|parts| parts.store.properties()),
+            pending_write: parts.map(|parts| parts.store.pending_write_age()),
             certificate_end: parts.map(|parts| parts.transport.certificate_end()),
         }
     }

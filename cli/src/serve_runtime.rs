@@ -1,0 +1,40 @@
+//! The server's async runtime, which must stay responsive while a hung disk blocks one of its threads.
+//!
+//! Shards read cached blocks, and write without an fsync, on the runtime's own threads.
+
+use std::num::NonZero;
+use std::time::Duration;
+use std::{env, io, thread};
+
+use tokio::runtime::{Builder, Runtime};
+use torc_node::config::Durability;
+
+/// Tasks that a busy thread runs before it looks at sockets and timers again: enough for a batch of requests to get
+/// through the node before the next one is read. With tokio's 61, batches are cut into pieces.
+const EVENT_INTERVAL: u32 = 255;
+const WAKE_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) fn start(durability: Durability) -> io::Result<Runtime> {
+    let mut builder = Builder::new_multi_thread();
+    builder.enable_all().event_interval(EVENT_INTERVAL);
+    if durability != Durability::Fsync
+        && env::var_os("TOKIO_WORKER_THREADS").is_none()
+        && thread::available_parallelism().map_or(1, NonZero::get) == 1
+    {
+        builder.worker_threads(2);
+    }
+    let runtime = builder.build()?;
+    // If the blocked thread was the one that polled sockets and timers, the idle ones sleep until a task arrives from
+    // outside the runtime.
+    let handle = runtime.handle().clone();
+    let wake = move || {
+        loop {
+            thread::sleep(WAKE_INTERVAL);
+            handle.spawn(async {});
+        }
+    };
+    thread::Builder::new()
+        .name("torc-wake".into())
+        .spawn(wake)?;
+    Ok(runtime)
+}

@@ -15,7 +15,8 @@ const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Compaction does not free expired values until they have been collected. Each partition is \
+    after_help = "Values that were deleted or overwritten before the command are then in no file of these nodes. \
+    Compaction does not free expired values until they have been collected. Each partition is \
     checked about every floor.interval (30m by default), or every 10 s while a member's disk is full."
 )]
 #[command(mut_arg("admin", |arg| arg.help("Admin addresses of the nodes to compact, one at a time, separated by commas")))]

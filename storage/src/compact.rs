@@ -20,6 +20,10 @@ pub(crate) enum CompactError {
     Aborted,
     #[error("the node is shutting down")]
     Closing,
+    #[error("RocksDB has not released its old WALs, which may still hold erased values")]
+    WalsInUse,
+    #[error("cannot clean up the database's directory: {0}")]
+    Io(#[from] std::io::Error),
     #[error(transparent)]
     Rocks(#[from] rocksdb::Error),
 }

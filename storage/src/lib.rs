@@ -19,6 +19,7 @@ mod backlog;
 mod blobs;
 mod commit;
 mod compact;
+mod erase;
 mod error;
 mod format;
 mod garbage;

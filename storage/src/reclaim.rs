@@ -11,7 +11,7 @@ use crate::blobs::BlobBytes;
 use crate::compact::CompactError;
 use crate::garbage::{BYTES_MIN, DELETED_ONE_IN, Garbage, Scope};
 use crate::rocks::Inner;
-use crate::schema::{FAMILIES, RECORDS};
+use crate::schema::{CHANGES, FAMILIES, HINTS, RECORDS, STATE};
 
 const TICK: Duration = Duration::from_secs(1);
 /// A failed compaction is retried for this long, which covers RocksDB's recovery from a full disk.
@@ -81,7 +81,13 @@ impl Reclaimer {
         }
         state.compaction = Compaction::Running;
         state.requested = match bucket {
-            Some(bucket) => vec![Scope::Bucket(bucket), Scope::Index(bucket)],
+            // Delivered hints and published changes are copies of the bucket's data.
+            Some(bucket) => vec![
+                Scope::Bucket(bucket),
+                Scope::Index(bucket),
+                Scope::Family(HINTS),
+                Scope::Family(CHANGES),
+            ],
             None => FAMILIES.map(Scope::Family).into(),
         };
         self.wake.notify_one();
@@ -128,23 +134,30 @@ impl Reclaimer {
             }
             let requested = std::mem::take(&mut self.state.lock().requested);
             if !requested.is_empty() {
-                let compact = |scope| {
-                    self.compact(inner, scope, true)?;
-                    match scope {
-                        Scope::Bucket(_) => self.collect_blobs(inner, |blobs| {
-                            !blobs.garbage_exceeds(NEGLIGIBLE_ONE_IN)
-                        }),
-                        Scope::Family(RECORDS) => self.collect_blobs(inner, |_| false),
-                        _ => Ok(()),
-                    }
-                };
-                let outcome = match requested.into_iter().try_for_each(compact) {
+                let outcome = match self.erase(inner, &requested) {
                     Ok(()) => Compaction::Done,
                     Err(error) => Compaction::Failed(error.to_string()),
                 };
                 self.state.lock().compaction = outcome;
             }
         }
+    }
+
+    /// Runs a requested compaction. Afterwards no file holds a value that was removed from these scopes before it.
+    fn erase(&self, inner: &Inner, scopes: &[Scope]) -> Result<(), CompactError> {
+        for &scope in scopes {
+            self.compact(inner, scope, true)?;
+            match scope {
+                Scope::Bucket(_) => self.collect_blobs(inner, |blobs| {
+                    blobs.garbage == 0 && !self.state.lock().has_uncounted_blobs
+                })?,
+                Scope::Family(RECORDS) => self.collect_blobs(inner, |_| false)?,
+                _ => {}
+            }
+        }
+        // Compacting this small family flushes, on a nearly full disk too, and leaves no tiny SST files behind.
+        inner.erase_wals(|| self.compact(inner, Scope::Family(STATE), false))?;
+        inner.erase_info_logs()
     }
 
     /// Sleeps. Returns false when the store is closing.

@@ -28,6 +28,9 @@ const HINT_FORM: u8 = 1;
 const HINT_COUNTED: u8 = 1;
 const CHECKSUM_LEN: usize = 8;
 
+/// No state has this key, so deleting it changes nothing.
+pub(crate) const UNUSED_STATE_KEY: [u8; 1] = [0];
+
 const ACCEPTOR: u8 = 1;
 const DECIDED: u8 = 2;
 const APPLIED: u8 = 3;

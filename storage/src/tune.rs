@@ -27,6 +27,8 @@ const SMALL_BUFFER: usize = 1 << 20;
 const LEVEL0_TABLES: u64 = 4;
 /// Tables of level 0 from which on writes are slowed down (RocksDB's default, which closing goes by).
 pub(crate) const TABLES_SLOW: u64 = 20;
+/// Flushed WALs that are kept for reuse.
+pub(crate) const RECYCLED_WALS: usize = 4;
 const LOG_FILE_BYTES: usize = 4 << 20;
 
 /// Without locks, so that readers of many threads do not meet in it (measured: 10 % of a cached read).
@@ -41,7 +43,7 @@ pub(crate) fn database(options: &Options) -> Rocks {
     // Any error while writing tables or log stops writes instead of being overlooked.
     rocks.set_paranoid_checks(true);
     // Overwriting blocks that exist already makes an fsync about twice as fast as appending.
-    rocks.set_recycle_log_file_num(4);
+    rocks.set_recycle_log_file_num(RECYCLED_WALS);
     // The only strict mode that recycled logs allow: replay ends at the first record that is torn or does
     // not follow its predecessor. Whether it ended too early is for the mark to say.
     rocks.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
@@ -65,7 +67,8 @@ pub(crate) fn database(options: &Options) -> Rocks {
     rocks.set_writable_file_max_buffer_size(128 << 10);
     rocks.set_max_log_file_size(LOG_FILE_BYTES);
     rocks.set_keep_log_file_num(4);
-    rocks.set_log_level(LogLevel::Info);
+    // At `Info`, a manual compaction logs keys, which would outlive their erasure.
+    rocks.set_log_level(LogLevel::Warn);
     rocks.set_stats_dump_period_sec(0);
     rocks.set_stats_persist_period_sec(0);
     rocks.enable_statistics();

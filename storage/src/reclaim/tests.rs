@@ -218,3 +218,99 @@ fn blob_files_are_rewritten_after_their_sst_files_were_deleted() {
         Ok(Found::Record(Some(large(0))))
     );
 }
+
+/// Returns the names of the database's files that contain `needle`.
+fn files_with(directory: &tempfile::TempDir, needle: &[u8]) -> Vec<String> {
+    let files = std::fs::read_dir(directory.path().join("db")).unwrap();
+    let holds = |file: &std::fs::DirEntry| {
+        let bytes = std::fs::read(file.path()).unwrap_or_default();
+        bytes.windows(needle.len()).any(|window| window == needle)
+    };
+    let name = |file: std::fs::DirEntry| file.file_name().to_string_lossy().into_owned();
+    files.flatten().filter(holds).map(name).collect()
+}
+
+fn compact_now(store: &Store, bucket: Option<BucketId>) {
+    assert!(store.compact(bucket));
+    wait_until("the end", || store.compaction() != Compaction::Running);
+    assert_eq!(store.compaction(), Compaction::Done);
+}
+
+#[test]
+fn a_requested_compaction_erases_removed_values_from_every_file() {
+    const ERASED: u64 = 1_000;
+    let record = large(ERASED);
+    let needle = &record.value_bytes()[9_000..9_016];
+    let at = HintKey {
+        target: NodeId(1),
+        slot: 0,
+        seq: 1,
+    };
+    for bucket in [None, Some(key().bucket)] {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory, ClusterVersion::LATEST);
+        let mut writer = Writer::new(&store);
+        // The value is a negligible part of its blob file, and lies deep in WALs that are recycled.
+        for round in 0..3 {
+            let hint = Hint {
+                key: key(),
+                record: record.clone(),
+                counted: false,
+            };
+            let others = (0..if round == 2 { 70 } else { 2 }).map(put);
+            let writes = others.chain([put(ERASED), Write::HintPut { at, hint }]);
+            writer.commit(writes.collect()).unwrap();
+            store.inner().flush_all().unwrap();
+        }
+        let tombstone = Record::tombstone(crate::testing::record(2).version());
+        let delete = Write::merge(numbered(ERASED), tombstone);
+        writer
+            .commit(vec![delete, Write::HintDelete { at }])
+            .unwrap();
+        let before = files_with(&directory, needle).concat();
+        assert!(
+            [".log", ".blob", ".sst"]
+                .iter()
+                .all(|kind| before.contains(kind)),
+            "{before}"
+        );
+
+        compact_now(&store, bucket);
+        assert_eq!(files_with(&directory, needle), [""; 0], "{bucket:?}");
+
+        // The mark and the WAL still agree after a crash.
+        writer.commit(vec![put(ERASED + 1)]).unwrap();
+        drop((writer, store));
+        let store = open(&directory, ClusterVersion::LATEST);
+        for kept in [69, ERASED + 1] {
+            let found = store.query(&Query::Record(numbered(kept)));
+            assert_eq!(found, Ok(Found::Record(Some(large(kept)))));
+        }
+    }
+}
+
+#[test]
+fn a_collected_key_is_in_no_file_after_a_compaction_and_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory, ClusterVersion::LATEST);
+    let mut writer = Writer::new(&store);
+    let name = b"jane.doe@example.com";
+    let key = RecordKey {
+        key: name[..].into(),
+        ..key()
+    };
+    writer
+        .commit(vec![Write::merge(key.clone(), record(1))])
+        .unwrap();
+    store.inner().flush_all().unwrap();
+    writer.commit(vec![Write::Remove { key }]).unwrap();
+    compact_now(&store, None);
+    let left = files_with(&directory, name);
+    assert!(
+        matches!(&left[..], [only] if only.starts_with("MANIFEST")),
+        "{left:?}"
+    );
+    drop((writer, store));
+    let _store = open(&directory, ClusterVersion::LATEST);
+    assert_eq!(files_with(&directory, name), [""; 0]);
+}

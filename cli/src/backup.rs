@@ -321,7 +321,7 @@ pub(crate) async fn export(args: ExportArgs) -> anyhow::Result<()> {
             .context("the export is incomplete")
     };
     let exported = match args.file.filter(|path| path != Path::new("-")) {
-        None => write(&mut io::stdout()).await?,
+        None => write(&mut output::Stdout::new()).await?,
         Some(path) => {
             let failed = || format!("cannot write {}", path.display());
             // Renaming would replace a device, a pipe or a link.

@@ -61,7 +61,7 @@ pub(crate) async fn get(args: GetArgs) -> anyhow::Result<ExitCode> {
         (_, Some(file)) => std::fs::write(&file, &value.bytes)
             .with_context(|| format!("cannot write {}", file.display()))?,
         (Output::Text, None) => {
-            output::raw(&value.bytes)?;
+            output::text(&value.bytes)?;
             // So that the shell's prompt does not stand behind it. A pipe gets the value as it is.
             if io::stdout().is_terminal() && !value.bytes.ends_with(b"\n") {
                 output::raw(b"\n")?;
@@ -257,7 +257,7 @@ fn print_replies(replies: &[BatchReply]) -> anyhow::Result<bool> {
         text.push_str(&serde_json::to_string(reply)?);
         text.push('\n');
     }
-    match output::raw(text.as_bytes()) {
+    match output::text(text.as_bytes()) {
         Err(error) if is_read_enough(&error) => Ok(false),
         written => written.map(|()| true),
     }

@@ -8,7 +8,55 @@ use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
 use serde::Serialize;
 
-/// Writes bytes as they are.
+use crate::escape;
+
+/// Standard output for text that others may have written. A terminal gets control characters escaped; a pipe or a
+/// file gets every byte as it is.
+pub(crate) struct Stdout {
+    is_terminal: bool,
+    /// Held back until the line ends, because a write may end inside a character.
+    line: Vec<u8>,
+}
+
+impl Stdout {
+    pub(crate) fn new() -> Self {
+        Self {
+            is_terminal: io::stdout().is_terminal(),
+            line: Vec::new(),
+        }
+    }
+}
+
+impl io::Write for Stdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if !self.is_terminal {
+            return io::stdout().write(bytes);
+        }
+        let end = bytes.iter().rposition(|&byte| byte == b'\n');
+        let taken = end.map_or(bytes.len(), |end| end + 1);
+        self.line.extend(&bytes[..taken]);
+        if end.is_some() {
+            self.flush()?;
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let line = std::mem::take(&mut self.line);
+        io::stdout().write_all(&escape::text(&line))?;
+        io::stdout().flush()
+    }
+}
+
+/// Writes text through [`Stdout`].
+pub(crate) fn text(bytes: &[u8]) -> anyhow::Result<()> {
+    let mut out = Stdout::new();
+    out.write_all(bytes)
+        .and_then(|()| out.flush())
+        .context("cannot write to standard output")
+}
+
+/// Writes bytes as they are, to a terminal too. Only for the program's own text.
 pub(crate) fn raw(bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(bytes)
@@ -18,9 +66,7 @@ pub(crate) fn raw(bytes: &[u8]) -> anyhow::Result<()> {
 
 /// Writes a line.
 pub(crate) fn line(text: impl AsRef<str>) -> anyhow::Result<()> {
-    let mut text = text.as_ref().to_owned();
-    text.push('\n');
-    raw(text.as_bytes())
+    self::text(format!("{}\n", text.as_ref()).as_bytes())
 }
 
 /// Writes a value as JSON, indented for people when they read it.
@@ -50,7 +96,7 @@ pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) 
         .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(head);
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.iter().map(|cell| escape::string(cell)));
     }
     // Each line has a space of padding at both ends.
     let lines: Vec<String> = table
@@ -99,8 +145,9 @@ impl Progress {
             return;
         }
         text.clone_into(&mut self.last);
+        let text = escape::string(text);
         match &self.bar {
-            Some(bar) => bar.set_message(text.to_owned()),
+            Some(bar) => bar.set_message(text),
             // A closed standard error is no reason to stop.
             None => drop(writeln!(io::stderr(), "{text}")),
         }

@@ -20,6 +20,7 @@ use crate::change::confirm;
 use crate::exit::Usage;
 use crate::keys::client;
 use crate::output;
+use crate::records::RecordFormat;
 
 /// Keys per request.
 const PAGE: usize = 1_000;
@@ -60,6 +61,8 @@ pub(crate) struct ListArgs {
     #[arg(long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
+    format: RecordFormat,
+    #[command(flatten)]
     data: DataArgs,
 }
 
@@ -79,6 +82,8 @@ pub(crate) struct WatchArgs {
     /// Output format; json prints one event per line
     #[arg(long, value_enum, default_value_t)]
     output: Output,
+    #[command(flatten)]
+    format: RecordFormat,
     #[command(flatten)]
     data: DataArgs,
 }
@@ -103,7 +108,7 @@ pub(crate) async fn list(args: ListArgs) -> anyhow::Result<ExitCode> {
     (options.start, options.end) = (bytes(args.start.as_ref()), bytes(args.end.as_ref()));
     options.delimiter = bytes(args.delimiter.as_ref());
     (options.reverse, options.values, options.r) = (args.reverse, args.values, args.r);
-    let mut out = io::BufWriter::new(io::stdout().lock());
+    let mut out = io::BufWriter::new(output::Stdout::new());
     let (mut left, mut separator, mut folders) = (args.limit.unwrap_or(usize::MAX), "", Vec::new());
     if args.output == Output::Json {
         write!(out, "{{\"keys\":[")?;
@@ -113,7 +118,7 @@ pub(crate) async fn list(args: ListArgs) -> anyhow::Result<ExitCode> {
         let page = client.scan(&args.data.bucket, &options).await?;
         left = left.saturating_sub(page.keys.len() + page.prefixes.len());
         match args.output {
-            Output::Text => write_page(&mut out, &page, args.reverse)?,
+            Output::Text => write_page(&mut out, &page, &args)?,
             Output::Json => {
                 for key in &page.keys {
                     write!(out, "{separator}\n{}", serde_json::to_string(&key.entry)?)?;
@@ -141,26 +146,18 @@ pub(crate) async fn list(args: ListArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Writes a page's keys and folders, merged in scan order.
-fn write_page(out: &mut impl Write, page: &Scanned, reverse: bool) -> io::Result<()> {
+fn write_page(out: &mut impl Write, page: &Scanned, args: &ListArgs) -> anyhow::Result<()> {
     let keys = page.keys.iter().map(|key| (&key.key, &key.values[..]));
     let mut lines: Vec<_> = keys
         .chain(page.prefixes.iter().map(|it| (it, &[][..])))
         .collect();
     if !page.prefixes.is_empty() {
-        lines.sort_by(|(a, _), (b, _)| if reverse { b.cmp(a) } else { a.cmp(b) });
+        lines.sort_by(|(a, _), (b, _)| if args.reverse { b.cmp(a) } else { a.cmp(b) });
     }
-    lines
-        .into_iter()
-        .try_for_each(|(key, values)| write_line(out, key, values))
-}
-
-fn write_line(out: &mut impl Write, key: &[u8], values: &[Bytes]) -> io::Result<()> {
-    out.write_all(key)?;
-    for value in values {
-        out.write_all(b"\t")?;
-        out.write_all(value)?;
+    for (key, values) in lines {
+        out.write_all(&args.format.format(&[key], args.values.then_some(values))?)?;
     }
-    writeln!(out)
+    Ok(())
 }
 
 /// Returns a JSON object with these bytes as text or base64.
@@ -200,7 +197,7 @@ async fn watch_key(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitCode
                 // On a 0.2.0 node, a set with an expired sibling keeps its ETag and is returned at once.
                 tokio::time::sleep(Duration::from_millis(100)).await;
             } else if args.etag == EtagKind::Version || contents(&values) != contents(&shown) {
-                print_event(args.output, key, &values)?;
+                print_event(args, key, &values)?;
             }
             shown = values;
         }
@@ -281,7 +278,7 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
             .iter()
             .filter(|old| find(&page.keys, &old.key).is_none())
         {
-            print_event(args.output, &old.key, &[])?;
+            print_event(args, &old.key, &[])?;
         }
         for new in page.keys.iter().filter(|new| {
             !find(&known, &new.key).is_some_and(|old| is_unchanged(args.etag, &old, new))
@@ -291,7 +288,7 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
                 .await?
                 .values;
             if !values.is_empty() {
-                print_event(args.output, &new.key, &values)?;
+                print_event(args, &new.key, &values)?;
             }
         }
         known.splice(..covered, page.keys);
@@ -299,13 +296,15 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
 }
 
 /// Prints a key's new values; none mean that it was deleted or has expired.
-fn print_event(format: Output, key: &[u8], values: &[Value]) -> anyhow::Result<()> {
+fn print_event(args: &WatchArgs, key: &[u8], values: &[Value]) -> anyhow::Result<()> {
     let values: Vec<Bytes> = values.iter().map(|value| value.bytes.clone()).collect();
     let event = if values.is_empty() { "delete" } else { "put" };
-    if format == Output::Text {
-        let mut line = format!("{event}\t").into_bytes();
-        write_line(&mut line, key, &values)?;
-        return output::raw(&line);
+    if args.output == Output::Text {
+        return output::text(
+            &args
+                .format
+                .format(&[event.as_bytes(), key], Some(&values))?,
+        );
     }
     let mut line = named("key", key);
     line["event"] = event.into();

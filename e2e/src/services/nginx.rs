@@ -117,6 +117,11 @@ impl Proxy {
             .collect()
     }
 
+    /// Both logs, as text.
+    pub fn log(&self) -> String {
+        self.service.log()
+    }
+
     /// Ends it in order.
     pub fn stop(mut self) {
         self.service.stop();

@@ -14,6 +14,10 @@ pub(crate) enum Manner {
     Refuses,
     /// 200, with its own port in the body.
     Answers,
+    /// The same, after longer than Nginx waits for a quick read.
+    Slow,
+    /// Reads the request, and never responds.
+    Hangs,
 }
 
 pub(crate) struct Fake {
@@ -61,6 +65,11 @@ fn serve(mut stream: TcpStream, manner: Manner, port: u16, seen: &Mutex<Vec<Stri
         Manner::Drops => return,
         Manner::Refuses => "503 Service Unavailable",
         Manner::Answers => "200 OK",
+        Manner::Slow => {
+            thread::sleep(Duration::from_secs(6));
+            "200 OK"
+        }
+        Manner::Hangs => return drop(stream.read(&mut block)),
     };
     let body = port.to_string();
     let answer = format!(

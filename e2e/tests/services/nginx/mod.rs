@@ -2,6 +2,7 @@
 //! behind it, that keys pass unchanged, and that only reads are ever sent twice.
 
 mod fake;
+mod limits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -318,7 +319,7 @@ const WATCH_SECONDS_MAX: u64 = 300;
 fn the_longest_watch_is_not_taken_for_a_dead_node() {
     let config = fs::read_to_string(docker().join("nginx/torc-http.conf")).expect("read");
     let (_, slow) = config
-        .split_once("location @slow_read {")
+        .split_once("location @watch {")
         .expect("a place for slow reads");
     let (_, rest) = slow
         .split_once("proxy_read_timeout ")

@@ -9,6 +9,7 @@ mod console_tasks;
 mod examples;
 mod expiry;
 mod logs;
+mod memory;
 mod older_clients;
 mod peers;
 mod scans;

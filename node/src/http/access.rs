@@ -22,13 +22,16 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Returns the secret in an `Authorization` header.
+pub(super) fn bearer(header: &HeaderValue) -> Option<&[u8]> {
+    let (scheme, secret) = header.as_bytes().split_at_checked("bearer ".len())?;
+    scheme
+        .eq_ignore_ascii_case(b"bearer ")
+        .then(|| secret.trim_ascii())
+}
+
 pub(super) fn identify(handle: &Handle, side: Side, authorization: Option<&HeaderValue>) -> Caller {
-    let hash = authorization.and_then(|header| {
-        let (scheme, secret) = header.as_bytes().split_at_checked("bearer ".len())?;
-        scheme
-            .eq_ignore_ascii_case(b"bearer ")
-            .then(|| blake3::hash(secret.trim_ascii()))
-    });
+    let hash = authorization.and_then(bearer).map(blake3::hash);
     let settings = handle.settings();
     let address = match side {
         Side::Data => settings.http,
@@ -127,7 +130,7 @@ fn parameter<'a>(call: &Call<'a>, name: &str) -> Option<&'a str> {
 }
 
 pub(super) fn is_watch(call: &Call<'_>) -> bool {
-    parameter(call, "wait").is_some()
+    call.parts.method.is_safe() && parameter(call, "wait").is_some()
 }
 
 /// Runs a long request only for as long as the caller stays authorized.

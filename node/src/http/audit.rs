@@ -5,7 +5,7 @@ use torc_protocol::time::SECOND;
 use super::Call;
 use super::problem::Problem;
 use super::response::Reply;
-use crate::service::tokens::SECRET_PREFIX;
+use super::secrets::{self, Secrets};
 
 /// Denials beyond this are counted in the next line's `suppressed`.
 pub(super) const DENIALS_PER_SECOND: u64 = 20;
@@ -22,6 +22,7 @@ pub(super) fn denial(call: &Call<'_>, problem: &Problem) {
     {
         log(
             call,
+            &describe(call),
             "denied",
             Some(status),
             Some(&problem.detail),
@@ -34,6 +35,8 @@ pub(super) fn denial(call: &Call<'_>, problem: &Problem) {
 pub(super) async fn action(call: &Call<'_>, work: impl Future<Output = Reply>) -> Reply {
     struct Entry<'a> {
         call: &'a Call<'a>,
+        /// Described first, while a token that it revokes still exists.
+        action: String,
         status: Option<u16>,
     }
 
@@ -44,11 +47,15 @@ pub(super) async fn action(call: &Call<'_>, work: impl Future<Output = Reply>) -
                 Some(400..500) => "failed",
                 _ => "unknown",
             };
-            log(self.call, outcome, self.status, None, 0);
+            log(self.call, &self.action, outcome, self.status, None, 0);
         }
     }
 
-    let entry = &mut Entry { call, status: None };
+    let entry = &mut Entry {
+        call,
+        action: describe(call),
+        status: None,
+    };
     let reply = work.await;
     let status = reply
         .as_ref()
@@ -57,13 +64,20 @@ pub(super) async fn action(call: &Call<'_>, work: impl Future<Output = Reply>) -
     reply
 }
 
-fn log(call: &Call<'_>, outcome: &str, status: Option<u16>, reason: Option<&str>, suppressed: u64) {
+fn log(
+    call: &Call<'_>,
+    action: &str,
+    outcome: &str,
+    status: Option<u16>,
+    reason: Option<&str>,
+    suppressed: u64,
+) {
     let grant = call.guard.caller.grant.as_ref();
     tracing::info!(
         target: "audit",
         token = grant.map_or("-", |grant| grant.token.name.as_str()),
-        action = redact(&format!("{} {}", call.parts.method, call.parts.uri.path())),
-        subject = call.audit_subject.get().map(|text| redact(text)),
+        action,
+        subject = call.audit_subject.get().map(|text| bounded(&Secrets::of(call).redact(text))),
         source = %call.guard.conn.peer,
         outcome,
         status,
@@ -74,22 +88,21 @@ fn log(call: &Call<'_>, outcome: &str, status: Option<u16>, reason: Option<&str>
     );
 }
 
-/// Bounds a user's text, and cuts it off at a generated secret that was given in place of a name.
-fn redact(text: &str) -> String {
-    let is_secret = |at: &usize| {
-        text.bytes()
-            .skip(at + SECRET_PREFIX.len())
-            .take(32)
-            .filter(u8::is_ascii_hexdigit)
-            .count()
-            == 32
+/// Returns the method and path, without secrets.
+fn describe(call: &Call<'_>) -> String {
+    let path = call.parts.uri.path();
+    let is_token = |name| {
+        let tokens = call.handle().tokens();
+        tokens.grants.values().any(|it| it.token.name == name)
     };
-    let secret = text
-        .match_indices(SECRET_PREFIX)
-        .map(|(at, _)| at)
-        .find(is_secret);
-    text[..secret.unwrap_or(text.len())]
-        .chars()
-        .take(TEXT_CHARS_MAX)
-        .collect()
+    let path = match secrets::token_name(path) {
+        Some(name) if is_token(name) => path.to_owned(),
+        Some(_) => secrets::TOKENS.to_owned(),
+        None => Secrets::of(call).redact(path),
+    };
+    bounded(&format!("{} {path}", call.parts.method))
+}
+
+fn bounded(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).collect()
 }

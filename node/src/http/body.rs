@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -215,13 +216,14 @@ async fn read_all(
             continue;
         };
         let total = first.len() + rest.len() + data.len();
-        if total > limit {
-            drop((first, rest, share));
+        if total > limit || (total > uncounted && !room.widen(&mut share, total)) {
+            drop((first, rest, share, data));
             Box::pin(discard(guard, body)).await;
-            return Err(Problem::body_too_large(limit));
-        }
-        if total > uncounted && !room.widen(&mut share, total) {
-            return Err(guard.no_room());
+            return Err(if total > limit {
+                Problem::body_too_large(limit)
+            } else {
+                guard.no_room()
+            });
         }
         if first.is_empty() && rest.is_empty() {
             first = data;
@@ -229,6 +231,9 @@ async fn read_all(
             if rest.is_empty() {
                 rest.reserve(expected.clamp(total, RESERVE_MAX.max(total)));
                 rest.extend_from_slice(&std::mem::take(&mut first));
+            } else if total > rest.capacity() && expected >= total {
+                // Growing step by step would leave copies behind, which the allocator frees only later.
+                rest.reserve(expected - rest.len());
             }
             rest.extend_from_slice(&data);
         }
@@ -240,6 +245,7 @@ async fn read_all(
     if guard.conn.is_http2() && !body.is_end_stream() {
         return Err(Problem::truncated_body());
     }
+    guard.body_read.store(true, Ordering::Relaxed);
     let bytes = if rest.is_empty() {
         first
     } else {
@@ -252,7 +258,7 @@ async fn read_all(
 }
 
 /// Skips the rest of a refused HTTP/2 upload. An early response resets the stream, and curl then shows only the reset.
-async fn discard(guard: &Guard, body: &mut Incoming) {
+pub(super) async fn discard(guard: &Guard, body: &mut Incoming) {
     const TIMEOUT: Duration = Duration::from_secs(3);
     if guard.conn.is_http2() {
         guard.leave();

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
-use serde::Deserialize;
 use torc_client::api;
 use torc_protocol::client::{ClientOp, ClientReply, Value};
 use torc_protocol::record::{KEY_LEN_MAX, Kind, Record};
@@ -15,6 +14,7 @@ use utoipa::ToSchema;
 
 use super::Call;
 use super::body::{self, Body};
+use super::json::{self, StringError};
 use super::keys::{self, Target};
 use super::legacy;
 use super::problem::{Access, Problem, Refused};
@@ -27,13 +27,15 @@ use crate::side::cache::CacheState;
 /// Room for the JSON around key and value, and for escapes in them.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(ToSchema)]
+#[allow(dead_code, reason = "only describes the body")]
 struct Envelope {
     #[schema(value_type = Data)]
     data: Option<Data>,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(ToSchema)]
+#[allow(dead_code, reason = "only describes the body")]
 #[schema(as = Pair)]
 struct Data {
     #[schema(value_type = String, min_length = 1)]
@@ -83,13 +85,10 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
         .saturating_add(ENVELOPE_BYTES);
     let text = body::gather(call.guard, body, room).await?;
     let (key, value) = if legacy::applies(call) {
-        legacy::pair(&text)?
+        legacy::pair(&text, limits.value_bytes)?
     } else {
-        pair(&text)?
+        pair(&text, limits.value_bytes)?
     };
-    if value.len() > limits.value_bytes {
-        return Err(Problem::body_too_large(limits.value_bytes));
-    }
     let value = Value {
         bytes: Bytes::from(value),
         content_type: Bytes::from_static(b"text/plain; charset=utf-8"),
@@ -99,16 +98,26 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
     write(call, Bytes::from(key), Some(value), "stored").await
 }
 
-fn pair(text: &[u8]) -> Result<(String, String), Refused> {
+fn pair(text: &[u8], value_bytes: usize) -> Result<(String, String), Refused> {
     let missing = || Problem::bad_json("key & value required");
-    let envelope: Envelope = serde_json::from_slice(text).map_err(|_| missing())?;
-    let data = envelope.data.ok_or_else(missing)?;
-    let key = data.key.filter(|key| !key.is_empty()).ok_or_else(missing)?;
-    let value = data
-        .value
-        .filter(|value| !value.is_empty())
-        .ok_or_else(missing)?;
-    Ok((key, value))
+    let data = json::members(text, ["data"])
+        .and_then(|body| body.unique()?[0])
+        .and_then(|data| json::members(data.as_bytes(), ["key", "value"])?.unique());
+    let Some([Some(key), Some(value)]) = data else {
+        return Err(missing());
+    };
+    if key == r#""""# || value == r#""""# {
+        return Err(missing());
+    }
+    match (
+        json::string(key, KEY_LEN_MAX),
+        json::string(value, value_bytes),
+    ) {
+        (Err(StringError::Invalid), _) | (_, Err(StringError::Invalid)) => Err(missing()),
+        (_, Err(StringError::TooLong(_))) => Err(Problem::body_too_large(value_bytes)),
+        (Err(StringError::TooLong(len)), _) => Err(Problem::key_too_long(len)),
+        (Ok(key), Ok(value)) => Ok((key, value)),
+    }
 }
 
 /// Read a value (legacy API)

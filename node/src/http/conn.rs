@@ -288,27 +288,23 @@ impl Guarded {
         self.prefix.is_empty() && self.conn.served() == 0
     }
 
-    /// Says a last word, if there is one, and closes in such a way that the peer can read it: a socket that
-    /// is closed with unread bytes is reset, and takes the answer with it.
-    pub(super) async fn close(mut self, last_word: Option<Bytes>, patience: Duration) {
-        const UNREAD_MAX: usize = 4 << 20;
-        let farewell = async {
-            if let Some(text) = last_word {
+    /// Sends `response`, if there is one, and discards input until the peer closes, pauses or `timeout` has passed.
+    ///
+    /// Closing a socket with unread bytes resets it. The sender of a refused upload would lose its response, and a
+    /// proxy would take the node for dead. So the discarded bytes are limited by time only.
+    pub(super) async fn close(mut self, response: Option<Bytes>, timeout: Duration) {
+        const PAUSE_MAX: Duration = Duration::from_secs(5);
+        let drain = async {
+            if let Some(text) = response {
                 self.stream.write_all(&text).await?;
             }
             self.stream.shutdown().await?;
             let mut scrap = vec![0_u8; 16 << 10];
-            let mut unread = 0;
-            while unread < UNREAD_MAX {
-                match self.stream.read(&mut scrap).await? {
-                    0 => break,
-                    got => unread += got,
-                }
-            }
+            while tokio::time::timeout(PAUSE_MAX, self.stream.read(&mut scrap)).await?? > 0 {}
             io::Result::Ok(())
         };
         // Whether the peer was still there to hear it does not matter.
-        let _ = tokio::time::timeout(patience, farewell).await;
+        let _ = tokio::time::timeout(timeout, drain).await;
     }
 
     /// Whether the peer has closed its sending side, so that nothing unread is left.

@@ -1,13 +1,12 @@
 //! What `--legacy-api` changes on the data listener, to match the service that torc replaces.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use http::StatusCode;
-use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use torc_client::api::{CacheStats, Health, HealthStatus};
+use torc_protocol::record::KEY_LEN_MAX;
 
+use super::json::{self, StringError};
 use super::problem::{Problem, Refused};
 use super::{Call, Side, query};
 use crate::config::Settings;
@@ -36,26 +35,27 @@ pub(super) fn key(query: &str) -> Result<Bytes, Refused> {
 }
 
 /// Returns the key and value of a `PUT /kv` body. What is not a string keeps its JSON text, byte for byte.
-pub(super) fn pair(body: &[u8]) -> Result<(String, String), Refused> {
+pub(super) fn pair(body: &[u8], value_bytes: usize) -> Result<(String, String), Refused> {
     const EXPECTED: &str = r#"expected JSON such as {"data":{"key":"k","value":"v"}}"#;
-    let data = members(body).and_then(|body| members(body.get("data")?.get().as_bytes()));
-    let Some(data) = data else {
+    let data = json::members(body, ["data"]).and_then(|body| body.values[0]);
+    let Some(data) = data.and_then(|data| json::members(data.as_bytes(), ["key", "value"])) else {
         return unprocessable(EXPECTED);
     };
-    let text = |name: &str| match data.get(name).map(|raw| raw.get()) {
-        None | Some("null") => Ok(None),
-        Some(json) if json.starts_with('"') => {
-            serde_json::from_str(json).or_else(|_| unprocessable(EXPECTED))
-        }
-        Some(json) => Ok(Some(json.to_owned())),
+    let text = |raw: &str, limit| match raw {
+        _ if raw.starts_with('"') => json::string(raw, limit),
+        _ if raw.len() > limit => Err(StringError::TooLong(raw.len())),
+        _ => Ok(raw.to_owned()),
     };
-    let key = text("key")?.filter(|key| !key.is_empty());
-    key.zip(text("value")?)
-        .ok_or_else(|| Problem::bad_json("key & value required"))
-}
-
-fn members(object: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
-    serde_json::from_slice(object).ok()
+    let [Some(key), Some(value)] = data.values.map(|raw| raw.filter(|raw| *raw != "null")) else {
+        return Err(Problem::bad_json("key & value required"));
+    };
+    match (text(key, KEY_LEN_MAX), text(value, value_bytes)) {
+        (Err(StringError::Invalid), _) | (_, Err(StringError::Invalid)) => unprocessable(EXPECTED),
+        (Ok(key), _) if key.is_empty() => Err(Problem::bad_json("key & value required")),
+        (_, Err(StringError::TooLong(_))) => Err(Problem::body_too_large(value_bytes)),
+        (Err(StringError::TooLong(len)), _) => Err(Problem::key_too_long(len)),
+        (Ok(key), Ok(value)) => Ok((key, value)),
+    }
 }
 
 fn unprocessable<T>(detail: &'static str) -> Result<T, Refused> {

@@ -16,6 +16,7 @@ mod conn;
 mod console;
 mod cors;
 mod health;
+mod json;
 mod keys;
 mod legacy;
 mod lifecycle;
@@ -32,6 +33,7 @@ mod response;
 mod route;
 mod router;
 mod routes;
+mod secrets;
 mod server;
 mod siblings;
 mod storage;
@@ -141,6 +143,10 @@ struct Guard {
     placed: AtomicBool,
     /// Whether it holds one of the places for watches.
     watching: AtomicBool,
+    /// Whether the request's body was read to its end.
+    body_read: AtomicBool,
+    /// An admin request's JSON body.
+    document: OnceLock<json::Document>,
 }
 
 impl Guard {
@@ -153,6 +159,8 @@ impl Guard {
             number,
             placed: AtomicBool::new(false),
             watching: AtomicBool::new(false),
+            body_read: AtomicBool::new(false),
+            document: OnceLock::new(),
         }
     }
 

@@ -163,6 +163,5 @@ pub(super) async fn read<T: serde::de::DeserializeOwned>(
     call: &Call<'_>,
     body: Incoming,
 ) -> Result<T, Refused> {
-    let text = gather(call, body).await?;
-    serde_json::from_slice(&text).map_err(|error| Problem::bad_json(error.to_string()))
+    super::json::parse(call.guard, gather(call, body).await?)
 }

@@ -21,6 +21,7 @@ use serde_json::{Map, Value, json};
 use torc_protocol::client::ClientError;
 
 use super::body::Body;
+use super::secrets::Secrets;
 use crate::status::NotReady;
 
 /// Media type of the documents.
@@ -88,6 +89,28 @@ impl Problem {
     fn retry(mut self, seconds: u32) -> Self {
         self.retry_after = Some(seconds);
         self
+    }
+
+    /// Returns the seconds of `Retry-After`. HTTP libraries take that header as permission to repeat a request, so a
+    /// write that may still take effect never has it.
+    fn retry_after(&self) -> Option<u32> {
+        let is_unknown = |(name, value): &(&str, Value)| *name == "outcome" && value == "unknown";
+        self.retry_after
+            .filter(|_| !self.members.iter().any(is_unknown))
+    }
+
+    /// Removes secrets from the parts that repeat the request.
+    pub(super) fn redact(&mut self, secrets: impl FnOnce() -> Secrets) {
+        let Cow::Owned(detail) = &mut self.detail else {
+            return;
+        };
+        let secrets = secrets();
+        *detail = secrets.redact(detail);
+        for (_, value) in &mut self.members {
+            if let Value::String(text) = value {
+                *text = secrets.redact(text);
+            }
+        }
     }
 
     fn closing(mut self) -> Self {
@@ -252,7 +275,7 @@ impl Problem {
         if let Some(allow) = &self.allow {
             headers.insert(ALLOW, allow.clone());
         }
-        if let Some(seconds) = self.retry_after {
+        if let Some(seconds) = self.retry_after() {
             headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
         if let Some(len) = self.content_range
@@ -274,7 +297,7 @@ impl Problem {
         let text = self.to_json().to_string();
         let reason = self.status.canonical_reason().unwrap_or("Error");
         let retry = self
-            .retry_after
+            .retry_after()
             .map_or_else(String::new, |s| format!("retry-after: {s}\r\n"));
         let head = format!(
             "HTTP/1.1 {} {reason}\r\ncontent-type: {PROBLEM_JSON}\r\ncontent-length: {}\r\n{retry}connection: close\r\ndate: {}\r\n\r\n",

@@ -1,5 +1,6 @@
 //! From request to resource, and what every answer has in common: request id, metrics, log line.
 
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -7,12 +8,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, HeaderValue};
 use http::{HeaderName, Method, Request, Response, StatusCode};
+use http_body::Body as _;
 use hyper::body::Incoming;
 
-use super::body::Body;
+use super::body::{self, Body};
 use super::problem::{Problem, Refused, TARGET_MAX};
 use super::request::Heads;
-use super::route::{Permission, Resource};
+use super::response::Reply;
+use super::route::{Permission, Resource, Route};
+use super::secrets::Secrets;
 use super::{Call, Guard, Side, access, audit, console, cors, legacy};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -52,8 +56,15 @@ pub(super) async fn serve(
         audit_subject: OnceLock::new(),
         trace: trace.clone(),
     };
-    let done = dispatch(&call, resource, body).await;
-    if let Err(problem) = &done {
+    let has_body = !body.is_end_stream();
+    let mut done = dispatch(&call, resource, body).await;
+    if has_body && !guard.body_read.load(Ordering::Relaxed) {
+        // hyper now skips the dropped body or gives up the connection. Only if it does so before the response is
+        // ready does that say `Connection: close`; otherwise a proxy may send another client's request after it.
+        tokio::task::yield_now().await;
+    }
+    if let Err(problem) = &mut done {
+        problem.redact(|| Secrets::of(&call));
         audit::denial(&call, problem);
     }
     let mut response = match done.and_then(|response| within(&guard, response)) {
@@ -118,11 +129,32 @@ fn within(guard: &Guard, response: Response<Body>) -> Result<Response<Body>, Ref
     Ok(Response::from_parts(parts, body.within(guard)?))
 }
 
-async fn dispatch(
+async fn dispatch(call: &Call<'_>, resource: Option<&Resource>, mut body: Incoming) -> Reply {
+    let route = match admit(call, resource) {
+        Ok(ControlFlow::Continue(route)) => route,
+        Ok(ControlFlow::Break(preflight)) => return Ok(preflight),
+        Err(refused) => {
+            if !body.is_end_stream() {
+                Box::pin(body::discard(call.guard, &mut body)).await;
+            }
+            return Err(refused);
+        }
+    };
+    let work = (route.handler)(call, body);
+    if route.permission == Permission::Administer {
+        audit::action(call, work).await
+    } else if access::is_watch(call) {
+        Box::pin(access::while_authorized(call, route, work)).await
+    } else {
+        work.await
+    }
+}
+
+/// Runs the checks that all routes share. Returns the route, or the response to a CORS preflight.
+fn admit(
     call: &Call<'_>,
     resource: Option<&Resource>,
-    body: Incoming,
-) -> Result<Response<Body>, Refused> {
+) -> Result<ControlFlow<Response<Body>, &'static Route>, Refused> {
     if call.guard.conn.take_fragment() {
         return Err(Problem::fragment());
     }
@@ -138,21 +170,15 @@ async fn dispatch(
     }
     let resource = resource.ok_or_else(|| nothing_here(call))?;
     let Some(route) = resource.route(&call.parts.method) else {
-        return cors::preflight(call, resource).ok_or_else(|| wrong_method(call, resource));
+        let preflight = cors::preflight(call, resource).map(ControlFlow::Break);
+        return preflight.ok_or_else(|| wrong_method(call, resource));
     };
     access::authorize(call, &call.guard.caller, route)?;
     if route.touches_keys() {
         access::throttle(call)?;
         call.guard.place()?;
     }
-    let work = (route.handler)(call, body);
-    if route.permission == Permission::Administer {
-        audit::action(call, work).await
-    } else if access::is_watch(call) {
-        Box::pin(access::while_authorized(call, route, work)).await
-    } else {
-        work.await
-    }
+    Ok(ControlFlow::Continue(route))
 }
 
 /// Explains buckets to a client that writes to `/kv/NAME`.
@@ -204,16 +230,17 @@ fn log(call: &Call<'_>, (status, took): (StatusCode, Duration), watching: bool) 
     let notable = status.is_server_error() || (took > SLOW && !watching);
     // A readiness probe that says no says it every second, by design.
     let probe = call.parts.uri.path().starts_with("/health");
-    let (method, path) = (&call.parts.method, call.parts.uri.path());
+    let method = &call.parts.method;
+    let path = || Secrets::of(call).redact(call.parts.uri.path());
     let (request_id, took_us) = (Text(&call.trace), took.as_micros() as u64);
     if notable && !probe {
         let second = call.handle().now().mono.0 / torc_protocol::time::SECOND;
         if let Some(left_out) = call.facade.quiet.admits(second) {
-            tracing::warn!(%request_id, %method, path, status = status.as_u16(), took_us, left_out, "slow or failed request");
+            tracing::warn!(%request_id, %method, path = path(), status = status.as_u16(), took_us, left_out, "slow or failed request");
         }
         return;
     }
-    tracing::debug!(%request_id, %method, path, status = status.as_u16(), took_us, "request");
+    tracing::debug!(%request_id, %method, path = path(), status = status.as_u16(), took_us, "request");
 }
 
 /// An id, which is visible ASCII, as text.

@@ -19,7 +19,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::conn::{Conn, Guarded, Health};
@@ -178,7 +178,7 @@ async fn listen(
             Err(error) => {
                 // Out of file descriptors, for one: without a pause this loop would take a whole core.
                 tracing::warn!(%error, "failed to accept a connection; pausing for 50 ms");
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
@@ -331,7 +331,11 @@ async fn connection(
             io.close(Some(problem::for_slow_head(limits.header_timeout)), LINGER)
                 .await;
         }
-        End::Done if !io.at_eof() => io.close(None, LINGER).await,
+        // A refused upload gets as long to finish as an accepted one, unless the node stops.
+        End::Done if !io.at_eof() => tokio::select! {
+            () = io.close(None, limits.body_timeout.max(LINGER)) => {}
+            () = stopped(&mut watched.stop).then(|()| sleep(LINGER)) => {}
+        },
         End::Done | End::Cut => {}
     }
 }
@@ -341,6 +345,8 @@ fn http1_builder(limits: &Limits) -> http1::Builder {
     // Time-outs are the watchdog's: hyper's own takes a timer for each request and closes without a word.
     builder
         .header_read_timeout(None)
+        // A connection keeps its buffer, which an upload would otherwise grow to 400 KiB.
+        .max_buf_size(limits.header_bytes + (32 << 10))
         .max_header_size(limits.header_bytes);
     builder
 }

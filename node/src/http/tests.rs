@@ -10,7 +10,9 @@ mod lists;
 mod outbox;
 mod plans;
 mod prefix_delete;
+mod problem_types;
 mod routes;
+mod uploads;
 
 use std::sync::Arc;
 use std::time::Duration;

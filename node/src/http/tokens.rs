@@ -79,6 +79,7 @@ pub(super) async fn list(call: &Call<'_>) -> Reply {
 pub(super) async fn create(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let request: api::TokenRequest = read(call, body).await?;
+    super::secrets::check_new_token(call, &request)?;
     let _ = call
         .audit_subject
         .set(format!("{} ({})", request.name, request.role));

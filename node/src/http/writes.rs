@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, LOCATION};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
-use serde_json::{Value as Json, json};
+use serde_json::json;
 use torc_client::api::QueuedWrite;
 use torc_protocol::client::{ClientOp, ClientReply, Value};
 use torc_protocol::context::etag;
@@ -215,8 +215,12 @@ async fn failure_of(call: &Call<'_>, id: &WriteId) -> Result<Option<String>, Ref
     let note = note
         .filter(|note| note.kind() == Kind::Value && note.is_visible(call.handle().now().wall.0));
     Ok(note.map(|note| {
-        let said: Json = serde_json::from_slice(&note.value_bytes()).unwrap_or_default();
-        said["reason"].as_str().unwrap_or_default().to_owned()
+        // Any client may have written this key.
+        let text = note.value_bytes();
+        let reason = super::json::members(&text, ["reason"]).and_then(|it| it.values[0]);
+        reason
+            .and_then(|raw| super::json::string(raw, 4 * REASON_MAX).ok())
+            .unwrap_or_default()
     }))
 }
 

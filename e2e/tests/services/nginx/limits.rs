@@ -98,7 +98,7 @@ fn the_largest_batch_passes() {
     let response = send(&proxy, &request.body(batch).encode());
     assert_eq!(response.json()["status"], 204, "{}", response.text());
 
-    let value = format!("{:?}", Vec::from_iter(0..100_000));
+    let value = format!("{:?}", (0..100_000).collect::<Vec<_>>());
     let put = chunked(Request::new("PUT", "/kv/default/k"), value.as_bytes());
     assert_eq!(send(&proxy, &put).status, 204);
     assert!(proxy.ask(&Request::get("/kv/default/k")).text() == value);

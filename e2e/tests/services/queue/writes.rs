@@ -304,7 +304,11 @@ fn write_all(nodes: &[SocketAddr], writer: usize, count: u32) -> Made {
             }
             Ok(answer) => {
                 assert_eq!(answer.status, 503, "{}", answer.text());
-                assert!(answer.header("retry-after").is_some(), "{answer:?}");
+                assert_eq!(
+                    answer.header("retry-after").is_some(),
+                    answer.json()["outcome"] != "unknown",
+                    "{answer:?}"
+                );
                 if answer.json()["outcome"] != "not-written" {
                     made.unknown.insert((key, number));
                 }

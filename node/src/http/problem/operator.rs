@@ -110,7 +110,6 @@ impl Problem {
             detail,
         )
         .with("outcome", "unknown")
-        .retry(1)
         .boxed()
     }
 

@@ -79,7 +79,9 @@ impl Answer {
         let kind = document["type"]
             .as_str()
             .and_then(|kind| kind.strip_prefix("urn:torc:problem:"));
-        kind.unwrap_or_else(|| panic!("{document}")).to_owned()
+        let kind = kind.unwrap_or_else(|| panic!("{document}"));
+        super::problem_types::assert_documented(kind, self.status);
+        kind.to_owned()
     }
 }
 

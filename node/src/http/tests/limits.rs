@@ -589,8 +589,15 @@ async fn every_failure_of_the_core_has_its_status() {
                 (status, kind),
                 "{error:?}"
             );
-            assert_eq!(answer.header("retry-after").is_some(), retries, "{error:?}");
         }
+        let legacy = br#"{"data":{"key":"k","value":"v"}}"#;
+        let legacy = facade.ask("PUT", "/kv", &[], legacy).await;
+        let write_retries = retries && outcome != Some("unknown");
+        assert_eq!(
+            [&get, &put, &legacy].map(|answer| answer.header("retry-after").is_some()),
+            [retries, write_retries, write_retries],
+            "{error:?}"
+        );
         assert_eq!(put.json()["outcome"].as_str(), outcome, "{error:?}");
         assert!(get.json()["outcome"].is_null(), "a read has no outcome");
         if status == 503

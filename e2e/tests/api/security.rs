@@ -46,8 +46,20 @@ fn bad_files_stop_a_node_and_a_running_cluster_can_be_secured() {
     run("TestSingleNode", None);
 }
 
+#[test]
+fn commands_escape_the_text_of_other_clients() {
+    pytest("terminal.py", "TestTerminal", None);
+}
+
 mod heavy {
     use super::{Rabbit, lacks, pytest, run};
+
+    #[test]
+    fn the_security_pages_are_true() {
+        if !lacks(&["curl"]) {
+            pytest("security_promises.py", "TestPromises", None);
+        }
+    }
 
     #[test]
     fn the_python_wheel_works_against_a_secured_cluster() {

@@ -1,6 +1,7 @@
 //! A node's admin listener: the ring, a key's owners, the picture of the whole.
 
 mod operations;
+mod restores;
 mod safe_to_stop;
 mod storage;
 

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 use torc_ring::Quorum;
 
+use crate::api::Limits;
 use crate::batch::BATCH_OPERATIONS_MAX;
 use crate::call::Repeat;
 use crate::client::{Client, found};
@@ -122,14 +123,14 @@ impl Entry {
     }
 
     /// Returns one batch line for each sibling. The first replaces what `context` covers; the others
-    /// carry no context and so become its siblings.
-    fn write_lines(&self, mut context: Option<&str>, w: &str) -> Vec<String> {
+    /// carry no context and so become its siblings. `common` holds further members of every line.
+    fn write_lines(&self, mut context: Option<&str>, common: &str) -> Vec<String> {
         let key = Text::base64(&self.key).text;
         let mut line = |op: &str, options: &str, value: &str| {
             let context = context.take().map(|text| member("context", text));
             let context = context.unwrap_or_default();
             format!(
-                r#"{{"op":"{op}","encoding":"base64","key":"{key}"{w}{context}{options}{value}}}"#
+                r#"{{"op":"{op}","encoding":"base64","key":"{key}"{common}{context}{options}{value}}}"#
             )
         };
         let mut lines = Vec::with_capacity(self.values.len());
@@ -243,6 +244,16 @@ impl Client {
         Ok(bucket.map(|bucket| BucketIdentity { cluster, ..bucket }))
     }
 
+    /// Returns the limits of the node that responds.
+    ///
+    /// # Errors
+    /// When no node responds. The status is 404 from a node older than 0.3.0.
+    pub async fn limits(&self) -> Result<Limits, Error> {
+        let mut operation = self.operation(Call::get("/limits".to_owned()), Repeat::Freely);
+        operation.hedge_after = None;
+        found(self.run(&operation, None).await?)?.json("the limits")
+    }
+
     /// Lists one page of keys in token order. The request is never hedged, since a large page is slow on any node.
     ///
     /// # Errors
@@ -323,9 +334,50 @@ impl Client {
             }
             entry_of_line.resize(lines.len(), at);
         }
-        let replies = self.send_lines(bucket, &lines, true).await?;
+        self.send_writes(bucket, &lines, entry_of_line, results)
+            .await
+    }
+
+    /// Writes the values of each entry without a context, so a `siblings` bucket keeps those that it
+    /// has. With `if_absent`, which needs a `linearizable` bucket, an existing key fails with status 412.
+    /// Returns a result for each entry, in order.
+    ///
+    /// # Errors
+    /// When a request fails as a whole. Some entries may have been written.
+    pub async fn put_entries(
+        &self,
+        bucket: &str,
+        entries: &[Entry],
+        if_absent: bool,
+        w: Option<Quorum>,
+    ) -> Result<Vec<Result<(), Box<Problem>>>, Error> {
+        let mut common = w.map(|w| member("w", w.to_string())).unwrap_or_default();
+        if if_absent {
+            common.push_str(&member("if_none_match", "*"));
+        }
+        let (mut lines, mut entry_of_line) = (Vec::new(), Vec::new());
+        for (at, entry) in entries.iter().enumerate() {
+            if !entry.values.is_empty() {
+                lines.extend(entry.write_lines(None, &common));
+                entry_of_line.resize(lines.len(), at);
+            }
+        }
+        let results = vec![Ok(()); entries.len()];
+        self.send_writes(bucket, &lines, entry_of_line, results)
+            .await
+    }
+
+    /// Sends lines, and records each failure in the result of the line's entry.
+    async fn send_writes(
+        &self,
+        bucket: &str,
+        lines: &[String],
+        entry_of_line: Vec<usize>,
+        mut results: Vec<Result<(), Box<Problem>>>,
+    ) -> Result<Vec<Result<(), Box<Problem>>>, Error> {
+        let replies = self.send_lines(bucket, lines, true).await?;
         // An entry with siblings has several lines.
-        let mut may_be_written = vec![false; entries.len()];
+        let mut may_be_written = vec![false; results.len()];
         for (line, at) in replies.into_iter().zip(entry_of_line) {
             if (200..300).contains(&line.status) {
                 may_be_written[at] = true;

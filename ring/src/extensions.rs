@@ -128,6 +128,7 @@ sections! {
     revision_floors: crate::revisions::RevisionFloors,
     clock: crate::clock::ClockOffset,
     layouts: crate::layout::KeyLayouts,
+    backups: crate::backups::Backups,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

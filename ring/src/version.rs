@@ -71,6 +71,7 @@ features! {
     OrderedKeys => "the bucket settings `ordered` and `colocate`",
     BlobFiles => "storing large values in blob files",
     ExpiryUpdates => "`keep_ttl` and `expire`",
+    Backups => "recording backups and restores in the cluster",
 }
 
 impl Feature {

@@ -5,6 +5,7 @@
 //! type is flattened into a new one.
 
 mod auth;
+mod backups;
 mod buckets;
 mod cluster;
 mod health;
@@ -15,6 +16,7 @@ mod scans;
 mod storage;
 
 pub use self::auth::*;
+pub use self::backups::*;
 pub use self::buckets::*;
 pub use self::cluster::*;
 pub use self::health::*;

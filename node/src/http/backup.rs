@@ -1,16 +1,17 @@
-//! `POST /backup`.
+//! Routes that `torc backup` and `torc restore` use besides those for keys and buckets.
 
 use hyper::body::Incoming;
 use torc_client::api;
 
 use super::Call;
 use super::admin::plain;
-use super::operate::read;
-use super::response::{Reply, no_content};
+use super::operate::{no_parameters, read};
+use super::response::{Reply, json_response, no_content};
+use crate::service::backups;
 
 /// Report a completed backup
 ///
-/// Sets this node's `torc_backup_last_success_timestamp_seconds`. It does not create a backup;
+/// Sets `torc_backup_last_success_timestamp_seconds` on every node. It does not create a backup;
 /// `torc backup create` does.
 #[utoipa::path(post, path = "/backup", tag = "cluster",
     request_body = api::BackupReport,
@@ -19,7 +20,47 @@ use super::response::{Reply, no_content};
 pub(super) async fn report(call: &Call<'_>, body: Incoming) -> Reply {
     let view = plain(call)?;
     let report: api::BackupReport = read(call, body).await?;
-    let backups = call.handle().backups();
-    backups.record(&view.config, &report.buckets).await;
+    backups::record_backup(call.handle(), &view.config, &report.buckets).await?;
     Ok(no_content())
+}
+
+/// List unfinished restores
+#[utoipa::path(get, path = "/restores", tag = "cluster",
+    responses(
+        (status = 200, description = "Restores that are running or were interrupted", body = api::Restores),
+        (status = 409, description = "The upgrade is not finalized"),
+    ),
+)]
+pub(super) async fn restores(call: &Call<'_>) -> Reply {
+    plain(call)?;
+    Ok(json_response(&backups::restores(call.handle()).await?))
+}
+
+/// Report the start or end of a restore
+///
+/// In between, backups of its buckets are marked as partial. It does not restore anything;
+/// `torc restore` does.
+#[utoipa::path(post, path = "/restores", tag = "cluster",
+    request_body = api::RestoreReport,
+    responses(
+        (status = 204, description = "Recorded"),
+        (status = 409, description = "The upgrade is not finalized"),
+    ),
+)]
+pub(super) async fn report_restore(call: &Call<'_>, body: Incoming) -> Reply {
+    no_parameters(call)?;
+    let report: api::RestoreReport = read(call, body).await?;
+    backups::record_restore(call.handle(), &report).await?;
+    Ok(no_content())
+}
+
+/// Show this node's limits
+#[utoipa::path(get, path = "/limits", tag = "cluster",
+    responses((status = 200, description = "The limits", body = api::Limits)),
+)]
+pub(super) fn limits(call: &Call<'_>) -> Reply {
+    no_parameters(call)?;
+    let mut limits = api::Limits::default();
+    limits.value_bytes = call.handle().settings().limits.value_bytes as u64;
+    Ok(json_response(&limits))
 }

@@ -10,14 +10,18 @@ impl Scrape {
     pub(super) fn backups(&self, out: &mut Out<'_>) -> fmt::Result {
         let mut family = out.family(
             "torc_backup_last_success_timestamp_seconds",
-            "Completion time of the last backup reported to this node; 0 if none",
+            "Completion time of the bucket's last backup; 0 if none",
             MetricType::Gauge,
         )?;
-        for bucket in self.view.iter().flat_map(|view| &view.config.buckets) {
-            let time = self.backups.get(&bucket.id.0).copied().unwrap_or(0);
+        let Some(view) = &self.view else {
+            return Ok(());
+        };
+        for bucket in &view.config.buckets {
+            let shared = view.config.extensions.backups.completed.get(&bucket.id);
+            let time = shared.max(self.backups.get(&bucket.id.0));
             family
                 .encode_family(&[("bucket", bucket.name.as_str())])?
-                .encode_gauge(&time.cast_signed())?;
+                .encode_gauge(&time.copied().unwrap_or(0).cast_signed())?;
         }
         Ok(())
     }

@@ -1,18 +1,34 @@
-//! The time of each bucket's last backup, as reported to this node. It only feeds a metric.
+//! The time of each bucket's last backup, and unfinished restores.
+//!
+//! Both are kept in the config. A time is also kept by the node that it was reported to, because the
+//! config cannot hold it before an upgrade is finalized, and does not follow very frequent backups.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use parking_lot::Mutex;
-use torc_ring::{BucketId, Config};
+use torc_client::api;
+use torc_protocol::cluster_admin::AdminError;
+use torc_ring::backups::UnfinishedRestore;
+use torc_ring::{BucketId, Config, Feature, Section as _};
+
+use super::Handle;
+use super::admin::{self, Failure};
+use super::config_update::update_extensions;
+
+const HOUR_SECONDS: u64 = 3_600;
+/// Reports in one hour after which a node changes the config only for times older than an hour. A
+/// stopped member can miss only a limited number of config changes.
+const HOURLY_REPORTS_MAX: u32 = 10;
 
 #[derive(Debug)]
 pub(crate) struct BackupTimes {
     path: PathBuf,
     /// Seconds since 1970, by bucket id.
     times: Mutex<BTreeMap<u32, u64>>,
-    writing: tokio::sync::Mutex<()>,
+    /// The current hour and its number of reports. Held while the file is written.
+    reports: tokio::sync::Mutex<(u64, u32)>,
 }
 
 impl BackupTimes {
@@ -23,7 +39,7 @@ impl BackupTimes {
         Self {
             path,
             times: Mutex::new(serde_json::from_slice(&saved).unwrap_or_default()),
-            writing: tokio::sync::Mutex::new(()),
+            reports: tokio::sync::Mutex::default(),
         }
     }
 
@@ -31,18 +47,80 @@ impl BackupTimes {
         self.times.lock().clone()
     }
 
-    /// Records that these buckets have just been backed up. Ignores buckets that no longer exist.
-    pub(crate) async fn record(&self, config: &Config, buckets: &[String]) {
-        let _writing = self.writing.lock().await;
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    /// Persists the time of these buckets. Returns the number of reports in this hour.
+    async fn record(&self, config: &Config, buckets: &[BucketId], now: u64) -> u32 {
+        let mut reports = self.reports.lock().await;
+        let hour = now / HOUR_SECONDS;
+        let earlier = if reports.0 == hour { reports.1 } else { 0 };
+        *reports = (hour, earlier.saturating_add(1));
         let mut times = self.snapshot();
         times.retain(|&id, _| config.bucket_by_id(BucketId(id)).is_some());
-        let known = buckets.iter().filter_map(|name| config.bucket(name));
-        times.extend(known.map(|bucket| (bucket.id.0, now)));
+        times.extend(buckets.iter().map(|id| (id.0, now)));
         let text = serde_json::json!(times).to_string();
         *self.times.lock() = times;
         if let Err(error) = tokio::fs::write(&self.path, text).await {
             tracing::warn!(%error, path = %self.path.display(), "failed to persist backup times");
         }
+        reports.1
     }
+}
+
+/// Records that these buckets have just been backed up. Ignores buckets that no longer exist.
+pub(crate) async fn record_backup(
+    handle: &Handle,
+    config: &Config,
+    buckets: &[String],
+) -> Result<(), Failure> {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let known = buckets.iter().filter_map(|name| config.bucket(name));
+    let ids: Vec<BucketId> = known.map(|bucket| bucket.id).collect();
+    let reports = handle.backups().record(config, &ids, now).await;
+    let is_due = |id: &BucketId| {
+        let shared = config.extensions.backups.completed.get(id);
+        reports <= HOURLY_REPORTS_MAX || shared.is_none_or(|at| at.abs_diff(now) >= HOUR_SECONDS)
+    };
+    if !config.supports(Feature::Backups) || !ids.iter().any(is_due) {
+        return Ok(());
+    }
+    update_extensions(handle, |config, extensions| {
+        let remaining = ids.iter().filter(|&&id| config.bucket_by_id(id).is_some());
+        let completed = &mut extensions.backups.completed;
+        completed.extend(remaining.map(|&id| (id, now)));
+        Ok(())
+    })
+    .await
+}
+
+pub(crate) async fn restores(handle: &Handle) -> Result<api::Restores, Failure> {
+    let config = admin::status(handle).await?.config;
+    config.require(Feature::Backups).map_err(AdminError::from)?;
+    let mut view = api::Restores::default();
+    for (bucket, restore) in &config.extensions.backups.restores {
+        let restore = api::UnfinishedRestore::new(restore.backup.clone(), restore.job.clone());
+        view.restores.insert(bucket.clone(), restore);
+    }
+    Ok(view)
+}
+
+pub(crate) async fn record_restore(
+    handle: &Handle,
+    report: &api::RestoreReport,
+) -> Result<(), Failure> {
+    let restore = report.restore.as_ref().map(|restore| UnfinishedRestore {
+        backup: restore.backup.clone(),
+        job: restore.job.clone(),
+    });
+    update_extensions(handle, |config, extensions| {
+        config.require(Feature::Backups).map_err(AdminError::from)?;
+        let restores = &mut extensions.backups.restores;
+        for bucket in &report.buckets {
+            match &restore {
+                Some(restore) => restores.insert(bucket.clone(), restore.clone()),
+                None => restores.remove(bucket),
+            };
+        }
+        let checked = extensions.backups.validate(config);
+        checked.map_err(|reason| Failure::Invalid(format!("cannot record the restore: {reason}")))
+    })
+    .await
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod auth;
-mod backups;
+pub(crate) mod backups;
 pub mod config_update;
 mod health;
 pub(crate) mod keys;

@@ -22,10 +22,7 @@ impl Cluster {
             BucketChange::Delete { name } if latest.bucket(&name).is_none() => {
                 return Err(AdminError::NoBucket { name });
             }
-            BucketChange::Delete { name } => {
-                buckets.retain(|bucket| bucket.name != name);
-                return Ok(latest.with_buckets(buckets, latest.next_bucket));
-            }
+            BucketChange::Delete { name } => return Ok(latest.without_bucket(&name)),
             BucketChange::Put {
                 name,
                 settings,
@@ -45,6 +42,7 @@ impl Cluster {
             buckets.push(bucket);
             let mut next = latest.with_buckets(buckets, BucketId(id.0 + 1));
             next.set_initial_layout(id, settings.ordered, settings.colocate.unwrap_or(0));
+            next.inherit_revision_floor(&name);
             return Ok(next);
         };
         let id = bucket.id;

@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use torc_client::{ClientConfig, Routing, plural};
-use torc_import::{Checked, ColumnType, Columns, Format, Import, Options, Progress, Summary};
+use torc_import::{
+    Checked, ColumnType, Columns, Format, Import, JsonLayout, Options, Progress, Summary,
+};
 
 use crate::args::{DataArgs, Output};
 use crate::exit::{REFUSED, Usage};
@@ -29,6 +31,9 @@ pub(crate) struct ImportArgs {
     /// Format of the export [default: detected from the content]
     #[arg(long, value_enum)]
     format: Option<Form>,
+    /// How a JSON export holds its keys and values [default: detected from the content]
+    #[arg(long, value_enum, value_name = "LAYOUT")]
+    json_layout: Option<Layout>,
     /// Table of a SQL dump, as NAME or SCHEMA.NAME; separate several with commas [default: the only table
     /// with the key and value columns, or else kv]
     #[arg(long, value_name = "NAME")]
@@ -83,6 +88,13 @@ enum Form {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
+enum Layout {
+    Records,
+    Consul,
+    Map,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
 enum Type {
     Text,
     Bytea,
@@ -105,6 +117,11 @@ fn options(args: &ImportArgs) -> Options {
     options.detect_format = args.format.is_none();
     options.encoding.clone_from(&args.encoding);
     options.delimiter = args.delimiter;
+    options.json_layout = args.json_layout.map(|layout| match layout {
+        Layout::Records => JsonLayout::Records,
+        Layout::Consul => JsonLayout::Consul,
+        Layout::Map => JsonLayout::Map,
+    });
     options.trim = args.trim;
     options.skip_nulls = args.skip_nulls;
     options.key_type = args.key_type.map(column_type);
@@ -113,6 +130,9 @@ fn options(args: &ImportArgs) -> Options {
 }
 
 pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
+    if args.json_layout.is_some() && matches!(args.format, Some(Form::Csv | Form::Sql)) {
+        return Err(Usage("--json-layout is only for JSON exports".to_owned()).into());
+    }
     let format = match args.format {
         Some(Form::Csv) => Format::Csv,
         Some(Form::Jsonl) => Format::JsonLines,

@@ -7,30 +7,41 @@ use std::io::{BufRead, BufReader};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Columns, Format, Reader, Record};
+use super::{Columns, Format, JsonLayout, Options, Reader, Record};
 
 /// Any bytes are records up to an end or an error; how they arrive makes no difference; and the records that
 /// were read are the same when they are written down and read again.
 pub fn import_file(data: &[u8]) {
-    for format in [Format::Csv, Format::JsonLines, Format::Sql] {
-        let (records, error) = read(data, format);
-        let slowly = read(BufReader::with_capacity(1, data), format);
+    for (format, layout) in [
+        (Format::Csv, None),
+        (Format::JsonLines, None),
+        (Format::JsonLines, Some(JsonLayout::Map)),
+        (Format::Sql, None),
+    ] {
+        let (records, error) = read(data, format, layout);
+        let slowly = read(BufReader::with_capacity(1, data), format, layout);
         assert_eq!((&records, &error), (&slowly.0, &slowly.1), "{format}");
         assert!(records.iter().all(|record| !record.key.is_empty()));
         let written = written(&records, format);
-        let again = read(written.as_slice(), format);
+        let again = read(written.as_slice(), format, None);
         assert_eq!(again, (records, None), "{format}");
     }
 }
 
-fn read(input: impl BufRead, format: Format) -> (Vec<Record>, Option<String>) {
+fn read(
+    input: impl BufRead,
+    format: Format,
+    layout: Option<JsonLayout>,
+) -> (Vec<Record>, Option<String>) {
     let columns = Columns {
         table: "kv".to_owned(),
         key: "key".to_owned(),
         value: "value".to_owned(),
     };
     let mut records = Vec::new();
-    let mut reader = match Reader::new(input, format, &columns) {
+    let mut options = Options::default();
+    options.json_layout = layout;
+    let mut reader = match Reader::with_options(input, format, &columns, options) {
         Ok(reader) => reader,
         Err(error) => return (records, Some(error.to_string())),
     };

@@ -16,7 +16,7 @@ mod http {
     pub mod path;
 }
 
-use torc_import::{Columns, Format, Reader, Record};
+use torc_import::{Columns, Format, JsonLayout, Options, Reader, Record};
 
 use self::http::path::{KeyPathError, parse_key_path};
 use self::settings::config::{

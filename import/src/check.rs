@@ -14,7 +14,7 @@ use crate::delimited::{find_header, lines};
 use crate::input::{Input, head, peek};
 use crate::read::{Dialect, Warnings, malformed};
 use crate::run::{checksum, may_have_expired, text};
-use crate::{Columns, Error, Format, Import, Options, Reader, sql};
+use crate::{Columns, Error, Format, Import, JsonLayout, Options, Reader, json, sql};
 
 /// Limits that no node can be configured to exceed.
 const KEY_BYTES_MAX: usize = 1_024;
@@ -86,7 +86,9 @@ impl Checked {
         if head(&reader).trim_ascii().is_empty() {
             return Err(malformed(0, &format!("{NO_RECORDS}: it is empty")));
         }
-        if options.detect_format {
+        if options.json_layout.is_some() {
+            import.format = Format::JsonLines;
+        } else if options.detect_format {
             import.format =
                 detect(head(&reader), &import.columns, options).unwrap_or(import.format);
         }
@@ -94,10 +96,19 @@ impl Checked {
         if import.format == Format::Sql {
             let tables = sql::select_tables(reader, &import.columns, &dialect, &mut warnings);
             dialect.tables = Some(tables.map_err(|reason| malformed(0, &reason))?);
+        } else if import.format == Format::JsonLines
+            && options.json_layout.is_none()
+            && json::is_flat_map(reader, &import.columns)
+        {
+            dialect.options.json_layout = Some(JsonLayout::Map);
         }
+        let format = match dialect.options.json_layout {
+            Some(JsonLayout::Map) => "json map".to_owned(),
+            _ => import.format.to_string(),
+        };
         let mut checked = Self {
             contents: Contents {
-                format: import.format.to_string(),
+                format,
                 tables: dialect
                     .tables
                     .iter()
@@ -205,6 +216,7 @@ impl Checked {
                 (self.largest, self.largest_record) = (entry, number);
             }
         }
+        reader.check_ambiguity()?;
         let contents = &mut self.contents;
         if number == 0 {
             return Err(match contents.tables.first() {

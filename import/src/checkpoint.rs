@@ -23,6 +23,9 @@ pub struct Checkpoint {
     pub stored: u64,
     /// Checksum over these records, in their order.
     pub checksum: String,
+    /// When the first run began, in milliseconds since 1970. Checkpoints of 0.2.0 lack it.
+    #[serde(default)]
+    pub started_ms: Option<u64>,
 }
 
 impl Checkpoint {
@@ -49,9 +52,12 @@ impl Checkpoint {
     /// # Errors
     /// When it cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), Error> {
-        let fresh = path.with_extension("new");
+        let mut fresh = path.as_os_str().to_owned();
+        fresh.push(".new");
         let text = serde_json::to_vec_pretty(self).unwrap_or_default();
-        let written = File::create(&fresh)
+        let directory = path.parent().unwrap_or(Path::new(""));
+        let written = fs::create_dir_all(directory)
+            .and_then(|()| File::create(&fresh))
             .and_then(|mut file| file.write_all(&text).and_then(|()| file.sync_all()))
             .and_then(|()| fs::rename(&fresh, path));
         written.map_err(|source| file("write", path, source))

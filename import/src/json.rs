@@ -1,5 +1,6 @@
-//! JSON records: those of `torc export`, `consul kv export`, `etcdctl get -w json`, and plain objects.
+//! JSON records: those of `torc export`, `consul kv export`, `etcdctl get -w json`, plain objects and flat maps.
 
+mod ambiguity;
 mod stream;
 
 use std::io::BufRead;
@@ -13,9 +14,10 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 
+use self::ambiguity::ConsulEvidence;
 pub use self::stream::JsonObjects;
-use self::stream::{Container, Object};
-use crate::read::{Columns, Warnings};
+use self::stream::{Container, Object, TOO_MANY_FIELDS};
+use crate::read::{Columns, JsonLayout, Warnings};
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
@@ -36,38 +38,122 @@ const CONSUL_FIELDS: [&str; 9] = [
 const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 const CONTENT_TYPE_MAX: usize = 256;
+const MAP_HINT: &str = "if the object maps keys to values, pass --json-layout map";
 
-pub(crate) fn next_entry(
-    objects: &mut JsonObjects<impl BufRead>,
-    columns: &Columns,
-    warnings: &mut Warnings,
-) -> Result<Option<Entry>, String> {
-    let Some(object) = objects.next_object()? else {
-        if objects.has_array && !objects.has_object {
-            return Err("the JSON array holds no records".to_owned());
+/// Whether the input is one object of scalars that is not a record.
+pub(crate) fn is_flat_map(input: impl BufRead, columns: &Columns) -> bool {
+    // Naming a column says that there are records.
+    if (&*columns.key, &*columns.value) != ("key", "value") {
+        return false;
+    }
+    let mut objects = JsonObjects::new(input);
+    let mut has_member = false;
+    // The import itself reports a syntax error.
+    while let Ok(Some((name, value))) = objects.next_member() {
+        let is_column = |column: &String| name.trim().eq_ignore_ascii_case(column);
+        if objects.count > 1
+            || is_column(&columns.key)
+            || is_column(&columns.value)
+            || value.get().starts_with(['{', '['])
+        {
+            return false;
         }
-        return Ok(None);
-    };
-    let fields = Fields(object);
-    let has = |name: &str| {
-        fields
-            .0
-            .keys()
-            .any(|field| field.eq_ignore_ascii_case(name))
-    };
-    let is_consul_field =
-        |field: &String| CONSUL_FIELDS.contains(&field.to_ascii_lowercase().as_str());
-    let entry = match objects.container {
-        Container::Etcd => fields.etcd(warnings),
-        _ if has("create_revision") && has("mod_revision") && !has("encoding") => {
-            fields.etcd(warnings)
+        has_member = true;
+    }
+    has_member
+}
+
+/// The records of a JSON export.
+pub(crate) struct Records<R> {
+    objects: JsonObjects<R>,
+    columns: Columns,
+    /// Detected for each object if `None`.
+    layout: Option<JsonLayout>,
+    evidence: ConsulEvidence,
+}
+
+impl<R: BufRead> Records<R> {
+    pub(crate) fn new(input: R, columns: Columns, layout: Option<JsonLayout>) -> Self {
+        Self {
+            objects: JsonObjects::new(input),
+            columns,
+            layout,
+            evidence: ConsulEvidence::default(),
         }
-        Container::Array if has("flags") && fields.0.keys().all(is_consul_field) => {
-            fields.consul(warnings)
+    }
+
+    pub(crate) fn next_entry(&mut self, warnings: &mut Warnings) -> Result<Option<Entry>, String> {
+        if self.layout == Some(JsonLayout::Map) {
+            let Some((key, raw)) = self.objects.next_member()? else {
+                return Ok(None);
+            };
+            let is_null = raw.get() == "null";
+            let value = decode(&key, raw, false)?;
+            let mut entry = Entry::new(key, value);
+            entry.values.retain(|_| !is_null);
+            return Ok(Some(entry));
         }
-        _ => fields.plain(columns, warnings),
-    };
-    entry.map(Some)
+        self.next_record(warnings).map_err(|error| {
+            let may_be_map = error.starts_with("no `") || error.starts_with(TOO_MANY_FIELDS);
+            if may_be_map && self.has_read_one_object() {
+                format!("{error}; --key-column and --value-column name the fields of records; {MAP_HINT}")
+            } else {
+                error
+            }
+        })
+    }
+
+    /// After the last record: fails or warns if the export could also be read in another way.
+    pub(crate) fn check_ambiguity(&self, warnings: &mut Warnings) -> Result<(), String> {
+        // The only warnings about a plain record concern fields that it leaves out.
+        if self.has_read_one_object() && !warnings.0.is_empty() {
+            warnings.add(format!("the export is read as one record; {MAP_HINT}"));
+        }
+        self.evidence.check(warnings)
+    }
+
+    fn has_read_one_object(&self) -> bool {
+        self.layout.is_none() && self.objects.count == 1 && !self.objects.has_array
+    }
+
+    fn next_record(&mut self, warnings: &mut Warnings) -> Result<Option<Entry>, String> {
+        let Some(object) = self.objects.next_object()? else {
+            if self.objects.has_array && !self.objects.has_object {
+                return Err("the JSON array holds no records".to_owned());
+            }
+            return Ok(None);
+        };
+        let has = |name: &str| object.keys().any(|field| field.eq_ignore_ascii_case(name));
+        let is_consul_field = |field: &String| {
+            CONSUL_FIELDS
+                .iter()
+                .any(|it| field.eq_ignore_ascii_case(it))
+        };
+        let in_array = self.objects.container == Container::Array;
+        let is_etcd = self.objects.container == Container::Etcd
+            || has("create_revision") && has("mod_revision") && !has("encoding");
+        let has_flags = has("flags");
+        let may_be_consul = object.keys().all(is_consul_field);
+        let has_string = object
+            .iter()
+            .any(|(name, raw)| name.eq_ignore_ascii_case("value") && raw.get().starts_with('"'));
+        let fields = Fields(object);
+        let entry = match self.layout {
+            Some(JsonLayout::Consul) => fields.consul(warnings)?,
+            None if is_etcd => fields.etcd(warnings)?,
+            None if may_be_consul && has_flags && in_array => {
+                self.evidence.has_decoded = true;
+                fields.consul(warnings)?
+            }
+            None if may_be_consul => {
+                let entry = fields.plain(&self.columns, warnings)?;
+                self.evidence.add(&entry, has_string, in_array || has_flags);
+                entry
+            }
+            _ => fields.plain(&self.columns, warnings)?,
+        };
+        Ok(Some(entry))
+    }
 }
 
 /// The fields of an object that have not been used yet.
@@ -124,7 +210,7 @@ impl Fields {
             warnings.add("Consul flags are not imported");
         }
         let value = self.bytes("value", true).map_err(|error| {
-            format!("{error} (an array of key, flags and value is read as a Consul export)")
+            format!("{error} (it is read as a Consul export; --json-layout records stores values as they are)")
         })?;
         Ok(Entry::new(
             self.required("key", false)?,
@@ -186,27 +272,29 @@ impl Fields {
             .ok_or_else(|| format!("no `{name}`"))
     }
 
-    /// Returns the content of a string, or the JSON text of any other value.
     fn bytes(&mut self, name: &str, is_base64: bool) -> Result<Option<Bytes>, String> {
-        let Some(raw) = self.take(name) else {
-            return Ok(None);
-        };
-        if !raw.get().starts_with('"') {
-            return Ok(Some(raw.get().to_owned().into()));
-        }
-        let text: String =
-            serde_json::from_str(raw.get()).map_err(|error| format!("`{name}`: {error}"))?;
-        drop(raw);
-        let mut bytes = text.into_bytes();
-        if is_base64 {
-            // PostgreSQL and base64(1) wrap long lines.
-            bytes.retain(|byte| !byte.is_ascii_whitespace());
-            bytes = BASE64
-                .decode(bytes)
-                .map_err(|error| format!("`{name}` is not base64: {error}"))?;
-        }
-        Ok(Some(bytes.into()))
+        let raw = self.take(name);
+        raw.map(|raw| decode(name, raw, is_base64)).transpose()
     }
+}
+
+/// Returns the content of a string, or the JSON text of any other value.
+fn decode(name: &str, raw: Box<RawValue>, is_base64: bool) -> Result<Bytes, String> {
+    if !raw.get().starts_with('"') {
+        return Ok(raw.get().to_owned().into());
+    }
+    let text: String =
+        serde_json::from_str(raw.get()).map_err(|error| format!("`{name:.60}`: {error}"))?;
+    drop(raw);
+    let mut bytes = text.into_bytes();
+    if is_base64 {
+        // PostgreSQL and base64(1) wrap long lines.
+        bytes.retain(|byte| !byte.is_ascii_whitespace());
+        bytes = BASE64
+            .decode(bytes)
+            .map_err(|error| format!("`{name}` is not base64: {error}"))?;
+    }
+    Ok(bytes.into())
 }
 
 fn parse_ttl(json: &str) -> Result<Duration, String> {

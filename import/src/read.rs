@@ -8,7 +8,7 @@ use torc_client::bulk::Entry;
 
 use crate::Error;
 use crate::delimited::Rows;
-use crate::json::{self, JsonObjects};
+use crate::json::Records;
 use crate::sql::{Statements, TableName};
 
 /// Maximum number of fields in a record.
@@ -67,6 +67,17 @@ pub enum ColumnType {
     Bytea,
 }
 
+/// How JSON holds its keys and values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JsonLayout {
+    /// An object for each record, with the key and value columns as fields.
+    Records,
+    /// The records of `consul kv export`, whose values are base64.
+    Consul,
+    /// An object whose member names are the keys.
+    Map,
+}
+
 /// Further choices of how to read an export.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -85,6 +96,8 @@ pub struct Options {
     pub key_type: Option<ColumnType>,
     /// Type of the value column; by default as a dump declares it.
     pub value_type: Option<ColumnType>,
+    /// Layout of a JSON export; detected by default.
+    pub json_layout: Option<JsonLayout>,
 }
 
 /// The options, and what an earlier pass over the export found.
@@ -128,10 +141,7 @@ pub struct Reader<R> {
 
 enum Source<R> {
     Csv(Box<Rows<R>>),
-    Json {
-        objects: JsonObjects<R>,
-        columns: Columns,
-    },
+    Json(Box<Records<R>>),
     Sql(Box<Statements<R>>),
 }
 
@@ -142,6 +152,23 @@ impl<R: BufRead> Reader<R> {
     /// When its head lacks a column.
     pub fn new(input: R, format: Format, columns: &Columns) -> Result<Self, Error> {
         Self::with_dialect(input, format, columns, &Dialect::default())
+    }
+
+    /// Like [`Reader::new`], with further choices. It detects and converts nothing beforehand; [`crate::Checked`] does.
+    ///
+    /// # Errors
+    /// Like [`Reader::new`].
+    pub fn with_options(
+        input: R,
+        format: Format,
+        columns: &Columns,
+        options: Options,
+    ) -> Result<Self, Error> {
+        let dialect = Dialect {
+            options,
+            ..Dialect::default()
+        };
+        Self::with_dialect(input, format, columns, &dialect)
     }
 
     pub(crate) fn with_dialect(
@@ -157,10 +184,11 @@ impl<R: BufRead> Reader<R> {
                 let rows = Rows::new(input, columns, options.delimiter, &mut warnings);
                 Source::Csv(Box::new(rows.map_err(|reason| malformed(0, &reason))?))
             }
-            Format::JsonLines => Source::Json {
-                objects: JsonObjects::new(input),
-                columns: columns.clone(),
-            },
+            Format::JsonLines => Source::Json(Box::new(Records::new(
+                input,
+                columns.clone(),
+                options.json_layout,
+            ))),
             Format::Sql => Source::Sql(Box::new(Statements::new(
                 input,
                 columns.clone(),
@@ -217,11 +245,20 @@ impl<R: BufRead> Reader<R> {
         Ok(None)
     }
 
+    /// After the last record: fails or warns if the export could also be read in another way.
+    pub(crate) fn check_ambiguity(&mut self) -> Result<(), Error> {
+        let Source::Json(records) = &self.source else {
+            return Ok(());
+        };
+        let checked = records.check_ambiguity(&mut self.warnings);
+        checked.map_err(|reason| malformed(0, &reason))
+    }
+
     fn parse(&mut self) -> Result<Option<Entry>, String> {
         let warnings = &mut self.warnings;
         match &mut self.source {
             Source::Csv(rows) => rows.next_entry(&self.options, warnings),
-            Source::Json { objects, columns } => json::next_entry(objects, columns, warnings),
+            Source::Json(records) => records.next_entry(warnings),
             Source::Sql(statements) => statements.next_entry(warnings),
         }
     }

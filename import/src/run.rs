@@ -122,14 +122,19 @@ pub async fn run_checked(
             &"this store cannot keep a content type or an expiry",
         ));
     }
-    let mut stored_earlier = u64::MAX;
+    // A TTL counts from the write. Without a better bound, earlier writes came after the export's.
+    let (mut stored_earlier, mut first_started) = (u64::MAX, export.modified);
     if !export.import.verify_only {
-        stored_earlier = copy(export, &target, progress).await?;
+        let checkpoint = load_checkpoint(export, &target.identity)?;
+        stored_earlier = checkpoint.stored;
+        if let Some(ms) = checkpoint.started_ms {
+            first_started = UNIX_EPOCH + Duration::from_millis(ms);
+        }
+        copy(export, &target, checkpoint, progress).await?;
     }
-    // A TTL counts from the write. Records of an earlier run were written after the export was.
     let written_after = |record: u64| match record {
         _ if record > stored_earlier => started,
-        _ => export.modified,
+        _ => first_started,
     };
     verify(export, &target, written_after, progress).await
 }
@@ -143,6 +148,7 @@ fn load_checkpoint(export: &Checked, target: &str) -> Result<Checkpoint, Error> 
         reading: format!("{}{TARGET}{target}", export.reading()),
         stored: 0,
         checksum: text(0),
+        started_ms: UNIX_EPOCH.elapsed().ok().map(|now| now.as_millis() as u64),
     };
     // Progress in another cluster or bucket, as in a rehearsal, says nothing about this one.
     let applies = |saved: &Checkpoint| {
@@ -155,14 +161,14 @@ fn load_checkpoint(export: &Checked, target: &str) -> Result<Checkpoint, Error> 
     }
 }
 
-/// Stores the records after the checkpoint. Returns the number of those before it.
+/// Stores the records after the checkpoint.
 async fn copy(
     export: &Checked,
     target: &Target<'_, impl Store>,
+    mut checkpoint: Checkpoint,
     progress: &mut dyn FnMut(Progress),
-) -> Result<u64, Error> {
+) -> Result<(), Error> {
     let path = &export.import.checkpoint;
-    let mut checkpoint = load_checkpoint(export, &target.identity)?;
     let stored_earlier = checkpoint.stored;
     let mut reader = export.reader()?;
     let mut checksum = 0;
@@ -191,7 +197,7 @@ async fn copy(
     loop {
         let batch = next_batch(|| reader.next_entry())?;
         if batch.is_empty() {
-            return Ok(stored_earlier);
+            return Ok(());
         }
         target.write(&batch, checkpoint.stored + 1).await?;
         checksum = batch.iter().fold(checksum, rolled);

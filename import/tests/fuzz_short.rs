@@ -8,7 +8,7 @@ mod edits;
 #[path = "../../fuzz/src/import.rs"]
 mod targets;
 
-use torc_import::{Columns, Format, Reader, Record};
+use torc_import::{Columns, Format, JsonLayout, Options, Reader, Record};
 
 /// Run beside the other tests: see scripts/test.sh.
 mod aside {

@@ -9,6 +9,7 @@ use crate::read::{COLUMNS_MAX, PIECE_BYTES_MAX};
 
 const TRUNCATED: &str =
     "the JSON ends early: the file is truncated, or a quote or bracket is not closed";
+pub(super) const TOO_MANY_FIELDS: &str = "an object has more than";
 /// Members of an etcd range response besides `kvs`.
 const ETCD_MEMBERS: [&str; 3] = ["header", "count", "more"];
 
@@ -22,6 +23,8 @@ pub(super) enum Container {
     Array,
     /// The `kvs` array of `etcdctl get -w json`.
     Etcd,
+    /// An object whose members are read one at a time.
+    Map,
 }
 
 /// The objects in JSON Lines, in concatenated JSON or in JSON arrays, one at a time.
@@ -30,6 +33,8 @@ pub struct JsonObjects<R> {
     pub(super) container: Container,
     pub(super) has_array: bool,
     pub(super) has_object: bool,
+    /// Objects that have begun.
+    pub(super) count: u64,
     is_first_element: bool,
     /// Bytes that the current object may still use.
     budget: usize,
@@ -43,6 +48,7 @@ impl<R: BufRead> JsonObjects<R> {
             container: Container::None,
             has_array: false,
             has_object: false,
+            count: 0,
             is_first_element: false,
             budget: 0,
         }
@@ -81,6 +87,7 @@ impl<R: BufRead> JsonObjects<R> {
                 self.comma()?;
             }
             self.expect(b'{')?;
+            self.count += 1;
             let container = self.container;
             let object = self.members(true)?;
             let is_etcd_response = self.container != container
@@ -93,6 +100,43 @@ impl<R: BufRead> JsonObjects<R> {
             }
             check_complete(&object)?;
         }
+    }
+
+    /// Returns the next member of the top-level objects, which may be of any size. Excludes `next_object`.
+    pub(super) fn next_member(&mut self) -> Result<Option<(String, Box<RawValue>)>, String> {
+        loop {
+            self.budget = PIECE_BYTES_MAX;
+            if self.container == Container::None {
+                if self.peek()?.is_none() {
+                    return Ok(None);
+                }
+                self.expect(b'{')?;
+                self.count += 1;
+                self.enter(Container::Map);
+            }
+            if self.accept(b'}')? {
+                self.container = Container::None;
+                continue;
+            }
+            if !std::mem::take(&mut self.is_first_element) {
+                self.comma()?;
+            }
+            let name = self.member_name()?;
+            let value = self.member_value(&name)?;
+            return Ok(Some((name, value)));
+        }
+    }
+
+    fn member_name(&mut self) -> Result<String, String> {
+        let name = serde_json::from_str(&self.value()?)
+            .map_err(|error| format!("invalid JSON field name: {error}"))?;
+        self.expect(b':')?;
+        Ok(name)
+    }
+
+    fn member_value(&mut self, name: &str) -> Result<Box<RawValue>, String> {
+        RawValue::from_string(self.value()?)
+            .map_err(|error| format!("`{name:.60}` is invalid JSON: {error} of its value"))
     }
 
     fn enter(&mut self, container: Container) {
@@ -108,9 +152,7 @@ impl<R: BufRead> JsonObjects<R> {
             if !std::mem::take(&mut is_first) {
                 self.comma()?;
             }
-            let name: String = serde_json::from_str(&self.value()?)
-                .map_err(|error| format!("invalid JSON field name: {error}"))?;
-            self.expect(b':')?;
+            let name = self.member_name()?;
             if name == "kvs"
                 && self.container == Container::None
                 && is_etcd(&object)
@@ -119,11 +161,10 @@ impl<R: BufRead> JsonObjects<R> {
                 self.enter(Container::Etcd);
                 break;
             }
-            let value = RawValue::from_string(self.value()?)
-                .map_err(|error| format!("`{name:.60}` is invalid JSON: {error} of its value"))?;
+            let value = self.member_value(&name)?;
             object.insert(name, value);
             if object.len() > COLUMNS_MAX {
-                return Err(format!("an object has more than {COLUMNS_MAX} fields"));
+                return Err(format!("{TOO_MANY_FIELDS} {COLUMNS_MAX} fields"));
             }
         }
         Ok(object)

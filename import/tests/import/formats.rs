@@ -7,7 +7,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tempfile::TempDir;
 use torc_client::bulk::{Entry, Expiry};
-use torc_import::{Checked, ColumnType, Error, Options};
+use torc_import::{Checked, ColumnType, Error, JsonLayout, Options};
 
 use super::{Fake, export, go, import};
 
@@ -69,6 +69,7 @@ fn every_layout_in_every_wrapping_gives_the_same_records() {
         r#"{"key":"Y2l0eQ","value":"S8O2\r\nbG4=","encoding":"base64"} {"key":"none","value":""}"#,
         r#"[{"key":"city","flags":0,"value":"S8O2bG4="},{"key":"none","flags":0,"value":null}]"#,
         r#"{"header":{"revision":9},"kvs":[{"key":"Y2l0eQ==","value":"S8O2bG4="},{"key":"bm9uZQ=="}],"count":2}"#,
+        "{\n  \"city\": \"Köln\",\n  \"none\": \"\"\n}\n",
         "INSERT INTO settings (id, key, value, at) VALUES (1, 'city', $$Köln$$, now()), (2, 'none', ''::character varying, NULL);",
         "CREATE TABLE t (INDEX i (key), family varchar(9), value text, key text);\nCREATE TABLE u () INHERITS (t);\nINSERT INTO t VALUES (1, 'Köln', 'city');\nCOPY u FROM stdin;\n2\t\tnone\n\\.\n",
     ] {
@@ -120,6 +121,7 @@ fn a_truncated_file_is_refused_wherever_it_ends() {
     }
     for whole in [
         &br#"[{"key":"a","value":1},{"key":"b","value":"2"}]"#[..],
+        br#"{"a":1,"b":"2"}"#,
         &gzip(b"key,value\na,1\n"),
     ] {
         for len in 2..whole.len() {
@@ -243,6 +245,76 @@ fn a_doubtful_reading_warns_and_names_the_option_that_settles_it() {
         |o| o.value_type = Some(ColumnType::Text),
         "\\x41",
     );
+}
+
+#[test]
+fn json_that_may_be_a_consul_export_needs_a_layout() {
+    for text in [
+        r#"[{"key":"k","value":"aGk="}]"#,
+        r#"[{"Key":"k","Value":"aGk=","Namespace":"n"}]"#,
+        r#"{"key":"k","flags":0,"value":"aGk="}"#,
+        r#"[{"key":"k","value":"aGk="},{"key":"z","flags":0,"value":"YWJj"}]"#,
+    ] {
+        refuses(text.as_bytes(), "--json-layout consul");
+        let first = |set| read_with(text.as_bytes(), "", set).expect(text).0.remove(0);
+        let decoded = first(|o| o.json_layout = Some(JsonLayout::Consul));
+        let plain = first(|o| o.json_layout = Some(JsonLayout::Records));
+        assert_eq!(
+            [decoded, plain],
+            ["hi", "aGk="].map(|value| Entry::new("k", value))
+        );
+    }
+    refuses(br#"[{"key":"k","value":"YWJj"}]"#, "ambiguous");
+    refuses(
+        br#"[{"key":"k","flags":0,"value":"a b c!"}]"#,
+        "--json-layout records",
+    );
+    for (text, value, warns) in [
+        (r#"[{"key":"k","value":"blue"}]"#, "blue", true),
+        (r#"{"key":"k","value":"aGk="}"#, "aGk=", true),
+        (r#"{"key":"k","value":"blue"}"#, "blue", false),
+        (r#"[{"key":"k","value":1234}]"#, "1234", false),
+        (
+            r#"[{"key":"k","value":"aGk="},{"key":"z","value":"1"}]"#,
+            "aGk=",
+            false,
+        ),
+    ] {
+        let (entries, warnings) = read_with(text.as_bytes(), "", |_| {}).expect(text);
+        assert_eq!(entries[0], Entry::new("k", value));
+        assert_eq!(warnings.contains("--json-layout"), warns, "{text}");
+    }
+}
+
+#[test]
+fn a_flat_map_of_any_size_is_imported_unless_it_may_be_something_else() {
+    let expected = [("a", "1"), ("b", "2.50"), ("c", "true")].map(|(k, v)| Entry::new(k, v));
+    assert_eq!(read(br#"{"a":"1", "b": 2.50 ,"c":true}"#), expected);
+    let members: Vec<String> = (0..20_000).map(|n| format!(r#""k{n}":"v""#)).collect();
+    assert_eq!(
+        read(format!("{{{}}}", members.join(",")).as_bytes()).len(),
+        20_000
+    );
+    refuses(br#"{"a":null}"#, "--skip-nulls");
+    refuses(br#"{"id":"a"} {"id":"b"}"#, "--key-column");
+    for (text, key, value) in [
+        (
+            r#"{"data":[{"key":"a","value":"1"}]}"#,
+            "data",
+            r#"[{"key":"a","value":"1"}]"#,
+        ),
+        (r#"{"id":"a","value":"1"}"#, "id", "a"),
+        (r#"{"key":"a","z":"1"}"#, "key", "a"),
+    ] {
+        refuses(text.as_bytes(), "--json-layout map");
+        let as_map = read_with(text.as_bytes(), "", |o| {
+            o.json_layout = Some(JsonLayout::Map);
+        });
+        assert_eq!(as_map.expect(text).0[0], Entry::new(key, value));
+    }
+    let (_, warnings) =
+        read_with(br#"{"key":"a","value":"1","z":"2"}"#, "", |_| {}).expect("a record");
+    assert!(warnings.contains("--json-layout map"), "{warnings}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::time::UNIX_EPOCH;
 
 use serde_json::json;
 use torc_e2e::http::Request;
@@ -101,6 +102,41 @@ fn a_repeated_import_that_finds_a_difference_names_its_checkpoint() {
     );
     fs::remove_file(cluster.folder().join("rows.checkpoint")).unwrap();
     ok(&cluster, "import rows");
+}
+
+#[test]
+fn a_repeated_import_does_not_take_a_deleted_key_for_expired() {
+    let cluster = start(1);
+    let path = cluster.folder().join("rows");
+    fs::write(
+        &path,
+        r#"{"key":"a","value":"1","ttl":"1h"} {"key":"b","value":"2"}"#,
+    )
+    .unwrap();
+    fs::File::open(path)
+        .unwrap()
+        .set_modified(UNIX_EPOCH)
+        .unwrap();
+    let import = "import rows --checkpoint new/directory/rows";
+    ok(&cluster, import);
+    ok(&cluster, "delete a");
+    fails(&cluster, import, "remove the checkpoint");
+}
+
+#[test]
+fn a_flat_map_is_imported_and_ambiguous_json_is_not() {
+    let cluster = start(1);
+    fs::write(
+        cluster.folder().join("kv"),
+        r#"[{"key":"a","value":"aGk="}]"#,
+    )
+    .unwrap();
+    fails(&cluster, "import kv", "--json-layout");
+    assert_eq!(ok(&cluster, "ls"), "");
+    ok(&cluster, "import kv --json-layout consul");
+    pipe(torc(&cluster, "import -"), r#"{"b":"1","c":"2"}"#);
+    let values = ["a", "b", "c"].map(|key| ok(&cluster, &format!("get {key}")));
+    assert_eq!(values, ["hi", "1", "2"]);
 }
 
 #[test]

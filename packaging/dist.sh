@@ -30,14 +30,16 @@ objcopy --remove-section .gnu_debuglink "$name/bin/torc"
 objcopy --add-gnu-debuglink "$name.debug" "$name/bin/torc"
 gzip -n "-$level" "$name.debug" "$name"/share/man/man1/*
 install -D -m 644 "$source/LICENSE" "$name/share/doc/torc/copyright"
-install -D -m 644 -t "$name/share/doc/torc/examples" "$source/docs/torc.service" "$source/packaging/torc.toml"
+units=("$source"/docs/{torc.service,torc-backup.service,torc-backup.timer})
+install -D -m 644 -t "$name/share/doc/torc/examples" "${units[@]}" "$source"/packaging/{torc.toml,backup.env}
 tar --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | gzip -n "-$level" >"$name.tar.gz"
 
 root=debian/torc
 mkdir -p "$root/DEBIAN" "$root/lib/systemd/system"
 mv "$name" "$root/usr"
 mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
-sed 's,/usr/local/bin/,/usr/bin/,' "$source/docs/torc.service" >"$root/lib/systemd/system/torc.service"
+sed -i 's,/usr/local/bin/,/usr/bin/,' "$root"/usr/share/doc/torc/examples/*.service
+install -m 644 -t "$root/lib/systemd/system" "$root"/usr/share/doc/torc/examples/*.{service,timer}
 install -D -m 644 "$source/packaging/torc.toml" "$root/etc/torc/torc.toml"
 install -m 755 "$source"/packaging/debian/* "$root/DEBIAN"
 echo /etc/torc/torc.toml >"$root/DEBIAN/conffiles"

@@ -37,6 +37,11 @@ stop
 read -ra service < <(sed -n 's/^ExecStart=//p' /lib/systemd/system/torc.service)
 start "${service[@]}" --bootstrap
 round_trip
+install -d -o torc /var/backups/torc
+sed 's,^DEST=,&/var/backups/torc,' /usr/share/doc/torc/examples/backup.env >/etc/torc/backup.env
+job=$(sed -n 's/^ExecStart=//p' /lib/systemd/system/torc-backup.service)
+"${as_torc[@]}" sh -aec ". /etc/torc/backup.env; $job"
+torc backup verify /var/backups/torc
 stop
 
 echo '# edited' >>/etc/torc/torc.toml

@@ -31,6 +31,7 @@ look() {
   need redis-sentinel redis-sentinel redis-sentinel.service
   need rabbitmq-server rabbitmq-server "rabbitmq-server.service epmd.socket epmd.service"
   need dpkg-shlibdeps dpkg-dev
+  need systemd-analyze systemd
   need etcd etcd-server etcd.service
   need nginx nginx-light nginx.service
   need prometheus prometheus prometheus.service

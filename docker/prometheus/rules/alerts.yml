@@ -274,7 +274,7 @@ groups:
           runbook: "docs/runbook.md#torcwritesstalled"
 
       - alert: TorcBackupOld
-        # Only the node that a backup reported to knows of it, and that node may be down.
+        # Until an upgrade is finalized, only the node that a backup reported to knows of it, and that node may be down.
         expr: >-
           time() - (max by (job, bucket) (max_over_time(torc_backup_last_success_timestamp_seconds[7d])) > 0) > 26 * 3600
           and on (job, bucket) torc_backup_last_success_timestamp_seconds
@@ -284,6 +284,19 @@ groups:
           summary: "the last backup of bucket {{ $labels.bucket }} is {{ $value | humanizeDuration }} old"
           description: "Check the log of the job that runs `torc backup create`."
           runbook: "docs/runbook.md#torcbackupold"
+
+      - alert: TorcBackupMissing
+        # The offset gives a new bucket time for its first backup.
+        expr: >-
+          max by (job, bucket) (max_over_time(torc_backup_last_success_timestamp_seconds[7d])) == 0
+          and on (job, bucket) torc_backup_last_success_timestamp_seconds
+          and on (job, bucket) max_over_time(torc_backup_last_success_timestamp_seconds[6d] offset 26h)
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "bucket {{ $labels.bucket }} has never been backed up"
+          description: "It has existed for more than 26 hours. Schedule `torc backup create`, or check the log of its job."
+          runbook: "docs/runbook.md#torcbackupmissing"
 
       - alert: TorcSlow
         expr: job_op:torc_coordinator_seconds:p99_rate5m > 0.5

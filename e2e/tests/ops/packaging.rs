@@ -22,6 +22,18 @@ fn a_file_that_is_not_torc_is_not_packaged() {
     }
 }
 
+#[test]
+fn the_units_are_hardened() {
+    if torc_e2e::lacks(&["systemd-analyze"]) {
+        return;
+    }
+    for unit in ["torc.service", "torc-backup.service"] {
+        // The threshold is ten times the exposure level.
+        let check = format!("systemd-analyze security --offline=true --threshold=20 docs/{unit}");
+        succeed(&mut sh(&root(), &check));
+    }
+}
+
 mod heavy {
     use super::{has_engine, root, sh, succeed};
 
@@ -46,6 +58,15 @@ mod heavy {
         assert!(
             sections.contains(".gnu_debuglink") && !sections.contains(".debug_info"),
             "{sections}"
+        );
+        let units = succeed(&mut sh(
+            dist,
+            "dpkg-deb -x *.deb deb; cd deb/lib/systemd/system; cat torc.service torc-backup.service torc-backup.timer",
+        ));
+        assert!(
+            units.contains("ExecStart=/usr/bin/torc backup create")
+                && !units.contains("/usr/local"),
+            "{units}"
         );
         if has_engine() {
             succeed(&mut sh(

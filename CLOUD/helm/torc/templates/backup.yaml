@@ -15,6 +15,8 @@ spec:
   jobTemplate:
     spec:
       activeDeadlineSeconds: {{ int $backup.timeoutSeconds }}
+      # A bucket that stays unreadable fails the job, and each retry adds a partial backup.
+      backoffLimit: 3
       template:
         metadata:
           labels:

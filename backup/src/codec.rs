@@ -98,11 +98,9 @@ impl Identities {
     pub(crate) fn open(&self, segment: &Segment, mut data: Bytes) -> Result<Vec<Entry>, Error> {
         let file = &segment.data.path;
         if segment.encrypted {
-            data = self.decrypt(&data).map_err(|error| {
-                Error::damaged(
-                    file,
-                    format!("cannot be decrypted with this --identity: {error}"),
-                )
+            data = self.decrypt(&data).map_err(|error| match error {
+                age::DecryptError::NoMatchingKeys => Error::WrongKey,
+                _ => Error::damaged(file, format!("cannot be decrypted: {error}")),
             })?;
         }
         let mut input: Bytes = zstd::bulk::decompress(&data, segment.raw_bytes as usize)

@@ -3,25 +3,33 @@
 //! Full, incremental and resumed backups are one algorithm: list every key, and store those whose
 //! state no reusable segment holds. A resumed backup therefore also holds every write acknowledged
 //! before the second start.
+//!
+//! A bucket that cannot be read, was re-created or is being restored makes the backup partial, and does
+//! not stop it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
 use torc_client::Quorum;
+use torc_client::api::UnfinishedRestore;
 use torc_client::bulk::Fetched;
 
 use crate::base::{Base, fingerprint};
-use crate::manifest::{Bucket, Manifest, Segment};
-use crate::pace::{Pacer, now_ms};
+use crate::manifest::{Bucket, Manifest, Segment, describe_missing};
+use crate::pace::{Pacer, RETRY_TIMEOUT, has_status, now_ms, retry};
 use crate::repository::{Listing, State, marker};
 use crate::settings::Settings;
 use crate::source::{Listed, Source};
 use crate::writer::SegmentWriter;
 use crate::{Cluster, Error, Progress, Recipients, Repository, Summary};
 
-/// Maximum time between two partial manifests, which also tell `prune` that the backup is alive.
+/// Maximum time between two saves of the running manifest, which also tell `prune` that the backup is alive.
 const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// How long requests are retried once a bucket has failed, so that many unreadable ones do not take hours.
+const RETRY_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(5);
 
 /// Allowance for clock skew in microseconds, or for writes to one key while the floor is ahead of the clock.
 const REVISION_MARGIN: u64 = 10_000_000;
@@ -39,12 +47,14 @@ pub struct CreateOptions {
     pub rate: Option<u64>,
     /// Replicas to read. By default enough to overlap each bucket's `w`, and at least a majority.
     pub r: Option<Quorum>,
+    /// How long an unreadable bucket is retried before it is left out; a minute by default.
+    pub retry_timeout: Option<Duration>,
 }
 
-/// Backs up a running cluster.
+/// Backs up a running cluster. The backup is partial unless [`Summary::missing`] is empty.
 ///
 /// # Errors
-/// When the cluster stays unavailable or the destination fails. Earlier backups are unaffected.
+/// When no bucket can be read or the destination fails. Earlier backups are unaffected.
 pub async fn create(
     cluster: &Cluster,
     repository: &Repository,
@@ -54,6 +64,7 @@ pub async fn create(
     let started_ms = now_ms();
     let ring = cluster.ring().await?;
     let listing = repository.list().await?;
+    let restores = cluster.restores().await?.unwrap_or_default();
     let mut manifest = Manifest {
         id: listing.next_id(started_ms),
         cluster: ring.cluster,
@@ -61,11 +72,12 @@ pub async fn create(
         full: true,
         selection: options.buckets.clone(),
         recipients: options.recipients.names.clone(),
-        buckets: select_buckets(cluster, &options.buckets).await?,
+        secured: cluster.is_secured().await?,
         ..Manifest::default()
     };
     manifest.selection.sort();
     manifest.selection.dedup();
+    select_buckets(cluster, &restores, &mut manifest).await?;
     let superseded = inherit_segments(repository, &listing, &mut manifest, options.full).await?;
     let mut backup = Backup {
         cluster,
@@ -77,13 +89,12 @@ pub async fn create(
         started: Instant::now(),
         saved: Instant::now(),
         has_unsaved_segments: false,
+        retry_timeout: options.retry_timeout.unwrap_or(RETRY_TIMEOUT),
     };
-    backup.save(State::Partial).await?;
-    let mut pacer = Pacer::new(options.rate);
-    for at in 0..backup.manifest.buckets.len() {
-        backup.copy_bucket(at, &mut pacer, progress).await?;
-    }
-    // A prune that started before the partial manifest existed may have removed a reused file.
+    backup.save(State::Running).await?;
+    let failures = backup.copy_buckets(restores, progress).await?;
+    backup.settle(failures).await?;
+    // A prune that started before the running manifest existed may have removed a reused file.
     let listing = repository.list().await?;
     backup
         .manifest
@@ -97,26 +108,34 @@ pub async fn create(
         summary.warnings.push(error.to_string());
     }
     for id in superseded.iter().chain([&backup.manifest.id]) {
-        if let Err(error) = repository.delete(&State::Partial.path(id)).await {
+        if let Err(error) = repository.delete(&State::Running.path(id)).await {
             summary.warnings.push(error.to_string());
         }
     }
-    let buckets = summary.buckets.keys().cloned().collect();
+    let buckets = backup.manifest.complete_buckets().cloned().collect();
     if let Err(error) = cluster.admin.record_backup(buckets).await {
         summary.warnings.push(format!(
-            "the backup is complete, but its metric was not updated: {error}"
+            "the backup was saved, but its metric was not updated: {error}"
         ));
     }
     Ok(summary)
 }
 
-async fn select_buckets(cluster: &Cluster, names: &[String]) -> Result<Vec<Bucket>, Error> {
+/// Adds the selected buckets to the manifest, and records those that should exist but do not.
+async fn select_buckets(
+    cluster: &Cluster,
+    restores: &BTreeMap<String, UnfinishedRestore>,
+    manifest: &mut Manifest,
+) -> Result<(), Error> {
     let all = Settings::of_all_buckets(&cluster.admin).await?;
-    if let Some(name) = names
-        .iter()
-        .find(|name| !all.iter().any(|bucket| bucket.text("name") == *name))
-    {
-        return Err(Error::Refused(format!("bucket `{name}` does not exist")));
+    let names = &manifest.selection;
+    let is_selected = |name: &String| names.is_empty() || names.contains(name);
+    for name in names.iter().chain(restores.keys()) {
+        if is_selected(name) && Settings::find(&all, name).is_none() {
+            let reason = restores.get(name).map(being_restored);
+            let reason = reason.unwrap_or_else(|| "does not exist".to_owned());
+            manifest.missing.insert(name.clone(), reason);
+        }
     }
     let buckets = all.into_iter().map(|settings| Bucket {
         name: settings.text("name").to_owned(),
@@ -125,9 +144,18 @@ async fn select_buckets(cluster: &Cluster, names: &[String]) -> Result<Vec<Bucke
         settings,
         segments: Vec::new(),
     });
-    Ok(buckets
-        .filter(|bucket| names.is_empty() || names.contains(&bucket.name))
-        .collect())
+    manifest.buckets = buckets.filter(|bucket| is_selected(&bucket.name)).collect();
+    if manifest.buckets.is_empty() && !manifest.is_whole() {
+        return Err(Error::Refused(describe_missing(&manifest.missing)));
+    }
+    Ok(())
+}
+
+fn being_restored(restore: &UnfinishedRestore) -> String {
+    format!(
+        "had an unfinished restore of backup {} (repeat that `torc restore`, or give it up with --abandon)",
+        restore.backup
+    )
 }
 
 /// Gives each bucket the segments of its newest complete backup and of interrupted backups since.
@@ -138,8 +166,8 @@ async fn inherit_segments(
     manifest: &mut Manifest,
     full: bool,
 ) -> Result<Vec<String>, Error> {
-    let partial = listing.partial.iter().map(|id| (id, State::Partial));
-    let mut candidates: Vec<_> = partial
+    let running = listing.running.iter().map(|id| (id, State::Running));
+    let mut candidates: Vec<_> = running
         .chain(listing.complete.iter().map(|id| (id, State::Complete)))
         .collect();
     candidates.sort();
@@ -166,10 +194,10 @@ async fn inherit_segments(
         if earlier.cluster != manifest.cluster {
             continue;
         }
-        if state == State::Partial && earlier.selection == manifest.selection {
+        if state == State::Running && earlier.selection == manifest.selection {
             superseded.push(id.clone());
         }
-        let stays_full = state == State::Partial && earlier.full;
+        let stays_full = state == State::Running && earlier.full;
         let is_reusable = earlier.recipients == manifest.recipients && (stays_full || !full);
         for old in earlier.buckets {
             let Some(at) = open.iter().position(|bucket| bucket.id == old.id) else {
@@ -189,7 +217,7 @@ async fn inherit_segments(
                         .push(format!("{error}; its keys were stored again")),
                 }
             }
-            // A partial manifest also names the segments that it had inherited.
+            // A running manifest also names the segments that it had inherited.
             if is_reusable || state == State::Complete {
                 open.swap_remove(at);
             }
@@ -208,27 +236,91 @@ struct Backup<'a> {
     started: Instant,
     saved: Instant,
     has_unsaved_segments: bool,
+    retry_timeout: Duration,
 }
 
 impl Backup<'_> {
-    fn source(&self, bucket: &Bucket) -> Arc<Source> {
-        let settings = &bucket.settings;
-        let mut source = Source::new(
-            &self.cluster.client,
-            &bucket.name,
-            settings.text("conflict"),
-        );
-        if settings.text("conflict") != "linearizable" {
-            let r = self
-                .options
-                .r
-                .unwrap_or_else(|| settings.overlapping_read());
-            source.may_fall_back = self.options.r.is_none() && r != Quorum::Quorum;
-            // Parameters are sent only where needed, since older nodes refuse them.
-            let differs = r.required(settings.number("n") as usize) != settings.replicas("r");
-            source.request.r = differs.then_some(r);
+    /// Copies each bucket. Returns why the copies of some are unusable, by bucket id.
+    async fn copy_buckets(
+        &mut self,
+        mut restores: BTreeMap<String, UnfinishedRestore>,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<BTreeMap<u32, Error>, Error> {
+        let mut pacer = Pacer::new(self.options.rate);
+        let mut failures = BTreeMap::new();
+        for at in 0..self.manifest.buckets.len() {
+            let copied = match self.copy_bucket(at, &mut pacer, progress).await {
+                Err(error @ Error::Io { .. }) => return Err(error),
+                other => other,
+            };
+            let Bucket { name, id, .. } = &self.manifest.buckets[at];
+            // Requests address a bucket by name, so they may have reached its successor. Ids are never reused.
+            let current = match retry(|| self.cluster.admin.bucket(name)).await {
+                Err(error) if has_status(&error, &[404]) => None,
+                other => other?.settings.id,
+            };
+            if current != Some(*id) {
+                let error = format!("bucket `{name}` was deleted during the backup");
+                failures.insert(*id, Error::Refused(error));
+            } else if let Err(error) = copied {
+                failures.insert(*id, error);
+                self.retry_timeout = self.retry_timeout.min(RETRY_TIMEOUT_AFTER_FAILURE);
+            }
+            let before = restores.remove(name);
+            restores = self.cluster.restores().await?.unwrap_or_default();
+            if let Some(restore) = before.as_ref().or(restores.get(name)) {
+                let reason = being_restored(restore);
+                self.manifest.missing.insert(name.clone(), reason);
+            }
         }
-        Arc::new(source)
+        Ok(failures)
+    }
+
+    /// Removes unusable copies from the manifest, and records the buckets that exist without one.
+    async fn settle(&mut self, mut failures: BTreeMap<u32, Error>) -> Result<(), Error> {
+        let existing = Settings::of_all_buckets(&self.cluster.admin).await?;
+        let manifest = &mut self.manifest;
+        let mut first_error = None;
+        for bucket in std::mem::take(&mut manifest.buckets) {
+            let name = bucket.name.clone();
+            let current = Settings::find(&existing, &name).map(|it| it.number("id") as u32);
+            let error = match (current, failures.remove(&bucket.id)) {
+                (Some(id), _) if id != bucket.id => {
+                    let reason = "was deleted and created again during the backup";
+                    manifest.missing.insert(name.clone(), reason.to_owned());
+                    Error::Refused(format!("bucket `{name}` {reason}"))
+                }
+                (_, None) => {
+                    manifest.buckets.push(bucket);
+                    continue;
+                }
+                (Some(_), Some(error)) => {
+                    let cause = match &error {
+                        Error::Cluster(cause) => cause.to_string(),
+                        other => other.to_string(),
+                    };
+                    let reason = format!("could not be read ({cause})");
+                    manifest.missing.insert(name, reason);
+                    error
+                }
+                (None, Some(_)) => {
+                    manifest.missing.remove(&name);
+                    let warning =
+                        format!("bucket `{name}` was deleted during the backup, and is left out");
+                    manifest.warnings.push(warning.clone());
+                    Error::Refused(warning)
+                }
+            };
+            first_error.get_or_insert(error);
+        }
+        match first_error.filter(|_| manifest.buckets.is_empty()) {
+            Some(Error::Cluster(source)) => Err(Error::Unreadable {
+                buckets: manifest.missing.keys().cloned().collect(),
+                source,
+            }),
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     async fn copy_bucket(
@@ -239,7 +331,9 @@ impl Backup<'_> {
     ) -> Result<(), Error> {
         let repository = self.repository;
         let bucket = &self.manifest.buckets[at];
-        let source = self.source(bucket);
+        let mut source = Source::consistent(&self.cluster.client, &bucket.settings, self.options.r);
+        source.retry_timeout = self.retry_timeout;
+        let source = Arc::new(source);
         let step = format!(
             "backing up {} ({} of {})",
             bucket.name,
@@ -305,7 +399,7 @@ impl Backup<'_> {
 
         self.manifest.warnings.append(&mut base.warnings);
         let bucket = &mut self.manifest.buckets[at];
-        if bucket.settings.text("conflict") == "linearizable" {
+        if bucket.settings.is_linearizable() {
             // A deleted key's revision cannot be read. It followed the clock in microseconds, or counted
             // up from the floor if that was ahead.
             let unseen = bucket.settings.current_revision() + REVISION_MARGIN;
@@ -326,7 +420,7 @@ impl Backup<'_> {
         if age > CHECKPOINT_INTERVAL_MAX
             || self.has_unsaved_segments && age > self.started.elapsed() / 20
         {
-            self.save(State::Partial).await?;
+            self.save(State::Running).await?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 use torc_client::{Client, Quorum};
 
-use crate::pace::Pacer;
+use crate::pace::{Pacer, retry};
 use crate::source::Source;
 use crate::{Error, Progress};
 
@@ -45,7 +45,7 @@ pub struct Exported {
 /// Writes a line for each key.
 ///
 /// # Errors
-/// When the cluster stays unavailable or `out` fails. The output is then incomplete.
+/// When the cluster stays unavailable, the bucket is deleted or `out` fails. The output is then incomplete.
 pub async fn export(
     client: &Client,
     options: &ExportOptions,
@@ -53,11 +53,9 @@ pub async fn export(
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Exported, Error> {
     // The listing reports a missing bucket.
-    let conflict = client
-        .bucket_identity(&options.bucket)
-        .await?
-        .map(|bucket| bucket.conflict);
-    let mut source = Source::new(client, &options.bucket, &conflict.unwrap_or_default());
+    let before = client.bucket_identity(&options.bucket).await?;
+    let conflict = before.as_ref().map_or("", |bucket| &bucket.conflict);
+    let mut source = Source::new(client, &options.bucket, conflict);
     source.request.prefix.clone_from(&options.prefix);
     source.request.r = options.r;
     let source = Arc::new(source);
@@ -80,6 +78,13 @@ pub async fn export(
                 fraction: None,
             });
         }
+    }
+    let after = retry(|| client.bucket_identity(&options.bucket)).await?;
+    if before.is_some_and(|before| after.is_none_or(|after| after.id != before.id)) {
+        return Err(Error::Refused(format!(
+            "bucket `{}` was deleted during the export",
+            options.bucket
+        )));
     }
     Ok(Exported {
         keys,

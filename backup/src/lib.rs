@@ -7,6 +7,7 @@
 //! format is specified in `docs/backup.md`.
 
 mod base;
+mod choice;
 mod codec;
 mod create;
 mod export;
@@ -16,11 +17,13 @@ mod pace;
 mod records;
 mod repository;
 mod restore;
+mod resume;
 mod settings;
 mod source;
 mod target;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod writer;
 
 pub use codec::{Identities, Recipients};
@@ -30,8 +33,14 @@ pub use maintain::{Pruned, Report, list, prune, verify};
 pub use manifest::Summary;
 pub use repository::Repository;
 pub use restore::{Restore, RestoreOptions, Restored};
+pub use resume::abandon_restore;
 
+use std::collections::BTreeMap;
+
+use torc_client::api::UnfinishedRestore;
 use torc_client::{Admin, Client};
+
+use crate::pace::{has_status, retry};
 
 /// The data and admin listeners of one cluster.
 #[derive(Clone, Debug)]
@@ -52,6 +61,19 @@ impl Cluster {
             ));
         }
         Ok(ring)
+    }
+
+    /// Returns the unfinished restores by bucket, or `None` if the cluster's version cannot record them.
+    async fn restores(&self) -> Result<Option<BTreeMap<String, UnfinishedRestore>>, Error> {
+        match retry(|| self.admin.restores()).await {
+            Err(error) if has_status(&error, &[404, 409]) => Ok(None),
+            other => Ok(Some(other?.restores)),
+        }
+    }
+
+    /// Whether the cluster requires tokens.
+    async fn is_secured(&self) -> Result<bool, Error> {
+        Ok(retry(|| self.admin.auth()).await?.enabled)
     }
 }
 
@@ -76,7 +98,7 @@ pub enum Error {
     /// The state of the cluster or the destination does not allow it.
     #[error("{0}")]
     Refused(String),
-    /// A file of a backup is missing, corrupt or cannot be decrypted.
+    /// A file of a backup is missing or corrupt.
     #[error("{file} {reason}")]
     Damaged {
         /// The file, relative to the destination.
@@ -84,6 +106,9 @@ pub enum Error {
         /// What is wrong with it.
         reason: String,
     },
+    /// An intact file is encrypted to another key.
+    #[error("the backup cannot be decrypted with this --identity: it was encrypted to another key")]
+    WrongKey,
     /// Reading or writing failed.
     #[error("failed to {action}")]
     Io {
@@ -95,6 +120,14 @@ pub enum Error {
     /// The output of an export cannot be written.
     #[error("failed to write the export")]
     Output(#[source] std::io::Error),
+    /// None of the buckets of a backup could be read.
+    #[error("no bucket could be read ({})", buckets.join(", "))]
+    Unreadable {
+        /// Their names.
+        buckets: Vec<String>,
+        /// Why the first could not.
+        source: torc_client::Error,
+    },
     /// A request to the cluster failed.
     #[error("a request to the cluster failed")]
     Cluster(#[from] torc_client::Error),

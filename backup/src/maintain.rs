@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::manifest::{Manifest, Segment, origin};
 use crate::pace::now_ms;
 use crate::repository::{State, marker};
+use crate::verify::Verifier;
 use crate::{Error, Identities, Progress, Repository, Summary};
 
 /// Time without progress after which `prune` gives up an interrupted backup.
@@ -17,12 +18,14 @@ const ABANDONED_AFTER_MS: u64 = 24 * 3_600 * 1_000;
 #[derive(Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct Report {
-    /// Complete backups in which no damage was found, oldest first.
+    /// Finished backups, whole or partial, in which no damage was found, oldest first.
     pub backups: Vec<Summary>,
     /// Ids of backups that are running or were interrupted.
     pub incomplete: Vec<String>,
     /// For each damaged backup, what is wrong with which files.
     pub damaged: BTreeMap<String, Vec<String>>,
+    /// Ids of backups whose checksums match, but which are encrypted to another key than the given one.
+    pub wrong_key: Vec<String>,
     /// Problems that make no backup unusable.
     pub warnings: Vec<String>,
 }
@@ -57,8 +60,10 @@ impl Report {
 /// When the destination cannot be read.
 pub async fn list(repository: &Repository) -> Result<Report, Error> {
     let listing = repository.list().await?;
+    let is_empty = listing.newest_id().is_none();
     let mut report = Report {
-        incomplete: listing.partial,
+        incomplete: listing.running,
+        warnings: Vec::from_iter(is_empty.then(|| repository.no_backups().to_string())),
         ..Report::default()
     };
     report
@@ -105,101 +110,68 @@ pub async fn verify(
         let Some(manifest) = report.load(repository, id).await? else {
             continue;
         };
-        let problems = verifier.check(&manifest, progress).await?;
-        if problems.is_empty() {
-            report.backups.push(manifest.summary());
+        let found = verifier.check(&manifest, progress).await?;
+        if !found.damage.is_empty() {
+            report.damaged.insert(id.clone(), found.damage);
+        } else if found.has_wrong_key {
+            report.wrong_key.push(id.clone());
         } else {
-            report.damaged.insert(id.clone(), problems);
+            report.backups.push(manifest.summary());
         }
     }
     Ok(report)
 }
 
-/// Reads each segment once, however many backups share it.
-pub(crate) struct Verifier<'a> {
-    repository: &'a Repository,
-    identities: &'a Identities,
-    problems: BTreeMap<String, Vec<String>>,
-}
-
-impl<'a> Verifier<'a> {
-    pub(crate) fn new(repository: &'a Repository, identities: &'a Identities) -> Self {
-        Self {
-            repository,
-            identities,
-            problems: BTreeMap::new(),
-        }
-    }
-
-    /// Returns a message for each damaged file of a backup.
-    pub(crate) async fn check(
-        &mut self,
-        manifest: &Manifest,
-        progress: &mut dyn FnMut(Progress<'_>),
-    ) -> Result<Vec<String>, Error> {
-        let step = format!("verifying {}", manifest.id);
-        let total = manifest.summary().keys.max(1);
-        let (mut keys, mut found) = (0, Vec::new());
-        for segment in manifest.segments() {
-            let path = &segment.data.path;
-            if !self.problems.contains_key(path) {
-                let problems = self.check_segment(segment).await?;
-                self.problems.insert(path.clone(), problems);
-            }
-            found.extend_from_slice(&self.problems[path]);
-            keys += segment.keys;
-            progress(Progress {
-                step: &step,
-                keys,
-                fraction: Some(keys as f64 / total as f64),
-            });
-        }
-        Ok(found)
-    }
-
-    async fn check_segment(&self, segment: &Segment) -> Result<Vec<String>, Error> {
-        let (data, index) = tokio::join!(
-            self.repository.read(&segment.data),
-            self.repository.read(&segment.index)
-        );
-        let data_error = match data {
-            Ok(data) if self.identities.can_open(segment) => {
-                self.identities.open(segment, data).err()
-            }
-            other => other.err(),
-        };
-        let errors = data_error.into_iter().chain(index.err());
-        errors
-            .map(|error| match error {
-                Error::Damaged { .. } => Ok(error.to_string()),
-                other => Err(other),
-            })
-            .collect()
-    }
-}
-
-/// The backups of one cluster and selection of buckets, during a prune.
+/// The backups of one cluster and selection of buckets, during a prune. They are added newest first.
 #[derive(Default)]
 struct Series {
     /// Ids of the retained backups, oldest first.
     kept: Vec<String>,
+    /// How many of them are whole.
+    whole: usize,
+    /// How many of them have a complete copy of each bucket.
+    copies: BTreeMap<String, usize>,
+    /// For each bucket, the newest removed backup that has a complete copy of it.
+    removed: BTreeMap<String, String>,
     /// The data files that all removed backups have in common; `None` if no backup is removed.
     shared: Option<BTreeSet<String>>,
 }
 
 impl Series {
+    /// Whether the next older backup is needed. Partial backups displace no whole one, and no copy of a
+    /// bucket that they lack.
+    fn needs(&self, manifest: &Manifest, keep: usize) -> bool {
+        let is_rare = |name: &String| self.copies.get(name).is_none_or(|&count| count < keep);
+        self.whole < keep
+            && (manifest.is_whole()
+                || self.kept.len() < keep
+                || manifest.complete_buckets().any(is_rare))
+    }
+
+    fn keep(&mut self, manifest: &Manifest) {
+        self.kept.insert(0, manifest.id.clone());
+        self.whole += usize::from(manifest.is_whole());
+        for name in manifest.complete_buckets() {
+            *self.copies.entry(name.clone()).or_default() += 1;
+        }
+    }
+
     fn remove(&mut self, manifest: &Manifest) {
+        for name in manifest.complete_buckets() {
+            let newest = self.removed.entry(name.clone());
+            newest.or_insert_with(|| manifest.id.clone());
+        }
         let paths = manifest.segments().map(|segment| segment.data.path.clone());
         let is_shared = |path: &String| self.shared.as_ref().is_none_or(|all| all.contains(path));
         self.shared = Some(paths.filter(is_shared).collect());
     }
 
-    /// Fails unless a retained backup is restorable whenever a removed one is.
+    /// Fails unless each bucket is restorable from a retained backup whenever it is from a removed one.
     ///
     /// Damage in a shared segment has already ruined every removed backup, so only the others are
     /// read. The oldest retained backup is tried first: it usually differs by one increment.
     async fn check(
-        &self,
+        mut self,
         repository: &Repository,
         progress: &mut dyn FnMut(Progress<'_>),
     ) -> Result<(), Error> {
@@ -216,9 +188,17 @@ impl Series {
                     .segments
                     .retain(|segment| !shared.contains(&segment.data.path));
             }
-            match verifier.check(&manifest, progress).await?.pop() {
-                Some(found) => problem = found,
-                None => return Ok(()),
+            if let Some(found) = verifier.check(&manifest, progress).await?.damage.pop() {
+                problem = found;
+                continue;
+            }
+            // A bucket that a newer whole backup lacks has been deleted.
+            self.removed.retain(|name, removed| {
+                *removed > *id
+                    || !manifest.is_whole() && !manifest.complete_buckets().any(|it| it == name)
+            });
+            if self.removed.is_empty() {
+                return Ok(());
             }
         }
         Err(Error::Refused(format!(
@@ -227,12 +207,13 @@ impl Series {
     }
 }
 
-/// Keeps the newest `keep` backups of each cluster and selection of buckets, and every file that they or a
-/// running backup need. Removes the rest, manifests first, so it can be interrupted at any point.
+/// Keeps the newest `keep` whole backups of each cluster and selection of buckets, the partial ones
+/// that are still useful, and every file that they or a running backup need.
+/// Removes the rest, manifests first, so it can be interrupted at any point.
 /// If a removed backup was restorable, so is a retained one of the same cluster and selection.
 ///
 /// # Errors
-/// When a manifest is unreadable, a retained backup lacks a file, or the retained backups have damage
+/// When there is no backup, a manifest is unreadable, a retained backup lacks a file, or the retained backups have damage
 /// that a removed one does not share; nothing is removed then.
 pub async fn prune(
     repository: &Repository,
@@ -240,11 +221,14 @@ pub async fn prune(
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Pruned, Error> {
     let listing = repository.list().await?;
+    if listing.newest_id().is_none() {
+        return Err(repository.no_backups());
+    }
     listing.check_newest_manifest()?;
     let mut needed = BTreeSet::new();
     let (mut running, mut abandoned) = (Vec::new(), Vec::new());
-    for id in &listing.partial {
-        let manifest = repository.load(State::Partial, id).await?;
+    for id in &listing.running {
+        let manifest = repository.load(State::Running, id).await?;
         if listing.complete.contains(id)
             || now_ms().saturating_sub(manifest.written_ms) > ABANDONED_AFTER_MS
         {
@@ -274,7 +258,7 @@ pub async fn prune(
         };
         let name = (manifest.cluster.clone(), manifest.selection.clone());
         let series = all_series.entry(name).or_default();
-        if series.kept.len() == keep.get() {
+        if !series.needs(&manifest, keep.get()) {
             series.remove(&manifest);
             pruned.removed.insert(0, id.clone());
             continue;
@@ -283,10 +267,10 @@ pub async fn prune(
             listing.check(file)?;
             needed.insert(file.path.clone());
         }
-        series.kept.insert(0, id.clone());
+        series.keep(&manifest);
         pruned.kept.insert(0, id.clone());
     }
-    for series in all_series.values() {
+    for series in all_series.into_values() {
         series.check(repository, progress).await?;
     }
     for id in &pruned.removed {
@@ -309,7 +293,7 @@ pub async fn prune(
         }
     }
     for id in abandoned {
-        repository.delete(&State::Partial.path(id)).await?;
+        repository.delete(&State::Running.path(id)).await?;
     }
     Ok(pruned)
 }

@@ -13,6 +13,8 @@ use crate::records::RECORDS_MAX;
 use crate::settings::Settings;
 
 const FORMAT: u32 = 1;
+/// The format of a partial backup. Readers of format 1 would ignore `missing`, and take it for whole.
+const FORMAT_PARTIAL: u32 = 2;
 /// Maximum size of a segment's records: a full segment, plus the largest record that a node holds.
 pub(crate) const RAW_BYTES_MAX: u64 = 96 << 20;
 
@@ -37,6 +39,12 @@ pub(crate) struct Manifest {
     pub(crate) selection: Vec<String>,
     pub(crate) recipients: Vec<String>,
     pub(crate) warnings: Vec<String>,
+    /// Whether the cluster required tokens.
+    #[serde(default)]
+    pub(crate) secured: bool,
+    /// Buckets of which it has no complete copy, with the reason. Any makes the backup partial.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) missing: BTreeMap<String, String>,
     pub(crate) buckets: Vec<Bucket>,
 }
 
@@ -159,9 +167,41 @@ pub struct Summary {
     pub new_bytes: u64,
     /// Problems that did not stop it.
     pub warnings: Vec<String>,
+    /// Buckets of which it has no complete copy, with the reason. Any makes the backup partial.
+    pub missing: BTreeMap<String, String>,
+}
+
+impl Summary {
+    /// Describes what a partial backup lacks; `None` for a whole one.
+    pub fn lacks(&self) -> Option<String> {
+        (!self.missing.is_empty()).then(|| describe_missing(&self.missing))
+    }
+}
+
+/// Names every missing bucket, and gives the reasons of the first.
+pub(crate) fn describe_missing(missing: &BTreeMap<String, String>) -> String {
+    const REASONS_MAX: usize = 5;
+    let parts = missing.iter().enumerate().map(|(at, (name, reason))| {
+        if at < REASONS_MAX {
+            format!("bucket `{name}` {reason}")
+        } else {
+            format!("also `{name}`")
+        }
+    });
+    parts.collect::<Vec<_>>().join("; ")
 }
 
 impl Manifest {
+    pub(crate) fn is_whole(&self) -> bool {
+        self.missing.is_empty()
+    }
+
+    /// Returns the names of the buckets of which it has a complete copy.
+    pub(crate) fn complete_buckets(&self) -> impl Iterator<Item = &String> {
+        let names = self.buckets.iter().map(|bucket| &bucket.name);
+        names.filter(|name| !self.missing.contains_key(*name))
+    }
+
     pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
         self.buckets.iter().flat_map(|bucket| &bucket.segments)
     }
@@ -187,13 +227,18 @@ impl Manifest {
             new_keys: own().map(|segment| segment.keys).sum(),
             new_bytes: own().map(size).sum(),
             warnings: self.warnings.clone(),
+            missing: self.missing.clone(),
         }
     }
 
     pub(crate) fn encode(&self) -> serde_json::Result<Vec<u8>> {
         let backup = serde_json::value::to_raw_value(self)?;
         serde_json::to_vec(&Envelope {
-            format: FORMAT,
+            format: if self.is_whole() {
+                FORMAT
+            } else {
+                FORMAT_PARTIAL
+            },
             blake3: checksum(backup.get().as_bytes()),
             backup: &backup,
         })
@@ -203,9 +248,9 @@ impl Manifest {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let corrupt = |error| format!("is corrupt: {error}");
         let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(corrupt)?;
-        if envelope.format != FORMAT {
+        if !(FORMAT..=FORMAT_PARTIAL).contains(&envelope.format) {
             return Err(format!(
-                "has backup format {}, but this torc reads format {FORMAT}; use a newer torc",
+                "has backup format {}, but this torc reads formats {FORMAT} and {FORMAT_PARTIAL}; use a newer torc",
                 envelope.format
             ));
         }

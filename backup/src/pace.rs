@@ -10,8 +10,8 @@ const BATCH_KEYS: usize = 500;
 const BATCH_BYTES: u64 = 1 << 20;
 /// Batches in flight, unless their values are large.
 const CONCURRENCY: u64 = 8;
-/// How long a request is retried while the cluster is unavailable.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a request is retried while the cluster or S3 is unavailable.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Splits work into batches and limits the rate at which they start.
 pub(crate) struct Pacer {
@@ -75,27 +75,47 @@ pub(crate) fn concurrency<T>(batches: &[Batch<T>]) -> usize {
 /// Exponential backoff for one request.
 pub(crate) struct Backoff {
     started: Instant,
+    timeout: Duration,
     pub(crate) failures: u32,
 }
 
 impl Backoff {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(timeout: Duration) -> Self {
         Self {
             started: Instant::now(),
+            timeout,
             failures: 0,
         }
     }
 
     /// Waits before the next attempt, or returns the error if it is permanent or has lasted too long.
     pub(crate) async fn retry(&mut self, error: ClientError) -> Result<(), ClientError> {
-        let is_disk_full = error.problem().is_some_and(|problem| problem.status == 507);
-        if !error.is_clusters_fault() || is_disk_full || self.started.elapsed() > RETRY_TIMEOUT {
+        let is_disk_full = has_status(&error, &[507]);
+        if !error.is_clusters_fault() || is_disk_full || self.started.elapsed() > self.timeout {
             return Err(error);
         }
         tokio::time::sleep(Duration::from_millis(50 << self.failures.min(6))).await;
         self.failures += 1;
         Ok(())
     }
+}
+
+/// Repeats a request while the cluster is unavailable.
+pub(crate) async fn retry<T, F: Future<Output = Result<T, ClientError>>>(
+    request: impl Fn() -> F,
+) -> Result<T, ClientError> {
+    let mut backoff = Backoff::new(RETRY_TIMEOUT);
+    loop {
+        match request().await {
+            Ok(response) => return Ok(response),
+            Err(error) => backoff.retry(error).await?,
+        }
+    }
+}
+
+pub(crate) fn has_status(error: &ClientError, statuses: &[u16]) -> bool {
+    let problem = error.problem();
+    problem.is_some_and(|problem| statuses.contains(&problem.status))
 }
 
 /// Turns the failure of one batch line into an error that names the key.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -11,10 +12,11 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _};
+use object_store::{BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
 
 use crate::Error;
 use crate::manifest::{CHECKSUM_MISMATCH, File, Manifest, checksum, origin, rfc3339};
+use crate::pace::RETRY_TIMEOUT;
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
 const MARKERS: &str = "completed";
@@ -35,14 +37,14 @@ pub struct Repository {
 /// Whether a manifest belongs to a finished backup, or to one that is running or was interrupted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum State {
-    Partial,
+    Running,
     Complete,
 }
 
 impl State {
     fn directory(self) -> &'static str {
         match self {
-            Self::Partial => "partial",
+            Self::Running => "partial",
             Self::Complete => "manifests",
         }
     }
@@ -56,8 +58,8 @@ impl State {
 pub(crate) struct Listing {
     /// Size of each segment file.
     pub(crate) files: BTreeMap<String, u64>,
-    /// Backup ids, oldest first.
-    pub(crate) partial: Vec<String>,
+    /// Backups that are running or were interrupted, oldest first.
+    pub(crate) running: Vec<String>,
     /// Backups that have a manifest or a marker, oldest first.
     pub(crate) complete: Vec<String>,
     manifests: BTreeSet<String>,
@@ -113,16 +115,16 @@ impl Repository {
     }
 
     /// Lists in the reverse of the order in which a backup publishes, so that every segment or
-    /// marker seen has its partial or complete manifest seen too.
+    /// marker seen has its running or complete manifest seen too.
     pub(crate) async fn list(&self) -> Result<Listing, Error> {
         let markers = self.ids(MARKERS, "").await?;
         let mut files = self.sizes("data").await?;
         files.retain(|path, _| sequence(origin(path)).is_some());
-        let partial = self.ids(State::Partial.directory(), ".json").await?;
+        let running = self.ids(State::Running.directory(), ".json").await?;
         let manifests = self.ids(State::Complete.directory(), ".json").await?;
         Ok(Listing {
             files,
-            partial: partial.into_iter().collect(),
+            running: running.into_iter().collect(),
             complete: manifests.union(&markers).cloned().collect(),
             manifests,
             markers,
@@ -248,7 +250,7 @@ impl Repository {
 impl Listing {
     pub(crate) fn newest_id(&self) -> Option<&str> {
         let manifests = self
-            .partial
+            .running
             .iter()
             .chain(&self.complete)
             .map(String::as_str);
@@ -283,7 +285,7 @@ impl Listing {
         match self.newest_id() {
             Some(id)
                 if !self
-                    .partial
+                    .running
                     .iter()
                     .chain(&self.complete)
                     .any(|known| known == id) =>
@@ -308,7 +310,7 @@ impl Listing {
     /// Returns a message for each complete backup that lacks its marker, as a killed prune can leave it.
     pub(crate) fn missing_markers(&self) -> impl Iterator<Item = String> {
         let ids = self.manifests.difference(&self.markers);
-        ids.filter(|id| !self.partial.contains(id))
+        ids.filter(|id| !self.running.contains(id))
             .map(|id| format!("{} is missing; the backup is usable without it", marker(id)))
     }
 
@@ -383,7 +385,17 @@ fn configure_s3(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder, Error> 
     if std::env::var_os("AWS_TIMEOUT").is_none() {
         builder = builder.with_config(S3Key::Client(ClientConfigKey::Timeout), "5m");
     }
-    Ok(builder)
+    let retry = RetryConfig {
+        backoff: BackoffConfig {
+            max_backoff: Duration::from_secs(5),
+            ..BackoffConfig::default()
+        },
+        // Only the time limits the attempts.
+        max_retries: usize::MAX,
+        retry_timeout: RETRY_TIMEOUT,
+    };
+    // Files are deleted one at a time, and some services lack `DeleteObjects`.
+    Ok(builder.with_retry(retry).with_disable_bulk_delete(true))
 }
 
 #[cfg(test)]

@@ -1,27 +1,37 @@
-//! Restores a backup. The cluster is changed only after every file needed has been verified.
+//! Restores a backup.
+//!
+//! Invariants: the cluster is changed only after every file needed has been verified. A run succeeds
+//! only if it has itself written or read back every key, and it replaces a value only with `overwrite`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use serde_json::json;
 use torc_client::bulk::{Entry, Expiry};
 use torc_client::plural;
 
-use crate::maintain::Verifier;
-use crate::manifest::{Bucket, Manifest, Segment, checksum};
+use crate::choice::raise_revisions;
+use crate::manifest::{Bucket, Manifest, Segment, describe_missing};
 use crate::pace::{Pacer, Task, concurrency, now_ms};
-use crate::repository::State;
+use crate::resume::Job;
 use crate::settings::Settings;
-use crate::{Cluster, Error, Identities, Progress, Repository, Summary, target};
+use crate::target::{self, IfPresent, Outcome, Target};
+use crate::verify::Verifier;
+use crate::{Cluster, Error, Identities, Progress, Repository, Summary};
+
+/// Keys or files that a message names.
+const EXAMPLES_MAX: usize = 10;
+const OLDER_COPY: &str = "`--bucket NAME` restores a bucket from its newest complete copy";
 
 /// What to restore, and how.
 #[derive(Default)]
 pub struct RestoreOptions {
-    /// The id or number of the backup; by default the newest that holds `buckets`.
+    /// The id or number of the backup; by default that of an interrupted run, or the newest that holds `buckets`.
     pub backup: Option<String>,
     /// The buckets; empty for all.
     pub buckets: Vec<String>,
@@ -29,19 +39,21 @@ pub struct RestoreOptions {
     pub into: Option<String>,
     /// Only keys with this prefix.
     pub prefix: Vec<u8>,
-    /// Write into buckets that hold keys.
+    /// Write into buckets that hold keys, and replace those that the backup has.
     pub overwrite: bool,
-    /// Distance between the backup's highest revision and all new revisions.
+    /// Write into buckets that hold keys, and keep all of those. Excludes `overwrite`.
+    pub only_missing: bool,
+    /// Distance between the highest known revision and all new revisions.
     pub bump_revision: u64,
     /// Keys that decrypt the backup.
     pub identities: Identities,
-    /// Limit on the keys and values written, in bytes per second.
+    /// Limit on the keys and values processed, in bytes per second.
     pub rate: Option<u64>,
-    /// An existing directory for the checkpoint.
+    /// The directory for the checkpoint; created if needed.
     pub checkpoint_dir: PathBuf,
 }
 
-/// The result of a restore.
+/// The result of a restore. It is complete only if [`Restored::problems`] is empty.
 #[derive(Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct Restored {
@@ -51,10 +63,77 @@ pub struct Restored {
     pub keys: u64,
     /// Keys left out because they have expired.
     pub expired: u64,
-    /// Keys of the backup that an interrupted run had already processed.
+    /// Keys that an interrupted run had written, and that still have the backup's state.
     pub resumed: u64,
+    /// Other keys that existed already and stay, as requested.
+    pub kept: u64,
+    /// Keys that clients have written since the restore began. They keep those values.
+    pub conflicts: u64,
+    /// The first of them, as `bucket/key`.
+    pub conflict_examples: Vec<String>,
     /// Keys, as `bucket/key`, with more siblings than a cluster accepts. They hold those that fit.
     pub truncated: Vec<String>,
+    /// Keys that a node refused because of `limits.value_bytes`.
+    pub too_large: u64,
+    /// The first of them, as `bucket/key`.
+    pub too_large_examples: Vec<String>,
+    /// Buckets of which a partial backup has no complete copy, with the reason.
+    pub missing: BTreeMap<String, String>,
+    /// Problems that leave the restore complete.
+    pub warnings: Vec<String>,
+}
+
+impl Restored {
+    /// Describes everything that was not restored, and what to do about it.
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if self.conflicts > 0 {
+            problems.push(format!(
+                "kept {} written since the restore began ({}); repeat it with --only-missing to accept that, or with --overwrite",
+                plural(self.conflicts, "key"),
+                self.conflict_examples.join(", ")
+            ));
+        }
+        if self.too_large > 0 {
+            problems.push(format!(
+                "{} exceeded the limit for values ({}); raise `limits.value_bytes` on every node, and repeat the restore",
+                plural(self.too_large, "key"),
+                self.too_large_examples.join(", ")
+            ));
+        }
+        if !self.truncated.is_empty() {
+            problems.push(format!(
+                "these keys exceed the sibling limit and lack some values: {}",
+                self.truncated.join(", ")
+            ));
+        }
+        if !self.missing.is_empty() {
+            let missing = describe_missing(&self.missing);
+            problems.push(format!("the backup is partial: {missing}; {OLDER_COPY}"));
+        }
+        problems
+    }
+
+    fn add(&mut self, bucket: &str, outcome: &Outcome, is_resumed: bool, only_missing: bool) {
+        let name = |key: &Bytes| format!("{bucket}/{}", key.escape_ascii());
+        let sample = |examples: &mut Vec<String>, keys: &[Bytes]| {
+            examples.extend(keys.iter().take(EXAMPLES_MAX - examples.len()).map(name));
+            keys.len() as u64
+        };
+        self.keys += outcome.written;
+        if is_resumed {
+            self.resumed += outcome.equal;
+        } else {
+            self.kept += outcome.equal;
+        }
+        if only_missing {
+            self.kept += outcome.different.len() as u64;
+        } else {
+            self.conflicts += sample(&mut self.conflict_examples, &outcome.different);
+        }
+        self.too_large += sample(&mut self.too_large_examples, &outcome.too_large);
+        self.truncated.extend(outcome.truncated.iter().map(name));
+    }
 }
 
 /// A restore that is planned, but has changed nothing yet.
@@ -64,9 +143,11 @@ pub struct Restore<'a> {
     options: &'a RestoreOptions,
     /// Only the chosen buckets, under the names that they get.
     manifest: Manifest,
-    checkpoint_path: PathBuf,
-    /// Segments done, by the id of the target bucket. A recreated bucket has a new id.
-    checkpoint: BTreeMap<u64, usize>,
+    job: Job<'a>,
+    restored: Restored,
+    pacer: Pacer,
+    /// Keys of the backup that this run has dealt with.
+    processed: u64,
 }
 
 impl<'a> Restore<'a> {
@@ -79,11 +160,19 @@ impl<'a> Restore<'a> {
         repository: &'a Repository,
         options: &'a RestoreOptions,
     ) -> Result<Self, Error> {
-        let mut manifest = choose(repository, options).await?;
-        manifest
-            .buckets
-            .retain(|bucket| options.buckets.is_empty() || options.buckets.contains(&bucket.name));
-        match (&options.into, &mut manifest.buckets[..]) {
+        if options.overwrite && options.only_missing {
+            return Err(Error::Usage(
+                "--overwrite and --only-missing exclude each other".to_owned(),
+            ));
+        }
+        let listing = repository.list().await?;
+        let mut job = Job::load(cluster, options).await?;
+        let existing = Settings::of_all_buckets(&cluster.admin).await?;
+        let mut manifest = job.choose(repository, &listing, &existing).await?;
+        select_buckets(&mut manifest, options)?;
+        let into = options.into.as_ref();
+        raise_revisions(repository, &listing, &mut manifest.buckets, into).await?;
+        match (into, &mut manifest.buckets[..]) {
             (Some(name), [only]) => only.name.clone_from(name),
             (Some(_), _) => {
                 return Err(Error::Usage("--into needs exactly one --bucket".to_owned()));
@@ -99,29 +188,28 @@ impl<'a> Restore<'a> {
                 manifest.id
             )));
         }
-        let job = json!([
-            cluster.ring().await?.cluster,
-            manifest.id,
-            options.buckets,
-            options.into,
-            options.prefix
-        ]);
-        let name = format!("restore-{:.16}.json", checksum(job.to_string().as_bytes()));
-        let checkpoint_path = options.checkpoint_dir.join(name);
-        // Without a readable checkpoint the restore starts over, which is safe.
-        let saved = std::fs::read(&checkpoint_path).unwrap_or_default();
-        let checkpoint = serde_json::from_slice(&saved).unwrap_or_default();
+        if manifest.secured && !cluster.is_secured().await? {
+            manifest.warnings.push(
+                "the backup is of a cluster that required tokens, but this one has no authentication: anyone who reaches it can read the keys; see `torc auth enable`".to_owned(),
+            );
+        }
         let restore = Self {
             cluster,
             repository,
             options,
+            restored: Restored {
+                backup: manifest.id.clone(),
+                missing: manifest.missing.clone(),
+                ..Restored::default()
+            },
             manifest,
-            checkpoint_path,
-            checkpoint,
+            job,
+            pacer: Pacer::new(options.rate),
+            processed: 0,
         };
         for bucket in &restore.manifest.buckets {
-            if let Some(existing) = restore.existing(bucket).await? {
-                restore.is_in_use(bucket, &existing).await?;
+            if let Some(existing) = Settings::find(&existing, &bucket.name) {
+                restore.is_in_use(bucket, existing).await?;
             }
         }
         Ok(restore)
@@ -137,234 +225,248 @@ impl<'a> Restore<'a> {
     /// # Errors
     /// When a file is damaged or the cluster refuses a write. The same restore then resumes.
     pub async fn run(mut self, progress: &mut dyn FnMut(Progress<'_>)) -> Result<Restored, Error> {
-        let mut verifier = Verifier::new(self.repository, &self.options.identities);
-        let problems = verifier.check(&self.manifest, progress).await?;
-        if !problems.is_empty() {
-            return Err(Error::Refused(format!(
-                "nothing was restored: found {}: {}",
-                plural(problems.len(), "unusable file"),
-                problems[..problems.len().min(10)].join("; ")
-            )));
+        // Verifying takes long, and a run that is interrupted there must also keep its backup.
+        self.job.save_checkpoint()?;
+        if let Err(error) = self.check(progress).await {
+            if !self.job.has_begun() {
+                self.job.remove_checkpoint()?;
+            }
+            return Err(error);
         }
-        self.save_checkpoint()?;
-        let total = self.summary().keys.max(1) as f64;
-        let mut restored = Restored {
-            backup: self.manifest.id.clone(),
-            ..Restored::default()
-        };
-        let mut pacer = Pacer::new(self.options.rate);
-        let mut processed = 0;
-        for bucket in std::mem::take(&mut self.manifest.buckets) {
-            let target = Arc::new(self.prepare(&bucket).await?);
-            let done = *self.checkpoint.entry(target.number("id")).or_default();
-            self.save_checkpoint()?;
-            restored.resumed += bucket
-                .segments
-                .iter()
-                .take(done)
-                .map(|segment| segment.keys)
-                .sum::<u64>();
-            for (at, segment) in bucket.segments.iter().enumerate().skip(done) {
-                let entries = self.read(segment, &target, &mut restored).await?;
-                processed += segment.keys - entries.len() as u64;
-                let batches = pacer.batches(entries, |entry| entry.size() as u64);
-                let in_flight = concurrency(&batches);
-                let writes = stream::iter(batches).map(|batch| {
-                    let keys = batch.items.len() as u64;
-                    let write = target::write(
-                        self.cluster.client.clone(),
-                        Arc::clone(&target),
-                        batch.items,
-                    );
-                    Task::after(pacer.delay(batch.bytes, Instant::now()), async move {
-                        write.await.map(|truncated| (keys, truncated))
-                    })
-                });
-                let mut writes = writes.buffer_unordered(in_flight);
-                while let Some((keys, truncated)) = writes.try_next().await? {
-                    restored.truncated.extend(truncated);
-                    restored.keys += keys;
-                    processed += keys;
-                    let fraction = Some(processed as f64 / (total - restored.resumed as f64));
-                    progress(Progress {
-                        step: "restoring",
-                        keys: restored.keys,
-                        fraction,
-                    });
-                }
-                drop(writes);
-                self.checkpoint.insert(target.number("id"), at + 1);
-                self.save_checkpoint()?;
+        let total = self.summary().keys.max(1);
+        let buckets = std::mem::take(&mut self.manifest.buckets);
+        let targets = self.prepare(&buckets).await?;
+        for (bucket, target) in buckets.iter().zip(&targets) {
+            self.copy(bucket, target, total, progress).await?;
+            self.restored.warnings.extend(target.warning());
+        }
+        let existing = Settings::of_all_buckets(&self.cluster.admin).await?;
+        for target in &targets {
+            let name = target.settings.text("name");
+            let id = Settings::find(&existing, name).map(|bucket| bucket.number("id"));
+            if id != Some(target.settings.number("id")) {
+                return Err(deleted(name));
             }
         }
-        let path = &self.checkpoint_path;
-        std::fs::remove_file(path)
-            .map_err(|error| Error::io(format!("remove {}", path.display()), error))?;
-        if !self.options.prefix.is_empty()
-            && restored.keys + restored.expired + restored.resumed == 0
-        {
-            let prefix = self.options.prefix.escape_ascii();
-            return Err(Error::Refused(format!(
-                "the backup has no key with the prefix `{prefix}`"
-            )));
+        // Another run can resolve these, and must find the same backup.
+        if self.restored.conflicts + self.restored.too_large == 0 {
+            self.job.finish().await?;
         }
-        Ok(restored)
+        Ok(self.restored)
     }
 
-    async fn existing(&self, bucket: &Bucket) -> Result<Option<Settings>, Error> {
-        let all = Settings::of_all_buckets(&self.cluster.admin).await?;
-        Ok(all
-            .into_iter()
-            .find(|existing| existing.text("name") == bucket.name))
+    /// Reads every file, and checks that the cluster accepts the values.
+    async fn check(&self, progress: &mut dyn FnMut(Progress<'_>)) -> Result<(), Error> {
+        let prefix = &self.options.prefix;
+        let (mut has_keys, mut largest) = (false, (0, String::new()));
+        let mut inspect = |bucket: &Bucket, mut entries: Vec<Entry>| {
+            entries.retain(|entry| entry.key.starts_with(prefix));
+            has_keys |= !entries.is_empty();
+            remove_expired(&mut entries);
+            for entry in &entries {
+                let sizes = entry.values.iter().map(|value| value.bytes.len() as u64);
+                if let Some(size) = sizes.max().filter(|&size| size > largest.0) {
+                    largest = (
+                        size,
+                        format!("{}/{}", bucket.name, entry.key.escape_ascii()),
+                    );
+                }
+            }
+        };
+        let mut verifier = Verifier::new(self.repository, &self.options.identities);
+        let found = verifier
+            .inspect(&self.manifest, &mut inspect, progress)
+            .await?;
+        let problem = if !found.damage.is_empty() {
+            format!(
+                "found {}: {}",
+                plural(found.damage.len(), "unusable file"),
+                found.damage[..found.damage.len().min(EXAMPLES_MAX)].join("; ")
+            )
+        } else if found.has_wrong_key {
+            Error::WrongKey.to_string()
+        } else if !has_keys && !prefix.is_empty() {
+            let prefix = prefix.escape_ascii();
+            format!("the backup has no key with the prefix `{prefix}`")
+        } else if let Some(limit) = target::value_limit(&self.cluster.client).await?
+            && largest.0 > limit
+        {
+            let (size, key) = largest;
+            format!(
+                "the value of `{key}` has {size} bytes, but the cluster accepts {limit}; raise `limits.value_bytes` on every node"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Error::Refused(format!("nothing was restored: {problem}")))
     }
 
     /// Whether a target bucket holds keys. Fails if it must not be written to.
     async fn is_in_use(&self, bucket: &Bucket, existing: &Settings) -> Result<bool, Error> {
         let name = &bucket.name;
         let (mode, saved_mode) = (existing.text("conflict"), bucket.settings.text("conflict"));
-        if self.checkpoint.contains_key(&existing.number("id")) {
-            Ok(true)
-        } else if mode != saved_mode {
+        if mode != saved_mode {
             Err(Error::Refused(format!(
                 "bucket `{name}` has conflict mode {mode}, but {saved_mode} in the backup; delete it, or use --into"
             )))
         } else if target::is_empty(&self.cluster.client, existing).await? {
             Ok(false)
-        } else if self.options.overwrite {
+        } else if self.options.overwrite || self.options.only_missing || self.job.resumes(existing)
+        {
             Ok(true)
         } else {
             Err(Error::Refused(format!(
-                "bucket `{name}` is not empty; --overwrite writes into it, --bucket and --into choose other buckets"
+                "bucket `{name}` is not empty; --only-missing adds the keys that it lacks, --overwrite also replaces the others, --bucket and --into choose other buckets"
             )))
         }
     }
 
-    /// Creates or configures the target bucket and returns its settings. A bucket in use keeps its own.
-    async fn prepare(&self, bucket: &Bucket) -> Result<Settings, Error> {
-        let (admin, name) = (&self.cluster.admin, &bucket.name);
-        match self.existing(bucket).await? {
-            Some(existing) if self.is_in_use(bucket, &existing).await? => {}
-            existing => {
-                target::apply_settings(admin, name, &bucket.settings, existing.as_ref()).await?;
+    /// Records the restore, and creates or configures all target buckets. One in use keeps its settings.
+    async fn prepare(&mut self, buckets: &[Bucket]) -> Result<Vec<Arc<Target>>, Error> {
+        let admin = &self.cluster.admin;
+        let before = Settings::of_all_buckets(admin).await?;
+        let mut in_use = Vec::with_capacity(buckets.len());
+        for bucket in buckets {
+            in_use.push(match Settings::find(&before, &bucket.name) {
+                Some(existing) if self.is_in_use(bucket, existing).await? => Some(existing),
+                _ => None,
+            });
+        }
+        let names = buckets.iter().map(|bucket| bucket.name.clone());
+        self.job.begin(names.collect()).await?;
+        for (bucket, in_use) in buckets.iter().zip(&in_use) {
+            let (name, saved) = (&bucket.name, &bucket.settings);
+            match in_use.map(|existing| existing.differences(saved)) {
+                None => {
+                    target::apply_settings(admin, name, saved, Settings::find(&before, name)).await?;
+                }
+                Some(settings) if settings.is_empty() => {}
+                Some(settings) => self.restored.warnings.push(format!(
+                    "bucket `{name}` was not empty and keeps its settings; these differ from the backup: {}",
+                    settings.join(", ")
+                )),
             }
         }
-        if bucket.settings.text("conflict") == "linearizable" {
-            // The source may have issued revisions until now.
-            let floor = bucket
-                .highest_revision
-                .max(bucket.settings.current_revision())
-                .saturating_add(self.options.bump_revision);
-            target::update(admin, name, json!({ "revision_floor": floor })).await?;
+        let after = Settings::of_all_buckets(admin).await?;
+        let mut targets = Vec::with_capacity(buckets.len());
+        for (bucket, in_use) in buckets.iter().zip(in_use) {
+            let name = &bucket.name;
+            let settings = Settings::find(&after, name).ok_or_else(|| deleted(name))?;
+            if settings.is_linearizable() {
+                // Both clusters may have issued revisions until now.
+                let floor = bucket
+                    .highest_revision
+                    .max(bucket.settings.current_revision())
+                    .max(settings.current_revision())
+                    .saturating_add(self.options.bump_revision);
+                target::update(admin, name, json!({ "revision_floor": floor })).await?;
+            }
+            let is_resumed = in_use.is_some_and(|existing| self.job.resumes(existing));
+            if !is_resumed || self.job.segments_written(settings).is_none() {
+                self.job.set_segments_written(settings, 0);
+            }
+            let target = Target::new(&self.cluster.client, settings.clone(), is_resumed);
+            targets.push(Arc::new(target));
         }
-        let settings = self.existing(bucket).await?;
-        settings.ok_or_else(|| {
-            Error::Refused(format!("bucket `{name}` was deleted during the restore"))
-        })
+        self.job.save_checkpoint()?;
+        Ok(targets)
+    }
+
+    async fn copy(
+        &mut self,
+        bucket: &Bucket,
+        target: &Arc<Target>,
+        total: u64,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<(), Error> {
+        let only_missing = self.options.only_missing;
+        let written = self.job.segments_written(&target.settings).unwrap_or(0);
+        for (at, segment) in bucket.segments.iter().enumerate() {
+            let if_present = match (self.options.overwrite, at < written) {
+                (true, true) => IfPresent::ReplaceDifferent,
+                (true, false) => IfPresent::Replace,
+                (false, _) => IfPresent::Keep,
+            };
+            let entries = self.read(segment).await?;
+            self.processed += segment.keys - entries.len() as u64;
+            let batches = self.pacer.batches(entries, |entry| entry.size() as u64);
+            let in_flight = concurrency(&batches);
+            let pacer = &mut self.pacer;
+            let writes = stream::iter(batches).map(|batch| {
+                let keys = batch.items.len() as u64;
+                let write = Arc::clone(target).write(batch.items, if_present);
+                Task::after(pacer.delay(batch.bytes, Instant::now()), async move {
+                    write.await.map(|outcome| (keys, outcome))
+                })
+            });
+            let mut writes = writes.buffer_unordered(in_flight);
+            while let Some((keys, outcome)) = writes.try_next().await? {
+                self.restored
+                    .add(&bucket.name, &outcome, target.is_resumed, only_missing);
+                self.processed += keys;
+                progress(Progress {
+                    step: "restoring",
+                    keys: self.processed,
+                    fraction: Some(self.processed as f64 / total as f64),
+                });
+            }
+            if at >= written {
+                self.job.set_segments_written(&target.settings, at + 1);
+                self.job.save_checkpoint()?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the entries of a segment that match the prefix and have not expired.
-    async fn read(
-        &self,
-        segment: &Segment,
-        target: &Settings,
-        restored: &mut Restored,
-    ) -> Result<Vec<Entry>, Error> {
+    async fn read(&mut self, segment: &Segment) -> Result<Vec<Entry>, Error> {
         let data = self.repository.read(&segment.data).await?;
         let mut entries = self.options.identities.open(segment, data)?;
         entries.retain(|entry| entry.key.starts_with(&self.options.prefix));
-        let (now, has_ttl) = (now_ms(), target.is_set("ttl"));
-        entries.retain_mut(|entry| {
-            entry.values.retain_mut(|value| {
-                // Equivalent, and also understood by older nodes.
-                if value.expiry == Expiry::Never && !has_ttl {
-                    value.expiry = Expiry::BucketDefault;
-                }
-                !matches!(value.expiry, Expiry::At(at) if at <= now)
-            });
-            restored.expired += u64::from(entry.values.is_empty());
-            !entry.values.is_empty()
-        });
+        self.restored.expired += remove_expired(&mut entries);
         Ok(entries)
     }
-
-    fn save_checkpoint(&self) -> Result<(), Error> {
-        let path = &self.checkpoint_path;
-        let temporary = path.with_extension("new");
-        std::fs::write(&temporary, json!(self.checkpoint).to_string())
-            .and_then(|()| std::fs::rename(&temporary, path))
-            .map_err(|error| {
-                Error::io(
-                    format!("write {} (see --checkpoint-dir)", path.display()),
-                    error,
-                )
-            })
-    }
 }
 
-pub(crate) async fn choose(
-    repository: &Repository,
-    options: &RestoreOptions,
-) -> Result<Manifest, Error> {
-    let listing = repository.list().await?;
-    let ids = match &options.backup {
-        Some(wanted) => std::slice::from_ref(listing.find(wanted)?),
-        None => listing
-            .check_newest_manifest()
-            .map(|()| &listing.complete[..])?,
-    };
-    let mut error = repository.no_backups();
-    for (at, id) in ids.iter().enumerate().rev() {
-        let mut manifest = repository.load(State::Complete, id).await?;
-        let missing_files = listing.missing_manifests().chain(listing.missing_markers());
-        manifest.warnings.extend(missing_files);
-        let is_missing =
-            |name: &&String| !manifest.buckets.iter().any(|bucket| bucket.name == **name);
-        match options.buckets.iter().find(is_missing) {
-            None => return check_choice(repository, manifest, &ids[..at], &options.buckets).await,
-            Some(name) => {
-                error = Error::Refused(format!(
-                    "the backup has no bucket `{name}`; see `torc backup list`"
-                ));
-            }
-        }
+/// Leaves the chosen buckets in the manifest. An incomplete copy is restored only from a named backup.
+fn select_buckets(manifest: &mut Manifest, options: &RestoreOptions) -> Result<(), Error> {
+    let is_chosen = |name: &String| options.buckets.is_empty() || options.buckets.contains(name);
+    let missing = &mut manifest.missing;
+    missing.retain(|name, _| is_chosen(name));
+    manifest.buckets.retain(|bucket| {
+        is_chosen(&bucket.name) && (options.backup.is_some() || !missing.contains_key(&bucket.name))
+    });
+    if missing.is_empty() {
+        return Ok(());
     }
-    Err(error)
+    let partial = format!(
+        "backup {} is partial: {}",
+        manifest.id,
+        describe_missing(missing)
+    );
+    if manifest.buckets.is_empty() {
+        return Err(Error::Refused(format!(
+            "{partial}; choose another with --backup, or {OLDER_COPY}"
+        )));
+    }
+    manifest.warnings.push(partial);
+    Ok(())
 }
 
-/// Refuses the empty backup of a rebuilt cluster, and warns if a backup of some buckets hides one of others.
-async fn check_choice(
-    repository: &Repository,
-    mut newest: Manifest,
-    older_ids: &[String],
-    buckets: &[String],
-) -> Result<Manifest, Error> {
-    let has_keys = |manifest: &Manifest| {
-        manifest.buckets.iter().any(|bucket| {
-            bucket.keys() > 0 && (buckets.is_empty() || buckets.contains(&bucket.name))
-        })
-    };
-    let is_empty = !has_keys(&newest);
-    let mut may_lack_buckets = buckets.is_empty() && !newest.selection.is_empty();
-    for id in older_ids.iter().rev() {
-        if !is_empty && !may_lack_buckets {
-            break;
-        }
-        let older = match repository.load(State::Complete, id).await {
-            Err(Error::Damaged { .. }) => continue,
-            other => other?,
-        };
-        if is_empty && older.cluster != newest.cluster && has_keys(&older) {
-            return Err(Error::Refused(format!(
-                "the newest backup has no keys, but backup {id} of an earlier cluster does; choose one with --backup"
-            )));
-        }
-        let is_left_out = |bucket: &Bucket| !newest.selection.contains(&bucket.name);
-        if may_lack_buckets && older.buckets.iter().any(is_left_out) {
-            may_lack_buckets = false;
-            newest.warnings.push(format!(
-                "the newest backup holds only some buckets; backup {id} has others, which --bucket or --backup restores"
-            ));
-        }
-    }
-    Ok(newest)
+/// Removes expired values. Returns the number of entries that had no others.
+fn remove_expired(entries: &mut Vec<Entry>) -> u64 {
+    let (now, before) = (now_ms(), entries.len());
+    entries.retain_mut(|entry| {
+        entry
+            .values
+            .retain(|value| !matches!(value.expiry, Expiry::At(at) if at <= now));
+        !entry.values.is_empty()
+    });
+    (before - entries.len()) as u64
+}
+
+fn deleted(bucket: &str) -> Error {
+    Error::Refused(format!(
+        "bucket `{bucket}` was deleted during the restore; run the same command again"
+    ))
 }

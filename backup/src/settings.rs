@@ -7,7 +7,7 @@ use torc_ring::layout::KeyLayout;
 use torc_ring::{BucketId, Token};
 
 use crate::Error;
-use crate::pace::now_ms;
+use crate::pace::{now_ms, retry};
 
 /// Untyped, so that a backup carries settings that this crate does not know.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -15,7 +15,26 @@ pub(crate) struct Settings(pub(crate) Map<String, Value>);
 
 impl Settings {
     pub(crate) async fn of_all_buckets(admin: &Admin) -> Result<Vec<Self>, Error> {
-        Ok(admin.buckets_json().await?.into_iter().map(Self).collect())
+        let buckets = retry(|| admin.buckets_json()).await?;
+        Ok(buckets.into_iter().map(Self).collect())
+    }
+
+    pub(crate) fn find<'a>(all: &'a [Self], name: &str) -> Option<&'a Self> {
+        all.iter().find(|bucket| bucket.text("name") == name)
+    }
+
+    pub(crate) fn is_linearizable(&self) -> bool {
+        self.text("conflict") == "linearizable"
+    }
+
+    /// Returns the names of the `saved` settings that have another value here, except identities and revisions.
+    pub(crate) fn differences<'a>(&self, saved: &'a Self) -> Vec<&'a str> {
+        let differing = saved.0.iter().filter(|&(name, value)| {
+            !matches!(name.as_str(), "name" | "id" | "config_version")
+                && !name.starts_with("revision_")
+                && self.0.get(name) != Some(value)
+        });
+        differing.map(|(name, _)| name.as_str()).collect()
     }
 
     pub(crate) fn text(&self, name: &str) -> &str {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
@@ -10,7 +10,8 @@ use torc_client::bulk::{Fetched, PageRequest};
 use torc_client::{Cause, Client, Error as ClientError, Page, Quorum, plural};
 
 use crate::Error;
-use crate::pace::{Backoff, Pacer, Task, concurrency, key_error};
+use crate::pace::{Backoff, Pacer, RETRY_TIMEOUT, Task, concurrency, key_error};
+use crate::settings::Settings;
 
 const PAGE_KEYS: usize = 10_000;
 /// Failures of one request after which a read of more than a majority settles for a majority.
@@ -33,7 +34,9 @@ pub(crate) struct Source {
     /// Whether the listed ETag identifies the state that a quorum read returns.
     pub(crate) is_lww: bool,
     /// Whether a majority is acceptable when `request.r` cannot be reached.
-    pub(crate) may_fall_back: bool,
+    may_fall_back: bool,
+    /// How long a request is retried.
+    pub(crate) retry_timeout: Duration,
     fell_back: AtomicBool,
     /// Values whose content type did not survive the conversion to JSON.
     altered_types: AtomicU64,
@@ -79,15 +82,34 @@ impl Source {
             request,
             is_lww: conflict == "lww",
             may_fall_back: false,
+            retry_timeout: RETRY_TIMEOUT,
             fell_back: AtomicBool::new(false),
             altered_types: AtomicU64::new(0),
         }
     }
 
+    /// Reads from `r` replicas or, by default, from enough to see every acknowledged write.
+    pub(crate) fn consistent(client: &Client, bucket: &Settings, r: Option<Quorum>) -> Self {
+        let mut source = Self::new(client, bucket.text("name"), bucket.text("conflict"));
+        if !bucket.is_linearizable() {
+            let quorum = r.unwrap_or_else(|| bucket.overlapping_read());
+            source.may_fall_back = r.is_none() && quorum != Quorum::Quorum;
+            // Parameters are sent only where needed, since older nodes refuse them.
+            let differs = quorum.required(bucket.number("n") as usize) != bucket.replicas("r");
+            source.request.r = differs.then_some(quorum);
+        }
+        source
+    }
+
+    /// Whether it has settled for a majority.
+    pub(crate) fn fell_back(&self) -> bool {
+        self.fell_back.load(Ordering::Relaxed)
+    }
+
     /// Describes where the keys read so far may differ from the bucket.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let (bucket, mut warnings) = (&self.bucket, Vec::new());
-        if self.fell_back.load(Ordering::Relaxed) {
+        if self.fell_back() {
             warnings.push(format!(
                 "bucket `{bucket}` was read from a majority only: a write acknowledged by unreachable replicas alone is missing"
             ));
@@ -133,7 +155,7 @@ impl Source {
         let tasks = stream::iter(batches).map(move |batch| {
             Task::after(
                 pacer.delay(batch.bytes, Instant::now()),
-                Arc::clone(self).fetch(batch.items),
+                Arc::clone(self).fetch(batch.items, self.is_lww),
             )
         });
         tasks.buffered(in_flight)
@@ -143,7 +165,7 @@ impl Source {
         if self.may_fall_back && backoff.failures >= FAILURES_BEFORE_FALLBACK {
             self.fell_back.store(true, Ordering::Relaxed);
         }
-        if self.fell_back.load(Ordering::Relaxed) {
+        if self.fell_back() {
             Some(Quorum::Quorum)
         } else {
             self.request.r
@@ -153,7 +175,7 @@ impl Source {
     async fn list(self: Arc<Self>, cursor: Option<String>) -> Result<Page, Error> {
         let mut request = self.request.clone();
         request.cursor = cursor;
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::new(self.retry_timeout);
         loop {
             request.r = self.quorum(&backoff);
             match self.client.list_page(&self.bucket, &request).await {
@@ -163,12 +185,26 @@ impl Source {
         }
     }
 
-    async fn fetch(self: Arc<Self>, listed: Vec<Listed>) -> Result<Vec<Fetched>, Error> {
+    /// Reads keys that were not listed, and returns those that exist, in order.
+    pub(crate) async fn read(self: Arc<Self>, keys: Vec<Bytes>) -> Result<Vec<Fetched>, Error> {
+        let unlisted = keys.into_iter().map(|key| Listed {
+            key,
+            etag: String::new(),
+            size: 0,
+        });
+        let unlisted = unlisted.collect();
+        self.fetch(unlisted, false).await
+    }
+
+    /// One replica is enough where a listing has established each key's ETag at quorum, and it has that ETag.
+    async fn fetch(
+        self: Arc<Self>,
+        listed: Vec<Listed>,
+        mut from_one_replica: bool,
+    ) -> Result<Vec<Fetched>, Error> {
         let mut fetched: Vec<Option<Fetched>> = vec![None; listed.len()];
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::new(self.retry_timeout);
         let mut limit = listed.len();
-        // The listing has established each key's ETag at quorum, so one replica that has it is enough.
-        let mut from_one_replica = self.is_lww;
         loop {
             let pending: Vec<usize> = (0..listed.len())
                 .filter(|&at| fetched[at].is_none())

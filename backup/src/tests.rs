@@ -20,9 +20,8 @@ use crate::base::{Base, fingerprint};
 use crate::manifest::{Bucket, Manifest, Segment};
 use crate::pace::now_ms;
 use crate::repository::{State, marker};
-use crate::restore::{RestoreOptions, choose};
 use crate::writer::SegmentWriter;
-use crate::{Identities, Recipients, Repository, prune, records};
+use crate::{Error, Identities, Recipients, Repository, prune, records};
 
 const RECORD: &[u8] = b"\0\0\0\x04cart\0\0\0\0\0\0\0\x07\0\x02\
     \0\0\0\0\0\0\0\x09\0\0\0\x0atext/plain\0\0\0\x03tea\
@@ -74,6 +73,34 @@ async fn complete(repository: &Repository, manifest: &Manifest) {
         .write(marker(&manifest.id), Vec::new())
         .await
         .unwrap();
+}
+
+async fn choose(
+    repository: &Repository,
+    wanted: Option<&str>,
+    buckets: &[String],
+) -> Result<Manifest, Error> {
+    let listing = repository.list().await.unwrap();
+    crate::choice::choose(repository, &listing, wanted, buckets).await
+}
+
+/// Completes a backup of the buckets `a` and `b`, which lacks those that are not `saved`.
+async fn save_buckets(repository: &Repository, saved: &[&str]) -> Manifest {
+    let mut manifest = back_up(repository, &Model::from([(1, 1)]), &[]).await;
+    let segments = manifest.buckets.remove(0).segments;
+    for name in ["a", "b"] {
+        if saved.contains(&name) {
+            manifest.buckets.push(Bucket {
+                name: name.into(),
+                segments: segments.clone(),
+                ..Bucket::default()
+            });
+        } else {
+            manifest.missing.insert(name.into(), "was down".into());
+        }
+    }
+    complete(repository, &manifest).await;
+    manifest
 }
 
 async fn contents(repository: &Repository, manifest: &Manifest) -> Model {
@@ -157,6 +184,43 @@ async fn prune_never_removes_the_last_restorable_backup() {
 }
 
 #[tokio::test]
+async fn partial_backups_displace_no_copy_of_a_bucket_that_they_lack() {
+    let (_directory, repository) = repository();
+    let mut ids = Vec::new();
+    for saved in [&["a", "b"][..], &["a", "b"], &["b"], &["a"], &["a"]] {
+        ids.push(save_buckets(&repository, saved).await.id);
+    }
+    let prune = async || prune(&repository, NonZeroUsize::MIN, &mut |_| {}).await;
+    assert_eq!(prune().await.unwrap().kept, [1, 2, 4].map(|at| &*ids[at]));
+    let chosen = choose(&repository, None, &["b".into()]).await.unwrap();
+    assert_eq!(chosen.id, ids[2]);
+    assert!(chosen.warnings[0].contains("bucket `b` was down"));
+
+    let whole = save_buckets(&repository, &["a", "b"]).await;
+    assert_eq!(prune().await.unwrap().kept, [whole.id]);
+}
+
+#[tokio::test]
+async fn an_intact_partial_backup_does_not_stand_in_for_a_damaged_whole_one() {
+    let (directory, repository) = repository();
+    save_buckets(&repository, &["a", "b"]).await;
+    let file = corrupt(&directory, &save_buckets(&repository, &["a", "b"]).await);
+    save_buckets(&repository, &["a"]).await;
+    let error = prune(&repository, NonZeroUsize::MIN, &mut |_| {}).await;
+    assert!(error.unwrap_err().to_string().contains(&file));
+}
+
+#[tokio::test]
+async fn only_a_whole_backup_has_format_1() {
+    let (_directory, repository) = repository();
+    for (saved, format) in [(&["a", "b"][..], 1), (&["a"], 2)] {
+        let encoded = save_buckets(&repository, saved).await.encode().unwrap();
+        let envelope: serde_json::Value = serde_json::from_slice(&encoded).unwrap();
+        assert_eq!(envelope["format"], format);
+    }
+}
+
+#[tokio::test]
 async fn prune_reads_only_the_increment() {
     let (_directory, repository) = repository();
     let mut model: Model = (0..=255).map(|key| (key, 0)).collect();
@@ -180,7 +244,7 @@ async fn prune_spares_a_running_backup_and_removes_an_abandoned_one() {
     running.buckets.clear();
     for (written_ms, files) in [(now_ms(), 2), (0, 0)] {
         running.written_ms = written_ms;
-        repository.save(State::Partial, &running).await.unwrap();
+        repository.save(State::Running, &running).await.unwrap();
         prune(&repository, NonZeroUsize::MIN, &mut |_| {})
             .await
             .unwrap();
@@ -204,11 +268,9 @@ async fn empty_backups_of_a_rebuilt_cluster_do_not_replace_those_of_the_lost_one
         .unwrap();
     assert_eq!((pruned.removed.len(), &pruned.kept[0]), (1, &lost.id));
 
-    let mut options = RestoreOptions::default();
-    let error = choose(&repository, &options).await.err().unwrap();
+    let error = choose(&repository, None, &[]).await.err().unwrap();
     assert!(error.to_string().contains(&lost.id), "{error}");
-    options.backup = Some(lost.id);
-    let chosen = choose(&repository, &options).await.unwrap();
+    let chosen = choose(&repository, Some(&lost.id), &[]).await.unwrap();
     assert_eq!(contents(&repository, &chosen).await, model);
 }
 
@@ -223,11 +285,9 @@ async fn restoring_everything_warns_if_the_newest_backup_lacks_buckets() {
     part.selection = vec!["app".into()];
     complete(&repository, &part).await;
 
-    let mut options = RestoreOptions::default();
-    let chosen = choose(&repository, &options).await.unwrap();
+    let chosen = choose(&repository, None, &[]).await.unwrap();
     assert!(chosen.warnings[0].contains(&whole.id));
-    options.buckets = part.selection;
-    let chosen = choose(&repository, &options).await.unwrap();
+    let chosen = choose(&repository, None, &part.selection).await.unwrap();
     assert!(chosen.warnings.is_empty());
 }
 

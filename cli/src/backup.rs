@@ -32,6 +32,8 @@ pub(crate) enum BackupCommand {
     ///
     /// The backup holds every write acknowledged before it began. It is not a point-in-time snapshot
     /// across keys. Run the same command again to resume after an interruption.
+    ///
+    /// If a bucket cannot be saved, the others still are: the backup is partial, and the exit code is 1.
     #[command(after_help = S3_HELP)]
     Create(CreateArgs),
     /// List the backups in DEST
@@ -54,7 +56,7 @@ pub(crate) enum BackupCommand {
     Prune {
         #[command(flatten)]
         offline: OfflineArgs,
-        /// Number of backups to keep, counted separately for each choice of --bucket
+        /// Number of whole backups to keep, counted separately for each choice of --bucket
         #[arg(long, value_name = "N")]
         keep: NonZeroUsize,
     },
@@ -107,6 +109,9 @@ pub(crate) struct CreateArgs {
     /// Replicas to read [default: enough to overlap each bucket's w, at least a majority]
     #[arg(short, value_name = "REPLICAS")]
     r: Option<Quorum>,
+    /// How long an unreadable bucket is retried before it is left out [default: 60s]
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    retry_timeout: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
@@ -114,7 +119,7 @@ pub(crate) struct CreateArgs {
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     transfer: TransferArgs,
-    /// Id or number of the backup [default: the newest that holds the buckets]
+    /// Id or number of the backup [default: that of an interrupted restore, or the newest that holds the buckets]
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
     /// Restore the bucket under this name
@@ -123,10 +128,16 @@ pub(crate) struct RestoreArgs {
     /// Only keys with this prefix
     #[arg(long)]
     prefix: Option<OsString>,
-    /// Write into buckets that are not empty; their settings and their other keys stay
+    /// Replace keys in buckets that are not empty; their settings and their other keys stay
     #[arg(long)]
     overwrite: bool,
-    /// In linearizable buckets, start revisions this far above the backup's highest
+    /// Write only the keys that the buckets lack; their settings and all their keys stay
+    #[arg(long, conflicts_with = "overwrite")]
+    only_missing: bool,
+    /// Give up an interrupted restore, so that backups of its buckets count as whole again
+    #[arg(long, conflicts_with_all = ["overwrite", "only_missing"])]
+    abandon: bool,
+    /// In linearizable buckets, start revisions this far above the highest known one
     #[arg(long, value_name = "N", default_value_t = 1_000_000_000)]
     bump_revision: u64,
     /// File with the age secret key of an encrypted backup
@@ -182,8 +193,9 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
         BackupCommand::Create(args) => create(args).await,
         BackupCommand::List(args) => {
             let report = torc_backup::list(&Repository::open(&args.dest)?).await?;
-            print(args.output, &report, table(&report))?;
-            fail_if_damaged(&report)
+            output::warnings(&report.warnings);
+            let printed = print(args.output, &report, table(&report));
+            fail_if_unusable(&report).and(printed)
         }
         BackupCommand::Verify {
             offline,
@@ -203,7 +215,14 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
                 } else {
                     ""
                 };
-                format!("{}: OK, {}{note}", backup.id, plural(backup.keys, "key"))
+                let (id, keys) = (&backup.id, plural(backup.keys, "key"));
+                match backup.lacks() {
+                    None => format!("{id}: OK, {keys}{note}"),
+                    Some(lacks) => format!("{id}: PARTIAL, {keys} intact{note}\n  {lacks}"),
+                }
+            });
+            let wrong_key = report.wrong_key.iter().map(|id| {
+                format!("{id}: WRONG KEY; its checksums match, but --identity does not decrypt it")
             });
             let damaged = report
                 .damaged
@@ -212,9 +231,13 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
             let printed = print(
                 offline.output,
                 &report,
-                intact.chain(damaged).collect::<Vec<_>>().join("\n"),
+                intact
+                    .chain(wrong_key)
+                    .chain(damaged)
+                    .collect::<Vec<_>>()
+                    .join("\n"),
             );
-            fail_if_damaged(&report).and(printed)
+            fail_if_unusable(&report).and(printed)
         }
         BackupCommand::Prune { offline, keep } => {
             let pruned =
@@ -241,6 +264,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         recipients: Recipients::parse(args.recipient)?,
         rate: transfer.rate,
         r: args.r,
+        retry_timeout: args.retry_timeout,
     };
     let repository = Repository::create(&transfer.dest)?;
     let backup = torc_backup::create(&cluster, &repository, &options, &mut reporter())
@@ -256,24 +280,40 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         plural(backup.new_keys, "key"),
         output::size(backup.new_bytes)
     );
-    print(transfer.admin.output, &backup, text)
+    let printed = print(transfer.admin.output, &backup, text);
+    if let Some(lacks) = backup.lacks() {
+        anyhow::bail!("the backup is partial: {lacks}");
+    }
+    printed
 }
 
 pub(crate) async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
     let transfer = args.transfer;
     let cluster = cluster(&transfer)?;
-    let repository = Repository::open(&transfer.dest)?;
     let options = RestoreOptions {
         backup: args.backup,
         buckets: transfer.bucket,
         into: args.into,
         prefix: args.prefix.unwrap_or_default().into_vec(),
         overwrite: args.overwrite,
+        only_missing: args.only_missing,
         bump_revision: args.bump_revision,
         identities: identities(args.identity.as_deref())?,
         rate: transfer.rate,
         checkpoint_dir: args.checkpoint_dir.unwrap_or_else(state_directory),
     };
+    if args.abandon {
+        confirm(
+            args.yes,
+            "this leaves the restore incomplete",
+            "Leave the restore incomplete?",
+        )?;
+        let buckets = torc_backup::abandon_restore(&cluster, &options).await?;
+        let json = serde_json::json!({ "abandoned": buckets });
+        let text = "gave up the restore; the keys that it wrote stay".to_owned();
+        return print(transfer.admin.output, &json, text);
+    }
+    let repository = Repository::open(&transfer.dest)?;
     let restore = Restore::plan(&cluster, &repository, &options).await?;
     let backup = restore.summary();
     output::warnings(&backup.warnings);
@@ -292,17 +332,20 @@ pub(crate) async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
         .run(&mut reporter())
         .await
         .context("the restore failed")?;
+    output::warnings(&restored.warnings);
     let mut parts = vec![format!("restored {what}: {}", plural(restored.keys, "key"))];
     parts.extend((restored.expired > 0).then(|| format!("{} more had expired", restored.expired)));
     parts.extend(
         (restored.resumed > 0)
             .then(|| format!("resumed after {}", plural(restored.resumed, "key"))),
     );
+    parts.extend((restored.kept > 0).then(|| format!("kept {} that existed", restored.kept)));
     let printed = print(transfer.admin.output, &restored, parts.join("; "));
+    let problems = restored.problems();
     anyhow::ensure!(
-        restored.truncated.is_empty(),
-        "these keys exceed the sibling limit and lack some values; all others were restored: {}",
-        restored.truncated.join(", ")
+        problems.is_empty(),
+        "the restore is incomplete: {}",
+        problems.join("; ")
     );
     printed
 }
@@ -425,13 +468,17 @@ fn print(format: Output, json: &impl serde::Serialize, text: String) -> anyhow::
     }
 }
 
-fn fail_if_damaged(report: &Report) -> anyhow::Result<()> {
+fn fail_if_unusable(report: &Report) -> anyhow::Result<()> {
     match report.damaged.values().flatten().next() {
         Some(first) => anyhow::bail!(
             "found {}: {first}",
             plural(report.damaged.len(), "damaged backup")
         ),
-        None => Ok(()),
+        None if report.wrong_key.is_empty() => Ok(()),
+        None => anyhow::bail!(
+            "{} cannot be decrypted with this --identity: it is the wrong key",
+            plural(report.wrong_key.len(), "backup")
+        ),
     }
 }
 
@@ -441,7 +488,13 @@ fn kind(backup: &Summary) -> String {
     } else {
         "full"
     };
-    format!("{kind}{}", if backup.encrypted { ",encrypted" } else { "" })
+    let encrypted = if backup.encrypted { ",encrypted" } else { "" };
+    let partial = if backup.missing.is_empty() {
+        ""
+    } else {
+        ",partial"
+    };
+    format!("{kind}{encrypted}{partial}")
 }
 
 fn bucket_names(backup: &Summary) -> String {
@@ -450,6 +503,11 @@ fn bucket_names(backup: &Summary) -> String {
 
 fn table(report: &Report) -> String {
     let complete = report.backups.iter().map(|backup| {
+        let mut buckets = bucket_names(backup);
+        if !backup.missing.is_empty() {
+            let names: Vec<_> = backup.missing.keys().cloned().collect();
+            buckets = format!("{buckets} (missing: {})", names.join(","));
+        }
         vec![
             backup.id.clone(),
             kind(backup),
@@ -457,7 +515,7 @@ fn table(report: &Report) -> String {
             backup.keys.to_string(),
             output::size(backup.bytes),
             output::size(backup.new_bytes),
-            bucket_names(backup),
+            buckets,
         ]
     });
     let incomplete = report

@@ -1,40 +1,16 @@
 //! `torc backup` and `torc restore` on one node.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 
 use age::secrecy::ExposeSecret as _;
 use serde_json::json;
-use torc_e2e::http::{self, Request};
+use torc_e2e::http::Request;
 use torc_e2e::tmpfs::Tmpfs;
-use torc_e2e::{ports, process, wait};
+use torc_e2e::{process, wait};
 
-use super::{TIMEOUT, batch, export, fails, fill, ok, pipe, report, start, torc, warns};
-
-/// A process that is killed when dropped.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn files(path: &Path) -> Vec<PathBuf> {
-    match fs::read_dir(path) {
-        Ok(entries) => entries
-            .flatten()
-            .flat_map(|entry| files(&entry.path()))
-            .collect(),
-        Err(_) => path
-            .is_file()
-            .then(|| path.to_owned())
-            .into_iter()
-            .collect(),
-    }
-}
+use super::{Running, TIMEOUT, batch, export, fails, files, fill, ok, report, start, torc, warns};
 
 fn size(path: &Path) -> u64 {
     files(path)
@@ -309,6 +285,14 @@ fn an_encrypted_backup_needs_its_secret_key_only_to_restore() {
         assert!(!String::from_utf8_lossy(&fs::read(file).unwrap()).contains("private"));
     }
     ok(&cluster, "backup verify dest");
+    let verified = torc(&cluster, "backup verify dest --identity wrong")
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&verified.stdout);
+    assert!(
+        !verified.status.success() && text.contains("WRONG KEY") && !text.contains("DAMAGED"),
+        "{text}"
+    );
     fails(&cluster, "backup create dest", "--recipient");
     fails(&cluster, "restore dest --yes --into copy", "--identity");
     fails(
@@ -321,70 +305,14 @@ fn an_encrypted_backup_needs_its_secret_key_only_to_restore() {
 }
 
 #[test]
-fn backups_work_on_an_s3_server() {
-    let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/python.sh");
-    if !Command::new(&python)
-        .arg("--version")
-        .status()
-        .unwrap()
-        .success()
-    {
-        return torc_e2e::skip("the Python environment with the S3 server cannot be installed");
-    }
-    let address = ports::free();
-    let endpoint = format!("http://{address}");
-    let environment = [
-        ("AWS_ENDPOINT_URL", endpoint.as_str()),
-        ("AWS_ACCESS_KEY_ID", "test"),
-        ("AWS_SECRET_ACCESS_KEY", "test"),
-        ("AWS_REGION", "us-east-1"),
-        ("AWS_EC2_METADATA_DISABLED", "true"),
-    ];
-    let mut server = process::bound(&python);
-    server
-        .args([
-            "-m",
-            "moto.server",
-            "-H",
-            &address.ip().to_string(),
-            "-p",
-            &address.port().to_string(),
-        ])
-        .envs(environment)
-        .env("MOTO_SERVICE", "s3")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    let _server = Running(process::spawn(server));
+fn prune_refuses_a_destination_without_backups() {
     let cluster = start(1);
-    let send = |request: Request| {
-        http::send(
-            address,
-            &request.header("Host", &address.to_string()),
-            TIMEOUT,
-        )
-    };
-    let created = wait::until("the S3 server", TIMEOUT, || send(Request::put("/safe", "")));
-    assert_eq!(created.status, 200, "{}", created.text());
-    let s3 = |arguments: &str| {
-        let mut command = torc(&cluster, arguments);
-        command.arg("s3://safe/torc/daily/").envs(environment);
-        pipe(command, "")
-    };
-    fill(&cluster, "default", 50, 1_024);
-    s3("backup create");
-    s3("backup create --full");
-    ok(&cluster, "delete key-7");
-    assert!(s3("backup create").contains("wrote 0 keys"));
-    s3("backup prune --keep 1");
-    assert_eq!(
-        send(Request::get("/safe"))
-            .unwrap()
-            .text()
-            .matches("<Key>torc/daily/")
-            .count(),
-        4
+    ok(&cluster, "backup create backups/daily");
+    fails(
+        &cluster,
+        "backup prune backups --keep 1",
+        "no complete backup",
     );
-    assert!(s3("backup verify").contains("OK, 49 keys"));
-    s3("restore --yes --into copy");
-    assert!(export(&cluster, "copy") == export(&cluster, "default"));
+    fails(&cluster, "backup prune backups/dayly --keep 1", "dayly");
+    warns(&cluster, "backup list backups", "no complete backup");
 }

@@ -43,7 +43,7 @@ fn put_quiet(node: &Node, mode: &str, step: usize) {
 }
 
 /// Returns the sorted values of a reply, with their metadata.
-fn values(reply: &Value) -> Vec<Value> {
+pub(super) fn values(reply: &Value) -> Vec<Value> {
     let siblings = reply["siblings"]
         .as_array()
         .map_or(std::slice::from_ref(reply), Vec::as_slice);

@@ -3,10 +3,16 @@
 mod backup;
 mod disaster;
 mod import;
+mod interruptions;
+mod partial;
+mod restore;
+mod s3;
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -19,6 +25,30 @@ use torc_e2e::http::{self, Request};
 use torc_e2e::{process, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A process that is killed when dropped.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn files(path: &Path) -> Vec<PathBuf> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries
+            .flatten()
+            .flat_map(|entry| files(&entry.path()))
+            .collect(),
+        Err(_) => path
+            .is_file()
+            .then(|| path.to_owned())
+            .into_iter()
+            .collect(),
+    }
+}
 
 fn start(size: usize) -> Cluster {
     // Every listing visits every partition.

@@ -1,0 +1,118 @@
+//! Chooses the backup that a restore uses.
+
+use std::collections::BTreeMap;
+
+use crate::manifest::{Bucket, Manifest};
+use crate::pace::now_ms;
+use crate::repository::{Listing, State};
+use crate::{Error, Repository};
+
+/// Loads the `wanted` backup, or else the newest that holds a complete copy of each of `buckets`.
+pub(crate) async fn choose(
+    repository: &Repository,
+    listing: &Listing,
+    wanted: Option<&str>,
+    buckets: &[String],
+) -> Result<Manifest, Error> {
+    let ids = match wanted {
+        Some(wanted) => std::slice::from_ref(listing.find(wanted)?),
+        None => listing
+            .check_newest_manifest()
+            .map(|()| &listing.complete[..])?,
+    };
+    let mut error = repository.no_backups();
+    let mut skipped = None;
+    for (at, id) in ids.iter().enumerate().rev() {
+        let mut manifest = repository.load(State::Complete, id).await?;
+        let missing_files = listing.missing_manifests().chain(listing.missing_markers());
+        manifest.warnings.extend(missing_files);
+        let is_missing = |name: &&String| {
+            !manifest.buckets.iter().any(|bucket| bucket.name == **name)
+                || wanted.is_none() && manifest.missing.contains_key(*name)
+        };
+        let Some(name) = buckets.iter().find(is_missing) else {
+            let warning = skipped.map(|why| format!("{why}; using the older backup {id}"));
+            manifest.warnings.extend(warning);
+            return check_choice(repository, manifest, &ids[..at], buckets).await;
+        };
+        if let Some(reason) = manifest.missing.get(name) {
+            skipped.get_or_insert(format!("backup {id} is partial: bucket `{name}` {reason}"));
+        }
+        error = Error::Refused(format!(
+            "the backup has no bucket `{name}`; see `torc backup list`"
+        ));
+    }
+    Err(skipped.map_or(error, Error::Refused))
+}
+
+/// Refuses the empty backup of a rebuilt cluster, and warns if a backup of some buckets hides one of others.
+async fn check_choice(
+    repository: &Repository,
+    mut newest: Manifest,
+    older_ids: &[String],
+    buckets: &[String],
+) -> Result<Manifest, Error> {
+    let has_keys = |manifest: &Manifest| {
+        manifest.buckets.iter().any(|bucket| {
+            bucket.keys() > 0 && (buckets.is_empty() || buckets.contains(&bucket.name))
+        })
+    };
+    let is_empty = !has_keys(&newest);
+    let mut may_lack_buckets = buckets.is_empty() && !newest.selection.is_empty();
+    for id in older_ids.iter().rev() {
+        if !is_empty && !may_lack_buckets {
+            break;
+        }
+        let older = match repository.load(State::Complete, id).await {
+            Err(Error::Damaged { .. }) => continue,
+            other => other?,
+        };
+        if is_empty && older.cluster != newest.cluster && has_keys(&older) {
+            return Err(Error::Refused(format!(
+                "the newest backup has no keys, but backup {id} of an earlier cluster does; choose one with --backup"
+            )));
+        }
+        let is_left_out = |bucket: &Bucket| !newest.selection.contains(&bucket.name);
+        if may_lack_buckets && older.buckets.iter().any(is_left_out) {
+            may_lack_buckets = false;
+            newest.warnings.push(format!(
+                "the newest backup holds only some buckets; backup {id} has others, which --bucket or --backup restores"
+            ));
+        }
+    }
+    Ok(newest)
+}
+
+/// Raises each bucket's `highest_revision` above those of all backups of that bucket or of `into`.
+/// Clients may hold fencing tokens from any of them, also from newer ones.
+pub(crate) async fn raise_revisions(
+    repository: &Repository,
+    listing: &Listing,
+    buckets: &mut [Bucket],
+    into: Option<&String>,
+) -> Result<(), Error> {
+    if !buckets.iter().any(|it| it.settings.is_linearizable()) {
+        return Ok(());
+    }
+    let mut highest: BTreeMap<String, u64> = BTreeMap::new();
+    for id in &listing.complete {
+        let manifest = match repository.load(State::Complete, id).await {
+            Err(Error::Damaged { .. }) => continue,
+            other => other?,
+        };
+        // Counting the time since the backup gives each later restore a higher floor.
+        let micros = now_ms().saturating_sub(manifest.written_ms) * 1_000;
+        for bucket in manifest.buckets {
+            if bucket.settings.is_linearizable() {
+                let known = highest.entry(bucket.name).or_default();
+                *known = bucket.highest_revision.saturating_add(micros).max(*known);
+            }
+        }
+    }
+    for bucket in buckets {
+        let names = [&bucket.name].into_iter().chain(into);
+        let others = names.filter_map(|name| highest.get(name).copied());
+        bucket.highest_revision = others.fold(bucket.highest_revision, u64::max);
+    }
+    Ok(())
+}

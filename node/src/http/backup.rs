@@ -20,7 +20,13 @@ use crate::service::backups;
 pub(super) async fn report(call: &Call<'_>, body: Incoming) -> Reply {
     let view = plain(call)?;
     let report: api::BackupReport = read(call, body).await?;
-    backups::record_backup(call.handle(), &view.config, &report.buckets).await?;
+    backups::record_backup(
+        call.handle(),
+        call.credential(),
+        &view.config,
+        &report.buckets,
+    )
+    .await?;
     Ok(no_content())
 }
 
@@ -50,7 +56,7 @@ pub(super) async fn restores(call: &Call<'_>) -> Reply {
 pub(super) async fn report_restore(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let report: api::RestoreReport = read(call, body).await?;
-    backups::record_restore(call.handle(), &report).await?;
+    backups::record_restore(call.handle(), call.credential(), &report).await?;
     Ok(no_content())
 }
 

@@ -481,6 +481,7 @@ fn shard_settings(
     debug_assert!(count <= usize::from(CLUSTER_BOUND));
     Ok(ShardSettings {
         zone: settings.zone.clone(),
+        always_fsyncs: settings.durability == crate::config::Durability::Fsync,
         durable_bound: bounds.shards,
         newest_bound: bounds.newest,
         seed: random_u64()?,

@@ -191,4 +191,12 @@ mutants! {
     ScanBeforeIndexBuilt = 104,
     /// Records from anti-entropy and transfers get no index entry.
     RepairSkipsIndex = 105,
+    /// A promise reports the register from before its commit, although scans have voted for a copy since.
+    PromiseMissesCopy = 106,
+    /// A scan votes for a register that is not fsynced yet.
+    ScanVotesUnsynced = 107,
+    /// An acceptor votes for a copied register that is not fsynced yet.
+    CopyVotesUnsynced = 108,
+    /// A register leaves the index when its deletion is accepted, before it is chosen.
+    UndecidedDeletionUnindexed = 109,
 }

@@ -296,9 +296,11 @@ impl Shard {
     fn on_committed(&mut self, id: CommitId, result: Result<(), StoreError>) {
         let ok = result.is_ok();
         self.newest.on_committed(id, ok);
+        self.replica.scanner.on_committed(local!(self), id, ok);
         match Owner::of(id.0) {
             Some(Owner::Clock) => {
                 self.clock.on_committed(cx!(self), id, ok);
+                self.replica.acceptor.on_fsync(id, ok);
                 self.unpark();
             }
             Some(Owner::Replica) => self.replica.on_committed(local!(self), id, result),
@@ -363,6 +365,8 @@ impl Shard {
                     self.repair.on_client_latency(self.now.mono, micros);
                 }
                 Notice::ClockBoundNeeded => self.clock.renew_bound(cx!(self)),
+                Notice::DeletionsMerged(id, keys) => self.replica.scanner.sweep_after(id, keys),
+                Notice::UnsyncedCopy(id) => self.replica.acceptor.on_unsynced_copy(id),
             }
         }
     }

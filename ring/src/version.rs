@@ -72,6 +72,7 @@ features! {
     BlobFiles => "storing large values in blob files",
     ExpiryUpdates => "`keep_ttl` and `expire`",
     Backups => "recording backups and restores in the cluster",
+    ChosenDeletions => "removing deleted registers from the ordered index",
 }
 
 impl Feature {

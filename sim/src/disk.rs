@@ -139,6 +139,17 @@ impl Disk {
         writes.any(|write| matches!(write, Write::StatePut { key, .. } if is_such(key)))
     }
 
+    /// Whether the group that is being written holds a register that no acceptor wrote.
+    pub(crate) fn copies_register(&self) -> bool {
+        let batches = self.group.iter().map(|(_, _, batch)| batch);
+        let mut writes = batches
+            .filter(|batch| batch.sync != Sync::Fsync)
+            .flat_map(|batch| &batch.writes);
+        writes.any(
+            |write| matches!(write, Write::Merge { record, .. } if record.kind() == Kind::Register),
+        )
+    }
+
     /// The group is written: it is visible, and durable as far as somebody asked for that. `refuse` says
     /// of each commit whether there is no room even for what has a reserve.
     pub(crate) fn end(&mut self, mut refuse: impl FnMut() -> bool) -> Done {

@@ -12,6 +12,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::AckBeforeCommit
         | Mutant::ServesUncommitted
         | Mutant::CountedHintsAge
+        | Mutant::ScanVotesUnsynced
+        | Mutant::CopyVotesUnsynced
         | Mutant::FsyncUnheard => &[I::Durable],
         Mutant::BoundNotPersisted | Mutant::RetryRemints => &[I::Mint],
         Mutant::WriteBackNotAwaited | Mutant::ReadQuorumShort => &[I::Durable, I::Order],
@@ -43,6 +45,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::DoubtForgotten => &[I::Genuine],
         Mutant::SupersededUntold
         | Mutant::ListOverreaches
+        | Mutant::PromiseMissesCopy
         | Mutant::PrepareSkipped
         | Mutant::BallotSurvivesConfig
         | Mutant::RepairedStateVotes
@@ -112,6 +115,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::FolderEndsAtDeletedKey
         | Mutant::ScanBeforeIndexBuilt
         | Mutant::ScanTrustsNewest => &[I::Order, I::Causal, I::Deleted],
+        Mutant::UndecidedDeletionUnindexed => &[I::Indexed, I::Order],
         Mutant::RepairSkipsIndex => &[I::Indexed, I::Order, I::Causal],
     }
 }
@@ -141,6 +145,10 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::ScanTrustsNewest
         | Mutant::FolderEndsAtDeletedKey
         | Mutant::ScanBeforeIndexBuilt
+        | Mutant::PromiseMissesCopy
+        | Mutant::ScanVotesUnsynced
+        | Mutant::CopyVotesUnsynced
+        | Mutant::UndecidedDeletionUnindexed
         | Mutant::RepairSkipsIndex => crate::plan::SCAN_SEEDS.start,
         _ => 0,
     }

@@ -103,7 +103,7 @@ pub struct Plan {
 }
 
 /// Numbers of a plan that can be set by name; those from `loss` on are rates of faults, 0 for none.
-pub const NAMES: [&str; 49] = [
+pub const NAMES: [&str; 50] = [
     "nodes",
     "ops",
     "run",
@@ -148,6 +148,7 @@ pub const NAMES: [&str; 49] = [
     "slow_gain",
     "slow_marks",
     "slow_configs",
+    "slow_copies",
     "full_at_close",
     "stops",
     "addresses",
@@ -236,6 +237,8 @@ pub struct Faults {
     pub slow_marks: u64,
     /// Commits of ring configs that take long, permille: others serve under them already.
     pub slow_configs: u64,
+    /// Commits of copied registers from which on the disk is slow for a while, permille.
+    pub slow_copies: u64,
     /// Closes and floors on disks that are full from then on, permille.
     pub full_at_close: u64,
     /// Weight of nodes that are stopped in order, and started again.
@@ -465,6 +468,7 @@ impl Plan {
             "slow_gain" => &mut faults.slow_gain,
             "slow_marks" => &mut faults.slow_marks,
             "slow_configs" => &mut faults.slow_configs,
+            "slow_copies" => &mut faults.slow_copies,
             "full_at_close" => &mut faults.full_at_close,
             "stops" => &mut faults.stops,
             "addresses" => &mut faults.addresses,
@@ -524,6 +528,7 @@ impl Faults {
             slow_gain: 0,
             slow_marks: 0,
             slow_configs: 0,
+            slow_copies: 0,
             full_at_close: 0,
             stops: 0,
             addresses: 0,

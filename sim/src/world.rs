@@ -21,6 +21,7 @@ use crate::check::exchanges::Exchanges;
 use crate::check::floors::Marks;
 use crate::check::mint::Mint;
 use crate::check::rounds::Rounds;
+use crate::check::votes::Votes;
 use crate::check::{Invariant, Violation};
 use crate::client::{Clients, Queued};
 use crate::moves::{Act, Moving, Recovery};
@@ -47,6 +48,7 @@ mod shards;
 mod stop;
 mod text;
 mod trees;
+mod votes;
 
 /// The bucket that is there all the time.
 pub(crate) const BUCKET: BucketId = BucketId(1);
@@ -238,6 +240,9 @@ pub(crate) struct World {
     pub(crate) rounds: Rounds,
     pub(crate) exchanges: Exchanges,
     ballots: Ballots,
+    votes: Votes,
+    /// The deletions of registers that each node was told are chosen.
+    retired: BTreeSet<(usize, torc_protocol::version::Digest)>,
     pub(crate) counts: Tally,
     pub(crate) violation: Option<(u64, Violation)>,
     /// Something has happened that is outside the fault model: what follows says nothing.
@@ -295,6 +300,8 @@ impl World {
             rounds: Rounds::default(),
             exchanges: Exchanges::default(),
             ballots: Ballots::default(),
+            votes: Votes::default(),
+            retired: BTreeSet::new(),
             counts: Tally::default(),
             violation: None,
             void: false,

@@ -413,6 +413,7 @@ fn weight(batch: &Batch) -> usize {
         Write::Remove { key }
         | Write::IndexPut { key }
         | Write::IndexDelete { key }
+        | Write::IndexRetire { key, .. }
         | Write::IndexSweep { key } => key.key.len(),
         Write::Drop(_)
         | Write::IndexDrop { .. }

@@ -38,7 +38,9 @@ impl Scope {
             Write::Merge { key, record, .. } if record.is_deletion() => {
                 Some(Self::Bucket(key.bucket))
             }
-            Write::IndexDelete { key } | Write::IndexSweep { key } => Some(Self::Index(key.bucket)),
+            Write::IndexDelete { key }
+            | Write::IndexSweep { key }
+            | Write::IndexRetire { key, .. } => Some(Self::Index(key.bucket)),
             Write::IndexDrop { bucket } => Some(Self::Index(*bucket)),
             Write::HintDelete { .. } => Some(Self::Family(HINTS)),
             Write::StateDelete {

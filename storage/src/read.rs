@@ -241,9 +241,9 @@ impl Inner {
             .map_err(|miss| miss.judge(self))
     }
 
-    /// Returns whether the key certainly has no record.
-    pub(crate) fn is_absent(&self, key: &RecordKey) -> bool {
-        matches!(self.record(key, &self.anywhere), Ok(None))
+    /// Reads a record past the record cache; `Err` if it cannot be read.
+    pub(crate) fn stored(&self, key: &RecordKey) -> Result<Option<Record>, Miss> {
+        self.record(key, &self.anywhere)
     }
 
     /// `None` when the disk would have to be asked.

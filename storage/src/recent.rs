@@ -155,6 +155,7 @@ impl Recent {
             | Write::IndexPut { .. }
             | Write::IndexDelete { .. }
             | Write::IndexSweep { .. }
+            | Write::IndexRetire { .. }
             | Write::IndexDrop { .. }
             | Write::StatePut { .. }
             | Write::StateDelete { .. } => {}

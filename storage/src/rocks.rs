@@ -20,6 +20,7 @@ use crate::audit;
 use crate::backlog;
 use crate::commit::{self, Committer, Deliver, Limits, Observe};
 use crate::error::{Fatal, FatalStep, StorageError};
+use crate::index::Gaps;
 use crate::keeper::Keeper;
 use crate::manifest;
 use crate::mark::{self, Mark, Progress};
@@ -74,6 +75,7 @@ pub(crate) struct Inner {
     pub(crate) rocks: rocksdb::Options,
     pub(crate) cache: Cache,
     pub(crate) recent: Recent,
+    pub(crate) gaps: Gaps,
     pub(crate) from_memory: ReadOptions,
     pub(crate) anywhere: ReadOptions,
     pub(crate) pace: Pace,
@@ -165,6 +167,7 @@ impl Store {
             rocks,
             cache,
             recent: Recent::new(options.record_cache),
+            gaps: Gaps::default(),
             from_memory,
             anywhere: ReadOptions::default(),
             pace: Pace::new(),

@@ -38,6 +38,7 @@ pub(crate) fn needs(batch: &Batch) -> Room {
         Write::Drop(_)
         | Write::IndexDelete { .. }
         | Write::IndexSweep { .. }
+        | Write::IndexRetire { .. }
         | Write::IndexDrop { .. }
         | Write::Remove { .. }
         | Write::HintDelete { .. }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rocksdb::{WriteBatch, WriteOptions};
-use torc_protocol::store::{StoreError, Write};
+use torc_protocol::io::index::{holds_deletion, needs_entry};
+use torc_protocol::message::RecordKey;
+use torc_protocol::store::{StoreError, Sync, Write};
 
 use crate::commit::{Backend, Waiting};
 use crate::options::Durability;
@@ -47,9 +49,7 @@ impl Writer {
         let writes = taken.flat_map(|waiting| &waiting.batch.writes);
         // Sweeps go first, so that a record written in this group restores its entry.
         for write in writes.clone() {
-            if let Write::IndexSweep { key } = write
-                && self.inner.is_absent(key)
-            {
+            if let Some(key) = self.swept(write) {
                 batch.delete_cf(
                     self.inner.family(INDEX),
                     schema::index_key(key.bucket, &key.key),
@@ -62,6 +62,20 @@ impl Writer {
         batch
     }
 
+    /// Returns the key whose index entry a conditional write removes.
+    fn swept<'a>(&self, write: &'a Write) -> Option<&'a RecordKey> {
+        match write {
+            Write::IndexSweep { key } => {
+                let record = self.inner.stored(key).ok()?;
+                (!record.as_ref().is_some_and(needs_entry)).then_some(key)
+            }
+            Write::IndexRetire { key, deletion } => {
+                holds_deletion(&self.inner.stored(key).ok()??, *deletion).then_some(key)
+            }
+            _ => None,
+        }
+    }
+
     /// Has the records in memory follow, before anybody hears of the outcome.
     fn note(&self, group: &[Waiting], takes: impl Fn(&Waiting) -> bool, taken: bool) {
         let writes = group.iter().filter(|waiting| takes(waiting));
@@ -71,6 +85,7 @@ impl Writer {
                 self.inner.reclaimer.written(write);
             }
         }
+        self.inner.gaps.end_writes();
     }
 
     fn encode(&self, write: &Write, out: &mut WriteBatch) {
@@ -116,13 +131,14 @@ impl Writer {
                 out.delete_cf(inner.family(family), at);
             }
             Write::IndexPut { key } => {
+                inner.gaps.begin_write(key.bucket, &key.key);
                 let at = schema::index_key(key.bucket, &key.key);
                 out.put_cf(inner.family(INDEX), at, key.token.0.to_be_bytes());
             }
             Write::IndexDelete { key } => {
                 out.delete_cf(inner.family(INDEX), schema::index_key(key.bucket, &key.key));
             }
-            Write::IndexSweep { .. } => {}
+            Write::IndexSweep { .. } | Write::IndexRetire { .. } => {}
             Write::IndexDrop { bucket } => {
                 let [first, last] = schema::index_bounds(*bucket);
                 out.delete_range_cf(inner.family(INDEX), first, last);
@@ -151,7 +167,8 @@ impl Backend for Writer {
             }
         }
         let fits = |waiting: &Waiting| Some(space::needs(&waiting.batch)) <= room;
-        let sync = inner.options.durability == Durability::Fsync;
+        let sync = inner.options.durability == Durability::Fsync
+            && group.iter().any(|waiting| waiting.batch.sync != Sync::Lazy);
         let batch = self.batch(group, fits);
         outcomes.extend(group.iter().map(|waiting| {
             if fits(waiting) {
@@ -174,6 +191,10 @@ impl Backend for Writer {
     fn sync_log(&self) -> Option<SyncLog> {
         let (inner, syncing) = (Arc::clone(&self.inner), Arc::clone(&self.syncing));
         let sync_log = move || {
+            // A scan asks for an fsync without having written anything.
+            if inner.db.latest_sequence_number() <= inner.mark.state().synced {
+                return Ok(());
+            }
             let _pending = inner.pending.begin(Source::Syncer);
             syncing.store(true, Ordering::Release);
             let synced = inner.sync_log();

@@ -45,6 +45,7 @@ contract! {
     a_listing_ends_with_its_bucket_and_its_last_token
     a_scan_walks_the_index_in_both_directions_and_skips_folders
     a_sweep_removes_only_entries_without_a_record
+    a_deleted_key_loses_its_entry_and_a_register_only_for_its_chosen_deletion
     hints_come_in_order_and_go_when_deleted
     hints_are_counted_at_the_next_start
     states_are_found_again_after_a_restart
@@ -459,6 +460,72 @@ fn a_sweep_removes_only_entries_without_a_record(place: &impl Place) {
         }])
         .unwrap();
     assert_eq!(first_bucket(), Ok(Found::IndexKeys(Vec::new())));
+}
+
+fn a_deleted_key_loses_its_entry_and_a_register_only_for_its_chosen_deletion(place: &impl Place) {
+    use torc_protocol::register::{Action, RoundContext, State, Update, UpdateId};
+
+    let (disk, _) = place.open();
+    let mut commits = Commits::of(&disk);
+    let version = value(1, b"").version();
+    let context = RoundContext {
+        wall: 0,
+        hlc: version.hlc,
+        skew_max: 0,
+        revision_floor: 0,
+        default_ttl_ms: None,
+    };
+    let register = |action| {
+        let (mut state, oldest_open) = (State::absent(Hlc(0)), Hlc(0));
+        state
+            .apply(
+                UpdateId {
+                    version,
+                    oldest_open,
+                },
+                &Update::new(action),
+                &context,
+            )
+            .unwrap();
+        state.to_record(version)
+    };
+    let (deleted, live) = (register(Action::Delete), register(Action::Put));
+    let tombstone = Record::tombstone(version);
+    // The record, the chosen digest if there is one, and whether the entry stays.
+    let cases = [
+        (&tombstone, None, false),
+        (&State::absent(Hlc(0)).to_record(version), None, false),
+        (&deleted, None, true),
+        (&deleted, Some(tombstone.digest()), true),
+        (&deleted, deleted.client_digest(), false),
+        (&deleted, Some(deleted.digest()), false),
+        (&live, Some(live.digest()), true),
+    ];
+    for (bucket, (record, deletion, stays)) in (1..).zip(cases) {
+        let key = key(bucket, 1, b"k");
+        let entry = Write::IndexPut { key: key.clone() };
+        commits.write(vec![merge(&key, record), entry]).unwrap();
+        let writes = vec![match deletion {
+            Some(deletion) => Write::IndexRetire {
+                key: key.clone(),
+                deletion,
+            },
+            None => Write::IndexSweep { key: key.clone() },
+        }];
+        commits
+            .commit(Batch {
+                writes,
+                sync: Sync::Lazy,
+            })
+            .unwrap();
+        let found = disk.query(&Query::IndexKeys {
+            bucket: BucketId(bucket),
+            start: Bytes::new(),
+            limit: 9,
+        });
+        let expected = stays.then_some(key).into_iter().collect();
+        assert_eq!(found, Ok(Found::IndexKeys(expected)), "case {bucket}");
+    }
 }
 
 fn hints_come_in_order_and_go_when_deleted(place: &impl Place) {

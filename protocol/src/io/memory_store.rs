@@ -95,7 +95,14 @@ impl Tables {
             Write::StatePut { key, value } => drop(self.states.insert(key, value)),
             Write::StateDelete { key } => drop(self.states.remove(&key)),
             Write::IndexPut { key } => drop(self.index.insert((key.bucket, key.key), key.token)),
-            Write::IndexSweep { key } if self.records.contains_key(&key) => {}
+            Write::IndexSweep { key } if self.records.get(&key).is_some_and(index::needs_entry) => {
+            }
+            Write::IndexRetire { key, deletion } => {
+                let record = self.records.get(&key);
+                if record.is_some_and(|record| index::holds_deletion(record, deletion)) {
+                    self.index.remove(&(key.bucket, key.key));
+                }
+            }
             Write::IndexDelete { key } | Write::IndexSweep { key } => {
                 self.index.remove(&(key.bucket, key.key));
             }

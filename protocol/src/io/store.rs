@@ -35,6 +35,8 @@ pub struct Batch {
 /// When a batch counts as committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sync {
+    /// Once it is written, whatever the node's durability says: for writes that a crash may lose.
+    Lazy,
     /// As the node's `durability` says.
     #[default]
     Policy,
@@ -91,15 +93,24 @@ pub enum Write {
         /// The key.
         key: RecordKey,
     },
-    /// Remove a key from the ordered index, together with its record.
+    /// Remove a key from the ordered index, in the batch that removes its record or replaces it by a tombstone.
     IndexDelete {
         /// The key.
         key: RecordKey,
     },
-    /// Remove a key from the ordered index unless it has a record. The store may keep the entry anyway.
+    /// Remove a key from the ordered index unless its record [needs an entry](crate::io::index::needs_entry).
+    /// The store may keep the entry anyway.
     IndexSweep {
         /// The key.
         key: RecordKey,
+    },
+    /// Remove a register from the ordered index if it [holds this deletion](crate::io::index::holds_deletion).
+    /// The store may keep the entry anyway.
+    IndexRetire {
+        /// The key.
+        key: RecordKey,
+        /// The digest of a chosen tombstone, or of the register around it.
+        deletion: Digest,
     },
     /// Remove all of a bucket's keys from the ordered index.
     IndexDrop {
@@ -367,7 +378,7 @@ pub enum Found {
     Scan {
         /// The response for the coordinator.
         page: ScanPage,
-        /// Index entries that had no record.
+        /// Index entries that are not needed: their record is missing or deleted.
         orphans: Vec<RecordKey>,
     },
     /// To [`Query::IndexKeys`]; empty at the end of the index.

@@ -14,6 +14,7 @@ use crate::types::time::{Mono, Now};
 use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
 mod caller;
+mod deletions;
 mod forward;
 mod get;
 mod latency;

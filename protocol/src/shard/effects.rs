@@ -87,6 +87,10 @@ pub(crate) enum Notice {
     ClientLatency(u64),
     /// A request waits for a higher durable clock bound.
     ClockBoundNeeded,
+    /// This commit merges deletions into these keys, which may make their index entries unnecessary.
+    DeletionsMerged(CommitId, Vec<RecordKey>),
+    /// This commit copies a register, which can be read before it is durable.
+    UnsyncedCopy(CommitId),
 }
 
 /// Whether an operation goes on.

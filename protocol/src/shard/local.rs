@@ -7,12 +7,13 @@ use bytes::Bytes;
 
 use crate::io::shard::Output;
 use crate::io::store::{Batch, CommitId, StateKey, Sync, Write};
-use crate::shard::effects::{Effects, Owner};
+use crate::shard::effects::{Effects, Notice, Owner};
 use crate::shard::local::floors::Floors;
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
 use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
+use crate::types::record::Kind;
 use crate::types::time::Now;
 
 mod feed;
@@ -47,8 +48,7 @@ impl LocalCx<'_> {
         mut writes: Vec<Write>,
         sync: Sync,
     ) -> CommitId {
-        index::append_entries(self.topo, owner, &mut writes);
-        let mut greatest = Hlc(0);
+        let (mut greatest, mut has_register) = (Hlc(0), false);
         for write in &mut writes {
             if let Write::Merge {
                 key,
@@ -60,9 +60,17 @@ impl LocalCx<'_> {
                 let (slot, version) = (self.newest.of(key), record.version().hlc);
                 *slot = version.max(*slot);
                 greatest = greatest.max(version);
+                has_register |= record.kind() == Kind::Register;
             }
         }
         let id = self.fx.new_commit(owner);
+        let maybe_deleted = index::append_entries(self.topo, owner, &mut writes);
+        if !maybe_deleted.is_empty() {
+            self.fx.notify(Notice::DeletionsMerged(id, maybe_deleted));
+        }
+        if has_register && owner != Owner::Acceptor && !self.topo.settings.always_fsyncs {
+            self.fx.notify(Notice::UnsyncedCopy(id));
+        }
         if let Some(bound) = self.newest.bound(id, greatest) {
             let key = StateKey::NewestBound(self.topo.settings.index);
             let value = Bytes::copy_from_slice(&bound.0.to_be_bytes());

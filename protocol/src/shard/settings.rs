@@ -63,6 +63,8 @@ pub struct ShardSettings {
     pub tree_bytes_max: usize,
     /// Adds a change feed entry to the batch of every record that this node stores as a current owner.
     pub change_feed: bool,
+    /// The store fsyncs every record before it can be read (`durability = "fsync"`).
+    pub always_fsyncs: bool,
     /// A deliberate bug.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
@@ -98,6 +100,7 @@ impl ShardSettings {
             floor_margin: 180 * SECOND,
             tree_bytes_max: 64 << 20,
             change_feed: false,
+            always_fsyncs: true,
             #[cfg(feature = "mutants")]
             mutant: None,
         }

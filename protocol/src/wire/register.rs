@@ -9,7 +9,7 @@ use torc_ring::Token;
 use crate::conflict::register::{Outcome, Update, UpdateId};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
-use crate::types::version::Version;
+use crate::types::version::{Digest, Version};
 use crate::wire::message::RecordKey;
 use crate::wire::{Blob, Frame};
 
@@ -60,6 +60,9 @@ pub enum AcceptorRequest {
     },
     /// Report, without writing, whether this ballot would still be accepted.
     Confirm(Version),
+    /// The tombstone or deleted register with this digest is chosen, so scans may pass over it. It has no
+    /// reply, and needs [`torc_ring::Feature::ChosenDeletions`].
+    Deleted(Digest),
 }
 
 /// A request from a coordinator to the owner that proposes for it.

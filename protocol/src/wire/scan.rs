@@ -32,7 +32,8 @@ pub struct ScanRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct ScanPage {
-    /// Records in scan order, tombstones included. The rest of a folder is skipped after its first live key.
+    /// Live keys, and registers whose deletion or expiry is not known to be chosen, in scan order. The rest
+    /// of a folder is skipped after its first live key. Release 0.2.0 also lists all other dead keys.
     pub entries: Vec<ScanEntry>,
     /// The position at which the node stopped; `None` at the end of the range.
     pub next: Option<Blob>,
@@ -46,7 +47,8 @@ pub struct ScanEntry {
     pub key: Blob,
     /// The digest of the stored record.
     pub digest: Digest,
-    /// False for a register that has expired or has a higher promise: only consensus can read it.
+    /// False for a register that has expired, has a higher promise or may not be durable: only its
+    /// acceptors can read it.
     pub is_vote: bool,
     /// What a client sees; `None` if the key is deleted or expired.
     pub live: Option<Summary>,

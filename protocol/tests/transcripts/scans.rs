@@ -9,9 +9,12 @@ use torc_protocol::io::memory_store::QUERY_KEYS_MAX;
 use torc_protocol::key_range::KeyRange;
 use torc_protocol::shard_io::{Event, View};
 use torc_protocol::time::{MS, SECOND};
-use torc_ring::{BucketId, ClusterVersion, Config, ConflictMode, NodeId};
+use torc_ring::{BucketId, ClusterVersion, Config, ConflictMode, Feature, NodeId};
 
 use crate::nodes::{A, B, C, Cluster, D, delete, put, stored};
+
+mod dead_keys;
+mod votes;
 
 const BUCKET: BucketId = BucketId(1);
 
@@ -255,12 +258,14 @@ fn a_silent_node_is_replaced_and_a_lost_quorum_is_an_error() {
 }
 
 #[test]
-fn a_long_run_of_tombstones_ends_the_page_with_a_position() {
+fn a_long_run_of_expired_keys_ends_the_page_with_a_position() {
     let mut cluster = ordered(1, 0);
-    for number in 0..=QUERY_KEYS_MAX {
-        run(&mut cluster, A, delete(format!("k{number:05}").as_bytes()));
-    }
     cluster.write(A, b"last", b"v");
+    reconfigure(&mut cluster, |config| config.buckets[0].ttl_ms = Some(1));
+    for number in 0..=QUERY_KEYS_MAX {
+        cluster.write(A, format!("k{number:05}").as_bytes(), b"v");
+    }
+    cluster.advance(SECOND);
     let (items, next) = page(&mut cluster, A, &prefix("")).unwrap();
     assert!(items.is_empty() && next.is_some());
     assert_eq!(all_pages(&mut cluster, A, prefix("")).len(), 1);

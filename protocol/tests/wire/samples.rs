@@ -686,6 +686,7 @@ fn registers() -> Vec<(&'static str, PeerBody)> {
         ),
         ("acceptor accept", acceptor(A::Accept { record, clock })),
         ("acceptor confirm", acceptor(A::Confirm(ballot))),
+        ("acceptor deleted", acceptor(A::Deleted(digest()))),
         ("proposer read", proposer(P::Read)),
         ("proposer update", proposer(P::Update(id, Box::new(update)))),
         ("proposer probe", proposer(P::Probe)),

@@ -35,7 +35,9 @@ impl Ballots {
         request: &AcceptorRequest,
     ) -> Result<(), Violation> {
         let ballot = match request {
-            AcceptorRequest::Read { .. } | AcceptorRequest::Confirm(_) => None,
+            AcceptorRequest::Read { .. }
+            | AcceptorRequest::Confirm(_)
+            | AcceptorRequest::Deleted(_) => None,
             AcceptorRequest::Prepare { ballot, .. } => Some(*ballot),
             AcceptorRequest::Accept { record, .. } => {
                 let (ballot, ring) = (record.version(), exchange.3);
@@ -54,6 +56,12 @@ impl Ballots {
         };
         self.requests.insert(exchange, (key.clone(), ballot));
         Ok(())
+    }
+
+    /// Returns the key of a request to an acceptor, and its ballot if it writes.
+    #[must_use]
+    pub fn request(&self, exchange: Exchange) -> Option<(RecordKey, Option<Version>)> {
+        self.requests.get(&exchange).cloned()
     }
 
     /// Checks an acceptor's reply. Promises up to the `close` of a key's partition may be collected.

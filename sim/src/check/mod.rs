@@ -18,6 +18,7 @@ pub mod register;
 pub mod rounds;
 pub mod siblings;
 pub mod trees;
+pub mod votes;
 
 use std::fmt;
 

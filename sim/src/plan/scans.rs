@@ -10,7 +10,10 @@ pub const SCAN_SEEDS: Range<u64> = 4_000_000_000_000..5_000_000_000_000;
 impl Plan {
     pub(super) fn draw_scans(&mut self) {
         match self.seed % 4 {
-            2 => self.draw_registers(),
+            2 => {
+                self.draw_registers();
+                self.faults.slow_copies = 700;
+            }
             3 => self.draw_siblings(),
             _ => self.keys = self.keys.max(20),
         }

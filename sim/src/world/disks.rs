@@ -7,7 +7,9 @@ use torc_protocol::message::RecordKey;
 use torc_protocol::record::Record;
 use torc_protocol::shard_io::Input;
 use torc_protocol::siblings::Siblings;
-use torc_protocol::store::{Batch, CommitId, Hint, Query, ReadId, StateKey, StoreError, Write};
+use torc_protocol::store::{
+    Batch, CommitId, Found, Hint, Query, ReadId, StateKey, StoreError, Write,
+};
 use torc_protocol::time::MS;
 use torc_protocol::version::Version;
 use torc_ring::{ConfigVersion, NodeId};
@@ -52,6 +54,9 @@ impl World {
         } else {
             self.nodes[at.node].disk.visible.find(query)
         };
+        if let Ok(Found::Scan { page, .. }) = &result {
+            self.observe_scan(at, page);
+        }
         let after = if self.rng.chance(100) {
             match self.rng.below(2 * MS) {
                 // What the disk saw may be out of date by now.
@@ -74,6 +79,7 @@ impl World {
         if self.nodes[node].disk.begin() {
             let life = self.nodes[node].life;
             let mut after = self.disk_time();
+            self.slow_while_it_copies(node);
             let slow = self.nodes[node].slow_until > self.now;
             let disk = &self.nodes[node].disk;
             let (marks, configs) = (self.faults.slow_marks, self.faults.slow_configs);

@@ -1,6 +1,7 @@
 //! Checks the ordered index on the nodes' disks.
 
 use torc_protocol::io::index_state::IndexState;
+use torc_protocol::record::{Kind, Record};
 use torc_protocol::store::StateKey;
 use torc_ring::Token;
 use torc_ring::layout::IndexOrigin;
@@ -9,7 +10,7 @@ use super::World;
 use crate::check::{Invariant, Violation};
 
 impl World {
-    /// Checks that every record of an ordered bucket has its index entry, as far as the build has come.
+    /// Checks that every record of an ordered bucket has its index entry unless it is deleted, as far as the build has come.
     pub(crate) fn check_indexed(&mut self, node: usize) {
         let applied = self.nodes[node].disk.visible.applied();
         let Some(config) = self.agreed.at(applied).cloned() else {
@@ -24,12 +25,20 @@ impl World {
                 .is_none_or(|next| token < next),
             _ => true,
         };
-        let missing = store.records.keys().find(|key| {
+        let is_deleted = |record: &Record| {
+            let is_retired = |digest| self.retired.contains(&(node, digest));
+            record.is_deletion()
+                && (record.kind() != Kind::Register
+                    || is_retired(record.digest())
+                    || record.client_digest().is_none_or(is_retired))
+        };
+        let missing = store.records.iter().find(|(key, record)| {
             view.is_indexed(key)
+                && !is_deleted(record)
                 && is_built(key.bucket, key.token)
                 && store.index.get(&(key.bucket, key.key.clone())) != Some(&key.token)
         });
-        if let Some(key) = missing {
+        if let Some((key, _)) = missing {
             let what = format!("n{node} holds {key:?} without its index entry");
             self.fail(Violation::new(Invariant::Indexed, what));
         }

@@ -216,6 +216,7 @@ impl World {
     pub(super) fn observe_sent(&mut self, at: Place, to: NodeId, message: &PeerMessage) {
         if let PeerBody::Reply(reply) = &message.body {
             self.observe_answer(at, to, reply);
+            self.observe_votes(at, to, reply);
         }
         let PeerBody::Request(Request { op, kind, .. }) = &message.body else {
             return;

@@ -341,6 +341,9 @@ impl World {
         settings.store_empty = this.disk.visible.records.is_empty();
         settings.lost = this.disk.lost;
         settings.change_feed = true;
+        settings.always_fsyncs = plan.fsync;
+        // Opening a store syncs what it replays.
+        this.disk.sync();
         settings.seed = seed.wrapping_add(u64::from(index) << 32);
         settings.drift_max = plan.drift_max;
         settings.hint_bytes_max = plan.hint_bytes_max;

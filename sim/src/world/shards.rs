@@ -134,6 +134,9 @@ impl World {
                             self.check_own_shard(at, key);
                             self.saw(key, record);
                         }
+                        Write::IndexRetire { deletion, .. } => {
+                            self.retired.insert((at.node, *deletion));
+                        }
                         Write::HintPut { .. } => self.check_stand_in(at.node, write),
                         Write::Remove { .. }
                         | Write::StatePut {

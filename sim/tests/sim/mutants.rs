@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use torc_protocol::mutant::Mutant;
+use torc_ring::ConflictMode;
 use torc_sim::mutants::{broken, first_seed};
 use torc_sim::{Plan, run};
 
@@ -24,6 +25,12 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::RecoveringCounts => plan.faults.power > 0,
         Mutant::EpochSurvivesRestart => plan.rolls_back_unnoticed() && plan.faults.images > 0,
         Mutant::RoleWithoutCloses => plan.sloppy && plan.floor_interval > 0,
+        Mutant::PromiseMissesCopy | Mutant::UndecidedDeletionUnindexed => {
+            plan.conflict == ConflictMode::Linearizable
+        }
+        Mutant::ScanVotesUnsynced | Mutant::CopyVotesUnsynced => {
+            plan.conflict == ConflictMode::Linearizable && !plan.fsync
+        }
         _ => true,
     }
 }

@@ -15,6 +15,7 @@ mod aside {
             "op: scan ok",
             "op: index not built",
             "rare: folder listed",
+            "rare: scan votes for a register",
             "rare: scan while the ring changes",
             "rare: tombstone collected",
         ] {

@@ -171,6 +171,25 @@ impl RegisterOp {
         Ok(op)
     }
 
+    /// Starts a read for which a scan has already failed to find a majority of votes.
+    pub(super) fn read_by_consensus(
+        cx: &mut OpCx<'_>,
+        ask: Ask,
+        key: RecordKey,
+        destination: For,
+    ) -> Result<Box<Self>, ClientError> {
+        let caller = Caller {
+            request: None,
+            started: cx.now.mono,
+            op: "get",
+            mended: true,
+        };
+        let mut op = Self::new(cx, ask, caller, key, destination)?;
+        cx.fx.event(Event::Consensus { step: "slow_read" });
+        op.forward(cx);
+        Ok(op)
+    }
+
     /// Starts an update under a freshly minted version.
     pub(super) fn update(
         cx: &mut OpCx<'_>,

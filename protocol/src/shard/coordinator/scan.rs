@@ -8,13 +8,14 @@ use std::sync::Arc;
 use torc_ring::Bucket;
 
 use self::gather::{Gather, Gathered};
-use self::merge::Merge;
+use self::merge::{Merge, Read};
 pub(super) use self::quorums::QuorumCache;
 use self::quorums::Quorums;
 use crate::io::client::{ClientError, ClientReply, ScanOp};
 use crate::io::shard::View;
 use crate::shard::coordinator::get::{For, Outcome};
 use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::{Caller, Coordinator, OpCx};
 use crate::shard::effects::{Ask, Owner, Step};
 use crate::types::time::Mono;
@@ -133,17 +134,23 @@ impl Scan {
     }
 
     /// Answers if the page is complete. Otherwise sets the timer, and returns the reads to start.
-    fn advance(&mut self, cx: &mut OpCx<'_>) -> Vec<(OpId, bytes::Bytes)> {
+    fn advance(&mut self, cx: &mut OpCx<'_>) -> Vec<Read> {
         let (mut reads, mut at) = (Vec::new(), self.ask.deadline);
         if self.caller.request.is_none() {
             return reads;
         }
         match &mut self.phase {
             Phase::Gathering(gather) => at = at.min(gather.due()),
-            Phase::Merging(merge) => match merge.advance() {
-                Some(reply) => self.answer(cx, reply),
-                None => reads = merge.start_reads(|| cx.fx.new_op()),
-            },
+            Phase::Merging(merge) => {
+                let reply = merge.advance();
+                for (key, deletion) in merge.take_deletions() {
+                    cx.announce_deletion(&cx.record_key(self.bucket.id, key), deletion);
+                }
+                match reply {
+                    Some(reply) => self.answer(cx, reply),
+                    None => reads = merge.start_reads(|| cx.fx.new_op()),
+                }
+            }
         }
         let before = self.wake.replace(at);
         cx.fx
@@ -177,10 +184,17 @@ impl Coordinator {
             return;
         }
         let (ask, bucket, r) = (scan.ask.clone(), scan.bucket.clone(), scan.op.r);
-        for (op, key) in reads {
-            let key = cx.record_key(bucket.id, key);
+        for read in reads {
+            let (op, key) = (read.op, cx.record_key(bucket.id, read.key));
             let ask = Ask { op, ..ask.clone() };
-            self.start_read(cx, ask, key, For::Scan(id), &bucket, r);
+            if read.needs_consensus {
+                match RegisterOp::read_by_consensus(cx, ask, key, For::Scan(id)) {
+                    Ok(read) => self.insert(cx, op, Op::Register(read)),
+                    Err(error) => self.on_scan_read(cx, id, op, Err(error)),
+                }
+            } else {
+                self.start_read(cx, ask, key, For::Scan(id), &bucket, r);
+            }
         }
     }
 

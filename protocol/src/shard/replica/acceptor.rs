@@ -2,6 +2,9 @@
 //!
 //! Invariant: the requests for one key are served in batches, one at a time: load the register and the
 //! promise, decide, fsync, reply. No reply therefore rests on a vote that is not durable.
+//!
+//! Scans and repair bypass these batches: repair may copy a register while a promise is being stored, and a
+//! scan may vote for the copy. So a promise reports the register as it is after the promise's commit.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +34,10 @@ pub(crate) struct Acceptor {
     queued_bytes: usize,
     loads: BTreeMap<ReadId, Load>,
     commits: BTreeMap<CommitId, Batch>,
+    /// Chosen deletions of keys in `queues`, whose accept may not be stored yet.
+    deletions: BTreeMap<RecordKey, Digest>,
+    /// The last commit that copied a register, until a later commit is fsynced.
+    unsynced_copy: Option<CommitId>,
 }
 
 #[derive(Debug)]
@@ -41,6 +48,18 @@ struct Load {
     /// The register is read first, then the promise.
     reads_promise: bool,
     register: Option<Record>,
+    /// The durable promises of the previous batch, whose replies wait for the register.
+    promises: Vec<(From, Version)>,
+}
+
+/// A reply that waits for a commit.
+#[derive(Debug)]
+struct Deferred {
+    from: From,
+    name: &'static str,
+    reply: RegisterReply,
+    /// The ballot, if the request is a prepare.
+    prepared: Option<Version>,
 }
 
 /// A key's state while a batch is decided and committed.
@@ -55,8 +74,7 @@ struct Batch {
     new_promise: Option<Record>,
     /// The floor at which the state was read.
     floor: Hlc,
-    /// Replies that wait for the commit.
-    replies: Vec<(From, &'static str, RegisterReply)>,
+    replies: Vec<Deferred>,
 }
 
 pub(super) fn name_of(request: &AcceptorRequest) -> &'static str {
@@ -64,7 +82,7 @@ pub(super) fn name_of(request: &AcceptorRequest) -> &'static str {
         AcceptorRequest::Read { with_value: true } => "read",
         AcceptorRequest::Read { .. } | AcceptorRequest::Confirm(_) => "digest",
         AcceptorRequest::Prepare { .. } => "promise",
-        AcceptorRequest::Accept { .. } => "accept",
+        AcceptorRequest::Accept { .. } | AcceptorRequest::Deleted(_) => "accept",
     }
 }
 
@@ -76,6 +94,10 @@ impl Acceptor {
         key: RecordKey,
         request: AcceptorRequest,
     ) {
+        if let AcceptorRequest::Deleted(deletion) = request {
+            self.deletions.insert(key.clone(), deletion);
+            return self.retire_if_idle(cx, &key);
+        }
         if self.queued_bytes >= QUEUED_BYTES_MAX {
             return refuse(cx, &from, name_of(&request), Refusal::Overloaded);
         }
@@ -84,11 +106,31 @@ impl Acceptor {
             queue.push((from, request));
         } else {
             self.queues.insert(key.clone(), vec![(from, request)]);
-            self.load(cx, key);
+            self.load(cx, key, Vec::new());
         }
     }
 
-    fn load(&mut self, cx: &mut LocalCx<'_>, key: RecordKey) {
+    /// Removes the index entry of a chosen deletion, once no earlier request can write it again.
+    fn retire_if_idle(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey) {
+        if !self.queues.contains_key(key)
+            && let Some((key, deletion)) = self.deletions.remove_entry(key)
+            && !cx.topo.closing
+        {
+            let write = Write::IndexRetire { key, deletion };
+            cx.fx.commit(Owner::Scanner, write, Sync::Lazy);
+        }
+    }
+
+    pub(crate) fn on_unsynced_copy(&mut self, id: CommitId) {
+        self.unsynced_copy = Some(id);
+    }
+
+    /// Handles the result of a commit with an fsync, which covers all earlier commits.
+    pub(crate) fn on_fsync(&mut self, id: CommitId, ok: bool) {
+        self.unsynced_copy.take_if(|copy| ok && *copy < id);
+    }
+
+    fn load(&mut self, cx: &mut LocalCx<'_>, key: RecordKey, promises: Vec<(From, Version)>) {
         let id = cx.fx.read(Owner::Acceptor, Query::Record(key.clone()));
         let (ring, floor) = (
             cx.topo.ring_version(),
@@ -102,6 +144,7 @@ impl Acceptor {
                 floor,
                 reads_promise: false,
                 register: None,
+                promises,
             },
         );
     }
@@ -117,24 +160,50 @@ impl Acceptor {
         };
         let tree = cx.topo.tree_of(&load.key);
         if load.ring != cx.topo.ring_version() || load.floor != cx.floors.floor(tree) {
-            return self.load(cx, load.key);
+            return self.load(cx, load.key, load.promises);
         }
         let Ok(Found::Record(found)) = result else {
+            for (from, _) in &load.promises {
+                refuse(cx, from, "promise", Refusal::Storage);
+            }
             for (from, request) in self.take_queue(&load.key) {
                 refuse(cx, &from, name_of(&request), Refusal::Storage);
             }
-            return;
+            return self.retire_if_idle(cx, &load.key);
         };
         let found = cx.alive(tree, found);
         if load.reads_promise {
-            self.serve(cx, load, found.as_ref().map(Record::version));
-        } else {
+            return self.serve(cx, load, found.as_ref().map(Record::version));
+        }
+        for (from, ballot) in load.promises.drain(..) {
+            let reply = match found.as_ref().map(Record::version) {
+                _ if from.ring != load.ring => {
+                    refuse(cx, &from, "promise", stale(cx));
+                    continue;
+                }
+                Some(accepted) if accepted >= ballot => RegisterReply::Rejected(accepted),
+                _ => RegisterReply::Promised(found.clone()),
+            };
+            accept_at(cx, &from, tree, "promise", ReplyKind::Register(reply));
+        }
+        if !self.end_if_drained(cx, &load.key) {
             (load.reads_promise, load.register) = (true, found);
             let id = cx
                 .fx
                 .read(Owner::Acceptor, Query::Record(promise_key(&load.key)));
             self.loads.insert(id, load);
         }
+    }
+
+    /// Makes a key idle and returns true, unless requests wait for it.
+    fn end_if_drained(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey) -> bool {
+        let queue = self.queues.get(key).expect("a busy key has a queue");
+        let is_drained = queue.is_empty();
+        if is_drained {
+            self.queues.remove(key);
+            self.retire_if_idle(cx, key);
+        }
+        is_drained
     }
 
     fn take_queue(&mut self, key: &RecordKey) -> Vec<(From, AcceptorRequest)> {
@@ -158,6 +227,9 @@ impl Acceptor {
         let mut queue = self.take_queue(&key);
         // Reads go first, so that they see only what is durable.
         queue.sort_by_key(|(_, request)| !matches!(request, AcceptorRequest::Read { .. }));
+        let may_be_unsynced = register.is_some()
+            && self.unsynced_copy.is_some()
+            && !cx.topo.has(Mutant::CopyVotesUnsynced);
         let before = register.as_ref().and_then(Record::client_digest);
         let promised = promise.max(register.as_ref().map(Record::version));
         let mut batch = Batch {
@@ -172,25 +244,37 @@ impl Acceptor {
         };
         for (from, request) in queue {
             let name = name_of(&request);
-            let writes = matches!(
-                request,
-                AcceptorRequest::Prepare { .. } | AcceptorRequest::Accept { .. }
-            );
+            let (writes, prepared) = match request {
+                AcceptorRequest::Prepare { ballot, .. } => (true, Some(ballot)),
+                AcceptorRequest::Accept { .. } => (true, None),
+                _ => (false, None),
+            };
             let decided = if from.ring == ring {
                 batch.decide(cx, request)
             } else {
                 Err(stale(cx))
             };
+            let waits = |reply: &RegisterReply| match reply {
+                RegisterReply::Vote { .. } => may_be_unsynced,
+                _ => writes && (batch.new_register || batch.new_promise.is_some()),
+            };
             match decided {
-                Ok(reply) if writes && (batch.new_register || batch.new_promise.is_some()) => {
-                    batch.replies.push((from, name, reply));
-                }
+                Ok(reply) if waits(&reply) => batch.replies.push(Deferred {
+                    from,
+                    name,
+                    reply,
+                    prepared,
+                }),
                 Ok(reply) => accept_at(cx, &from, tree, name, ReplyKind::Register(reply)),
                 Err(refusal) => refuse(cx, &from, name, refusal),
             }
         }
         if batch.replies.is_empty() {
-            return;
+            assert!(
+                batch.records().next().is_none(),
+                "a vote is stored before it is sent"
+            );
+            return self.retire_if_idle(cx, &batch.key);
         }
         let mut writes = Vec::new();
         for (key, record) in batch.records() {
@@ -214,22 +298,35 @@ impl Acceptor {
         result: Result<(), StoreError>,
     ) -> Option<(RecordKey, Option<Digest>)> {
         let mut batch = self.commits.remove(&id)?;
+        self.on_fsync(id, result.is_ok());
         for (key, record) in batch.records() {
             trees::wrote(cx, &key);
             if result == Err(StoreError::Full) {
                 cx.note_full(cx.topo.tree_of(&key), record.version().hlc);
             }
         }
-        for (from, name, reply) in batch.replies.drain(..) {
-            match result {
-                Ok(()) => super::did(cx, &from, batch.floor, name, ReplyKind::Register(reply)),
-                Err(error) => refuse(cx, &from, name, refusal_of(error)),
+        let mut promises = Vec::new();
+        for deferred in batch.replies.drain(..) {
+            let Deferred {
+                from,
+                name,
+                reply,
+                prepared,
+            } = deferred;
+            match (result, &reply, prepared) {
+                (Err(error), ..) => refuse(cx, &from, name, refusal_of(error)),
+                (Ok(()), RegisterReply::Promised(_), Some(ballot))
+                    if !cx.topo.has(Mutant::PromiseMissesCopy) =>
+                {
+                    promises.push((from, ballot));
+                }
+                (Ok(()), ..) => {
+                    super::did(cx, &from, batch.floor, name, ReplyKind::Register(reply));
+                }
             }
         }
-        if self.queues.get(&batch.key).is_some_and(Vec::is_empty) {
-            self.queues.remove(&batch.key);
-        } else {
-            self.load(cx, batch.key.clone());
+        if !promises.is_empty() || !self.end_if_drained(cx, &batch.key) {
+            self.load(cx, batch.key.clone(), promises);
         }
         let digest = batch.client_digest();
         (result.is_ok() && batch.new_register).then_some((batch.key, digest))

@@ -2,23 +2,25 @@
 //!
 //! The index spans the node's partitions, so any shard can serve a scan. A range watch is registered
 //! with every shard, because each sees only its own writes.
+//!
+//! Invariant: a page votes only for registers that are durable.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use torc_ring::layout::IndexOrigin;
-use torc_ring::{BucketId, ConfigVersion, NodeId};
+use torc_ring::{BucketId, ConfigVersion, ConflictMode, NodeId};
 
 use super::{From, accept, refusal_of, refuse, stale};
 use crate::io::index_state::IndexState;
-use crate::io::store::{Found, Query, ReadId, StateKey, StoreError, Sync, Write};
+use crate::io::store::{CommitId, Found, Query, ReadId, StateKey, StoreError, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::types::key_range::KeyRange;
 use crate::types::time::Mono;
 use crate::wire::message::{RecordKey, Refusal, ReplyKind};
-use crate::wire::scan::ScanRequest;
+use crate::wire::scan::{ScanPage, ScanRequest};
 
 /// The maximum number of scans in flight in one shard. Each may hold a page in memory.
 const SCANS_MAX: usize = 256;
@@ -28,6 +30,10 @@ const WATCHES_MAX: usize = 4_096;
 #[derive(Debug, Default)]
 pub(crate) struct Scanner {
     reads: BTreeMap<ReadId, (From, Box<ScanRequest>)>,
+    /// Pages that wait for an fsync.
+    syncing: BTreeMap<CommitId, (From, ScanPage)>,
+    /// The keys to sweep once a commit has merged their deletions.
+    deletions: BTreeMap<CommitId, Vec<RecordKey>>,
     /// The added indexes that are known to be complete on this node.
     built: BTreeMap<BucketId, ConfigVersion>,
     /// By bucket, coordinator and watcher.
@@ -36,7 +42,7 @@ pub(crate) struct Scanner {
 
 impl Scanner {
     pub(super) fn scan(&mut self, cx: &mut LocalCx<'_>, from: From, request: Box<ScanRequest>) {
-        if self.reads.len() >= SCANS_MAX {
+        if self.reads.len() + self.syncing.len() >= SCANS_MAX {
             return refuse(cx, &from, "scan", Refusal::Overloaded);
         }
         let query = match cx.topo.index_origin(request.bucket) {
@@ -71,11 +77,15 @@ impl Scanner {
         }
         match (result, cx.topo.index_origin(request.bucket)) {
             (Ok(Found::Scan { page, orphans }), _) => {
-                if !orphans.is_empty() && !cx.topo.closing {
-                    let writes = orphans.into_iter().map(|key| Write::IndexSweep { key });
-                    cx.commit(Owner::Scanner, writes.collect(), Sync::Policy);
+                sweep(cx, orphans);
+                if !may_have_unsynced_votes(cx, request.bucket, &page) {
+                    accept(cx, &from, "scan", ReplyKind::Scanned(page));
+                } else if cx.topo.closing {
+                    reply_without_votes(cx, &from, page);
+                } else {
+                    let id = cx.commit(Owner::Scanner, Vec::new(), Sync::Fsync);
+                    self.syncing.insert(id, (from, page));
                 }
-                accept(cx, &from, "scan", ReplyKind::Scanned(page));
             }
             (Ok(Found::State(bytes)), Some(IndexOrigin::Added(version))) => {
                 match IndexState::decode(bytes).next_token(request.bucket, version) {
@@ -93,6 +103,22 @@ impl Scanner {
             }
             (Ok(_), _) => refuse(cx, &from, "scan", Refusal::NotOwner),
             (Err(error), _) => refuse(cx, &from, "scan", refusal_of(error)),
+        }
+    }
+
+    pub(crate) fn sweep_after(&mut self, id: CommitId, keys: Vec<RecordKey>) {
+        self.deletions.insert(id, keys);
+    }
+
+    /// Handles the result of any component's commit.
+    pub(crate) fn on_committed(&mut self, cx: &mut LocalCx<'_>, id: CommitId, ok: bool) {
+        if let Some(keys) = self.deletions.remove(&id).filter(|_| ok) {
+            sweep(cx, keys);
+        }
+        match self.syncing.remove(&id) {
+            Some((from, page)) if ok => accept(cx, &from, "scan", ReplyKind::Scanned(page)),
+            Some((from, page)) => reply_without_votes(cx, &from, page),
+            None => {}
         }
     }
 
@@ -131,4 +157,29 @@ impl Scanner {
     pub(super) fn expire_watches(&mut self, now: Mono) {
         self.watches.retain(|_, (from, _)| from.deadline > now);
     }
+}
+
+/// Removes the index entries of those keys that do not need one.
+fn sweep(cx: &mut LocalCx<'_>, keys: Vec<RecordKey>) {
+    if !keys.is_empty() && !cx.topo.closing {
+        let writes = keys.into_iter().map(|key| Write::IndexSweep { key });
+        cx.commit(Owner::Scanner, writes.collect(), Sync::Lazy);
+    }
+}
+
+/// Unless the store always fsyncs, an accepted or copied register can be read before it is durable.
+fn may_have_unsynced_votes(cx: &LocalCx<'_>, bucket: BucketId, page: &ScanPage) -> bool {
+    let bucket = cx.topo.view.as_ref().and_then(|view| view.bucket(bucket));
+    !cx.topo.settings.always_fsyncs
+        && bucket.is_some_and(|bucket| bucket.conflict == ConflictMode::Linearizable)
+        && page.entries.iter().any(|entry| entry.is_vote)
+        && !cx.topo.has(Mutant::ScanVotesUnsynced)
+}
+
+/// Makes the coordinator read each key from its acceptors.
+fn reply_without_votes(cx: &mut LocalCx<'_>, from: &From, mut page: ScanPage) {
+    for entry in &mut page.entries {
+        (entry.is_vote, entry.record) = (false, None);
+    }
+    accept(cx, from, "scan", ReplyKind::Scanned(page));
 }

@@ -14,7 +14,7 @@ use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, RequestId};
 use torc_protocol::floor::{FloorStatus, Mark};
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::memory_store::Tables;
-use torc_protocol::message::{PeerBody, PeerMessage, RecordKey};
+use torc_protocol::message::{PeerBody, PeerMessage, RecordKey, ReplyKind};
 use torc_protocol::record::Record;
 use torc_protocol::shard::{Shard, ShardSettings};
 use torc_protocol::shard_io::{Event, Input, Output, View};
@@ -74,6 +74,8 @@ pub struct Cluster {
     pub repairs: bool,
     /// Bytes of messages between owners that make their copies equal.
     pub sync_bytes: usize,
+    /// Bytes of the pages that nodes have sent for scans.
+    pub scan_bytes: usize,
     /// What nodes say about floors is lost.
     pub lose_floor_messages: bool,
 }
@@ -122,6 +124,7 @@ impl Cluster {
             covered: Vec::new(),
             repairs: false,
             sync_bytes: 0,
+            scan_bytes: 0,
             lose_floor_messages: false,
         };
         for id in 1..=count {
@@ -374,6 +377,12 @@ impl Cluster {
                         let len = wire::encode(&message, &mut frame).expect("encodes");
                         assert!(len <= SYNC_BYTES_MAX + (64 << 10), "{len} bytes");
                         self.sync_bytes += len;
+                    }
+                    if let PeerBody::Reply(reply) = &message.body
+                        && let ReplyKind::Scanned(_) = reply.kind
+                    {
+                        self.scan_bytes +=
+                            wire::encode(&message, &mut BytesMut::new()).expect("encodes");
                     }
                     let floor = matches!(message.body, PeerBody::Floor(_));
                     if self.cuts.contains(&(id, to)) || (floor && self.lose_floor_messages) {

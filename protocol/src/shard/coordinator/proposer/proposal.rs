@@ -329,6 +329,9 @@ impl Proposal {
                 };
             }
             Phase::Asking(AcceptorRequest::Accept { record, .. }) => {
+                if let Some(tombstone) = record.client_digest().filter(|_| record.is_deletion()) {
+                    cx.announce_deletion(&self.key, tombstone);
+                }
                 self.chosen = Some(Chosen {
                     record,
                     acceptors: self.acceptors.clone(),

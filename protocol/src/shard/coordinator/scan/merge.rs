@@ -1,9 +1,10 @@
 //! Merges the nodes' pages into the client's page.
 //!
-//! A record that a read quorum holds is what a read from those replicas would return. Any other key is
-//! read again, so floors, siblings, consensus and read repair apply to it unchanged.
+//! A record that a read quorum holds is what a read from those replicas would return. A key that no
+//! replica reports is absent. Any other key is read again, so floors, siblings, consensus and read repair
+//! apply to it unchanged.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use torc_ring::{Bucket, NodeId};
@@ -18,18 +19,32 @@ use crate::shard::coordinator::register::has_registers;
 use crate::types::key_range::KeyRange;
 use crate::types::quorum::{Need, Verdict};
 use crate::types::record::Record;
+use crate::types::version::Digest;
 use crate::wire::message::OpId;
 use crate::wire::scan::ScanEntry;
 
-/// The maximum number of reads that are in flight or hold a result ahead of the page.
-const READS_MAX: usize = 16;
+/// The maximum number of reads of live keys that are in flight or hold a result ahead of the page.
+const LIVE_READS_MAX: usize = 16;
+/// The maximum number of reads in flight. Registers that have expired share their messages and fsyncs.
+const READS_MAX: usize = 256;
+/// The maximum number of chosen deletions that one page announces. Later scans announce the rest.
+const DELETIONS_MAX: usize = 512;
+
+/// A key that must be read singly.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) op: OpId,
+    pub(super) key: Bytes,
+    /// Counting the votes of its acceptors again would not help.
+    pub(super) needs_consensus: bool,
+}
 
 #[derive(Debug)]
 enum State {
     Absent,
     Live(Summary, Option<Record>),
     Unread,
-    Reading(OpId),
+    Reading,
     Failed(ClientError),
 }
 
@@ -40,9 +55,24 @@ struct Candidate {
     folder: Option<Bytes>,
     /// Some node skipped the rest of the folder after this key.
     is_last_examined: bool,
-    /// The largest value length that a node has reported.
-    value_len: usize,
+    /// The largest value length that a node has reported; `None` if none has reported a live value.
+    value_len: Option<usize>,
+    /// A quorum holds the same register, which has expired or has a higher promise.
+    needs_consensus: bool,
+    /// Some node has voted for a deleted register, and so does not know that the deletion is chosen.
+    has_deleted_vote: bool,
+    /// It has a read for a live value, which counts against the limits until it is merged.
+    holds_value: bool,
     state: State,
+}
+
+/// The candidates from `merged` to `started` that some node has reported as live.
+#[derive(Debug, Default)]
+struct Ahead {
+    keys: usize,
+    /// Those with a read, and the lengths of their values.
+    reads: usize,
+    read_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -56,8 +86,12 @@ pub(super) struct Merge {
     merged: usize,
     /// Candidates before this index need no further read.
     started: usize,
-    /// The unmerged candidates that have a read.
-    reads: VecDeque<usize>,
+    /// The candidate of each read in flight.
+    reads: BTreeMap<OpId, usize>,
+    ahead: Ahead,
+    /// Chosen deletions of registers that are still to be announced.
+    deletions: Vec<(Bytes, Digest)>,
+    deletions_left: usize,
     items: Vec<ScanItem>,
     limit: usize,
     bytes_left: Option<usize>,
@@ -90,15 +124,34 @@ impl Merge {
         }
         entries.sort_by(|(_, a), (_, b)| range.order(&a.key.0, &b.key.0));
         let is_register = has_registers(bucket);
+        let mut deletions = Vec::new();
         let candidate = |reports: &[(NodeId, ScanEntry)]| {
             let key = cx.record_key(bucket.id, reports[0].1.key.0.clone());
             let folder = range.folder(&key.key);
             let need = gather.quorums.of(cx.topo.partition(&key));
-            let state = match agreed(cx, need, reports, is_register) {
-                State::Live(_, None) if op.values && folder.is_none() => State::Unread,
-                state => state,
+            let owners = || {
+                reports
+                    .iter()
+                    .filter(|(node, _)| need.nodes().contains(node))
+            };
+            let (state, needs_consensus) = match agreed(cx, need, owners, is_register) {
+                Agreement::Absent => (State::Absent, false),
+                Agreement::DeletedRegister(digest) => {
+                    if deletions.len() < DELETIONS_MAX {
+                        deletions.push((key.key.clone(), digest));
+                    }
+                    (State::Absent, false)
+                }
+                Agreement::Live(_, None) if op.values && folder.is_none() => (State::Unread, false),
+                Agreement::Live(summary, record) => (State::Live(summary, record), false),
+                Agreement::Differs => (State::Unread, false),
+                Agreement::NoVotes => (State::Unread, true),
             };
             Candidate {
+                needs_consensus,
+                has_deleted_vote: is_register
+                    && owners().any(|(_, entry)| entry.is_vote && entry.live.is_none()),
+                holds_value: false,
                 is_last_examined: folder.is_some()
                     && reports.iter().any(|(_, entry)| entry.live.is_some())
                     && !cx.topo.has(Mutant::FolderEndsAtDeletedKey),
@@ -106,21 +159,24 @@ impl Merge {
                     .iter()
                     .filter_map(|(_, entry)| entry.live)
                     .map(|it| it.value_len as usize)
-                    .max()
-                    .unwrap_or(0),
+                    .max(),
                 key: key.key,
                 folder,
                 state,
             }
         };
         let by_key = entries.chunk_by(|(_, a), (_, b)| a.key == b.key);
+        let candidates = by_key.map(candidate).collect();
         Self {
             remaining: range.clone(),
             reached,
-            candidates: by_key.map(candidate).collect(),
+            candidates,
             merged: 0,
             started: 0,
-            reads: VecDeque::new(),
+            reads: BTreeMap::new(),
+            ahead: Ahead::default(),
+            deletions_left: DELETIONS_MAX - deletions.len(),
+            deletions,
             items: Vec::new(),
             limit: op.limit.max(1),
             bytes_left: op.bytes,
@@ -140,7 +196,7 @@ impl Merge {
             let is_passed = !self.remaining.contains(&candidate.key);
             let ends_page = match &mut candidate.state {
                 _ if is_passed => false,
-                State::Unread | State::Reading(_) => return None,
+                State::Unread | State::Reading => return None,
                 State::Failed(error) => {
                     let error = *error;
                     return Some(self.interrupt(error));
@@ -163,8 +219,12 @@ impl Merge {
                     self.items.len() >= self.limit || self.bytes_left == Some(0)
                 }
             };
-            if self.reads.front() == Some(&self.merged) {
-                self.reads.pop_front();
+            if let Some(len) = candidate.value_len.filter(|_| self.merged < self.started) {
+                self.ahead.keys -= 1;
+                if candidate.holds_value {
+                    self.ahead.reads -= 1;
+                    self.ahead.read_bytes -= len;
+                }
             }
             self.merged += 1;
             if ends_page {
@@ -193,26 +253,35 @@ impl Merge {
         }
     }
 
-    /// Returns the keys to read next, each with its operation id.
-    pub(super) fn start_reads(&mut self, mut new_op: impl FnMut() -> OpId) -> Vec<(OpId, Bytes)> {
-        let end = self.merged.saturating_add(self.limit - self.items.len());
+    /// Returns the keys to read next. Only live keys count against the page's limits.
+    pub(super) fn start_reads(&mut self, mut new_op: impl FnMut() -> OpId) -> Vec<Read> {
         let mut reads = Vec::new();
         self.started = self.started.max(self.merged);
-        while self.started < end.min(self.candidates.len()) && self.reads.len() < READS_MAX {
-            let ahead: usize = self
-                .reads
-                .iter()
-                .map(|&at| self.candidates[at].value_len)
-                .sum();
-            if !self.reads.is_empty() && self.bytes_left.is_some_and(|left| ahead >= left) {
+        while let Some(candidate) = self.candidates.get_mut(self.started) {
+            let ahead = &mut self.ahead;
+            let is_full = self.items.len() + ahead.keys >= self.limit
+                || ahead.reads >= LIVE_READS_MAX
+                || self.reads.len() >= READS_MAX
+                || (ahead.reads > 0 && self.bytes_left.is_some_and(|it| ahead.read_bytes >= it));
+            // The first candidate always starts, even if reads of a folder that was passed are in flight.
+            if is_full && self.started > self.merged {
                 break;
             }
-            let candidate = &mut self.candidates[self.started];
+            ahead.keys += usize::from(candidate.value_len.is_some());
             if matches!(candidate.state, State::Unread) {
                 let op = new_op();
-                candidate.state = State::Reading(op);
-                self.reads.push_back(self.started);
-                reads.push((op, candidate.key.clone()));
+                candidate.state = State::Reading;
+                if let Some(len) = candidate.value_len {
+                    candidate.holds_value = true;
+                    ahead.reads += 1;
+                    ahead.read_bytes += len;
+                }
+                self.reads.insert(op, self.started);
+                reads.push(Read {
+                    op,
+                    key: candidate.key.clone(),
+                    needs_consensus: candidate.needs_consensus,
+                });
             }
             self.started += 1;
         }
@@ -220,43 +289,68 @@ impl Merge {
     }
 
     pub(super) fn on_read(&mut self, read: OpId, outcome: Outcome) {
-        let is_it =
-            |at: &&usize| matches!(self.candidates[**at].state, State::Reading(op) if op == read);
-        let Some(&at) = self.reads.iter().find(is_it) else {
+        let Some(at) = self.reads.remove(&read) else {
             return;
         };
-        self.candidates[at].state = match outcome {
-            Ok(record) => match record.as_ref().and_then(|it| it.summary(self.now_micros)) {
-                Some(summary) => State::Live(summary, record.filter(|_| self.values)),
-                None => State::Absent,
-            },
+        let candidate = &mut self.candidates[at];
+        candidate.state = match outcome {
+            Ok(Some(record)) => {
+                let summary = record.summary(self.now_micros);
+                if summary.is_none() && candidate.has_deleted_vote && self.deletions_left > 0 {
+                    self.deletions_left -= 1;
+                    self.deletions
+                        .push((candidate.key.clone(), record.digest()));
+                }
+                let record = self.values.then_some(record);
+                summary.map_or(State::Absent, |summary| State::Live(summary, record))
+            }
+            Ok(None) => State::Absent,
             Err(error) => State::Failed(error),
         };
     }
+
+    /// Returns the registers that were found to be deleted and that some replica still reports.
+    pub(super) fn take_deletions(&mut self) -> Vec<(Bytes, Digest)> {
+        std::mem::take(&mut self.deletions)
+    }
 }
 
-/// Returns a key's state if the reports of its replicas settle it.
-fn agreed(cx: &OpCx<'_>, need: &Need, reports: &[(NodeId, ScanEntry)], is_register: bool) -> State {
-    let reports = || {
-        reports
-            .iter()
-            .filter(|(node, _)| need.nodes().contains(node))
-    };
+/// What the reports of a key's replicas show.
+enum Agreement {
+    Absent,
+    /// A quorum votes for the deleted register with this digest.
+    DeletedRegister(Digest),
+    Live(Summary, Option<Record>),
+    /// A quorum holds the same register without a live value, and does not vote for it.
+    NoVotes,
+    Differs,
+}
+
+fn agreed<'a, I: Iterator<Item = &'a (NodeId, ScanEntry)>>(
+    cx: &OpCx<'_>,
+    need: &Need,
+    reports: impl Fn() -> I,
+    is_register: bool,
+) -> Agreement {
     let Some((_, newest)) = reports().max_by_key(|(_, entry)| entry.digest) else {
-        return State::Absent;
+        return Agreement::Absent;
     };
-    let (mut tally, mut record) = (need.tally(), None);
-    for (node, entry) in reports().filter(|(_, it)| it.digest == newest.digest && it.is_vote) {
-        tally.ack(*node);
-        record = record.or_else(|| entry.record.clone());
+    let (mut votes, mut abstentions, mut record) = (need.tally(), need.tally(), None);
+    for (node, entry) in reports().filter(|(_, entry)| entry.digest == newest.digest) {
+        if entry.is_vote {
+            votes.ack(*node);
+            record = record.or_else(|| entry.record.clone());
+        } else {
+            abstentions.ack(*node);
+        }
     }
-    if tally.verdict() == Verdict::Met || cx.topo.has(Mutant::ScanTrustsNewest) {
-        newest
-            .live
-            .map_or(State::Absent, |summary| State::Live(summary, record))
-    } else if !is_register && reports().all(|(_, entry)| entry.live.is_none()) {
-        State::Absent
-    } else {
-        State::Unread
+    let is_agreed = votes.verdict() == Verdict::Met || cx.topo.has(Mutant::ScanTrustsNewest);
+    match newest.live {
+        Some(summary) if is_agreed => Agreement::Live(summary, record),
+        None if is_agreed && is_register => Agreement::DeletedRegister(newest.digest),
+        None if is_agreed => Agreement::Absent,
+        None if abstentions.verdict() == Verdict::Met => Agreement::NoVotes,
+        _ if !is_register && reports().all(|(_, entry)| entry.live.is_none()) => Agreement::Absent,
+        _ => Agreement::Differs,
     }
 }

@@ -1,0 +1,86 @@
+//! Shows the checkers the votes that scans and acceptors give for registers.
+
+use torc_protocol::hlc::Hlc;
+use torc_protocol::message::{RecordKey, Reply, ReplyKind};
+use torc_protocol::record::Record;
+use torc_protocol::register::RegisterReply;
+use torc_protocol::time::MS;
+use torc_protocol::version::Version;
+use torc_protocol::wire::scan::ScanPage;
+use torc_ring::NodeId;
+
+use super::node::{Place, Slot};
+use super::{World, number_of_bytes};
+use crate::check::{Invariant, Violation};
+
+impl World {
+    /// Checks the votes that a scan has read from a disk. They may go to the node's own coordinator.
+    pub(super) fn observe_scan(&mut self, at: Place, page: &ScanPage) {
+        let Some(ring) = self.slot(at).map(|slot| slot.ring()) else {
+            return;
+        };
+        for (key, ballot) in self.votes_in(page) {
+            self.count("rare: scan votes for a register");
+            let (node, close) = (self.nodes[at.node].member.id, self.close_of(at.node, &key));
+            let agrees = self.votes.voted((node, ring, key), ballot, close);
+            self.check(agrees);
+        }
+    }
+
+    /// Checks the votes or the promise in a replica's reply.
+    pub(super) fn observe_votes(&mut self, at: Place, to: NodeId, reply: &Reply) {
+        let this = &self.nodes[at.node];
+        let node = this.member.id;
+        let asked = self.ballots.request((node, to, reply.op, reply.ring));
+        let votes = match (&reply.kind, asked) {
+            (ReplyKind::Scanned(page), _) => self.votes_in(page),
+            (ReplyKind::Register(RegisterReply::Vote { ballot, .. }), Some((key, _))) => {
+                ballot.map(|ballot| (key, ballot)).into_iter().collect()
+            }
+            (ReplyKind::Register(RegisterReply::Promised(record)), Some((key, Some(ballot)))) => {
+                let (close, reported) = (self.close_of(at.node, &key), record.as_ref());
+                let (replica, reported) = ((node, reply.ring, key), reported.map(Record::version));
+                let agrees = self.votes.promised(replica, ballot, reported, close);
+                return self.check(agrees);
+            }
+            _ => return,
+        };
+        // Under a newer ring, the partition may have been dropped since.
+        if this.slots.get(usize::from(at.shard)).map(Slot::ring) != Some(reply.ring) {
+            return;
+        }
+        let unsynced = votes.into_iter().find(|(key, ballot)| {
+            let durable = this.disk.durable().records.get(key).map(Record::version);
+            durable < Some(*ballot) && ballot.hlc > self.close_of(at.node, key)
+        });
+        if let Some((key, ballot)) = unsynced {
+            let what = format!("{node} votes for {ballot} of {key:?} before it is durable");
+            self.fail(Violation::new(Invariant::Durable, what));
+        }
+    }
+
+    /// Slows a disk down when it stores a copied register, so that prepares and scans overlap with the copy.
+    pub(super) fn slow_while_it_copies(&mut self, node: usize) {
+        let permille = self.faults.slow_copies;
+        if permille > 0 && self.nodes[node].disk.copies_register() && self.rng.chance(permille) {
+            self.count("fault: slow disk of a node that copies a register");
+            self.nodes[node].slow_until = self.now + 500 * MS;
+        }
+    }
+
+    fn votes_in(&self, page: &ScanPage) -> Vec<(RecordKey, Version)> {
+        let entries = page.entries.iter();
+        entries
+            .filter(|entry| entry.is_vote && self.has_registers())
+            .map(|entry| {
+                let key = self.record_key(number_of_bytes(&entry.key.0));
+                (key, entry.digest.version)
+            })
+            .collect()
+    }
+
+    fn close_of(&self, node: usize, key: &RecordKey) -> Hlc {
+        let disk = &self.nodes[node].disk.visible;
+        disk.close(key.bucket, key.token.partition(self.plan.bits))
+    }
+}

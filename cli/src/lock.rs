@@ -1,20 +1,26 @@
 //! `torc lock`: runs a command while holding a renewed lease.
+//!
+//! Invariant: no descendant of the command outlives the lease. This process renews the lease, and a
+//! [`guard`] process runs the command. If either of them dies, the other kills the descendants.
+
+mod descendants;
+pub(crate) mod guard;
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::process::ExitStatusExt as _;
-use std::process::{ExitCode, ExitStatus, Stdio};
-use std::time::Duration;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
-use tokio::process::{Child, Command};
+use nix::sys::signal::Signal;
 use tokio::signal::unix::{self, SignalKind};
-use torc_client::Lease;
+use tokio::time::timeout;
+use torc_client::{Lease, LeaseLost};
 
+use self::descendants::Descendants;
+use self::guard::Guard;
 use crate::args::{DataArgs, time, time_to_live};
 use crate::demo::Stops;
 use crate::exit::Usage;
@@ -22,9 +28,9 @@ use crate::exit::Usage;
 #[derive(Debug, Args)]
 #[command(
     after_help = "The command receives the fencing token in TORC_FENCING_TOKEN. If the lease is \
-        lost, the command's\n\
-        process group gets SIGTERM, then SIGKILL, and the exit code is 1. Otherwise it is the \
-        command's."
+        lost, the command\n\
+        and all its descendants get SIGTERM, then SIGKILL, and the exit code is 1. Otherwise it \
+        is the command's."
 )]
 pub(crate) struct LockArgs {
     /// The lock's key, in a linearizable bucket
@@ -38,6 +44,9 @@ pub(crate) struct LockArgs {
     /// Fail immediately if the lock is held
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
+    /// Let background processes keep running, without the lock, after the command exits
+    #[arg(long)]
+    allow_background: bool,
     #[command(flatten)]
     data: DataArgs,
     /// The command and its arguments
@@ -45,11 +54,19 @@ pub(crate) struct LockArgs {
     command: Vec<OsString>,
 }
 
+/// How the command ended.
+enum End {
+    Exited(u8),
+    Lost(LeaseLost),
+    Failed(anyhow::Error),
+}
+
 pub(crate) async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     if args.ttl < Duration::from_secs(1) {
         return Err(Usage("--ttl must be at least 1s".to_owned()).into());
     }
     let client = crate::keys::client(&args.data)?;
+    let mut descendants = Descendants::adopt()?;
     let name = args.key.to_string_lossy();
     let wait = if args.no_wait {
         Duration::ZERO
@@ -62,9 +79,21 @@ pub(crate) async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     let mut lease =
         lease.with_context(|| format!("the lock `{name}` is held by another client"))?;
 
-    let status = supervise(&args, &mut lease).await;
+    let end = supervise(&args, &mut lease)
+        .await
+        .unwrap_or_else(End::Failed);
+    if !(args.allow_background && matches!(end, End::Exited(_))) {
+        // The guard leaves descendants only if it was killed, or may not signal them.
+        descendants
+            .kill()
+            .with_context(|| format!("the command is outliving the lock `{name}`"))?;
+    }
     let released = lease.release().await;
-    let status = status?;
+    let code = match end {
+        End::Exited(code) => code,
+        End::Lost(lost) => anyhow::bail!("lost the lock `{name}` and stopped the command: {lost}"),
+        End::Failed(error) => return Err(error),
+    };
     match released {
         Ok(true) => {}
         Ok(false) => anyhow::bail!("lost the lock `{name}` while the command was running"),
@@ -73,71 +102,50 @@ pub(crate) async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
             "torc: failed to release the lock `{name}`, which will expire: {error}"
         )?,
     }
-    let code = status.code().or(status.signal().map(|signal| 128 + signal));
-    Ok(ExitCode::from(code.unwrap_or(1) as u8))
+    Ok(ExitCode::from(code))
 }
 
-/// Runs the command until it exits or the lease is lost.
-async fn supervise(args: &LockArgs, lease: &mut Lease) -> anyhow::Result<ExitStatus> {
+/// Renews the lease until the guard exits.
+async fn supervise(args: &LockArgs, lease: &mut Lease) -> anyhow::Result<End> {
     let mut stops = Stops::new().context("cannot listen for signals")?;
-    // Ctrl-Z would suspend the renewals but not the command. Handling the signal prevents that.
+    // Ctrl-Z would suspend the renewals, and so end the command. Handling the signal prevents that.
     let _suspensions = unix::signal(SignalKind::from_raw(Signal::SIGTSTP as i32))
         .context("cannot listen for signals")?;
-    let (mut watchdog, group) = start_watchdog().context("cannot start /bin/sh")?;
-    let mut child = Command::new(&args.command[0])
-        .args(&args.command[1..])
-        .env("TORC_FENCING_TOKEN", lease.token().to_string())
-        .stdin(input())
-        .process_group(group.as_raw())
-        .spawn()
-        .with_context(|| format!("cannot run `{}`", args.command[0].to_string_lossy()))?;
-    let mut signal = Signal::SIGTERM;
-    loop {
+    // Half of what a lease that timed out has left.
+    let grace = args.ttl / 10;
+    let mut guard = Guard::start(&args.command, lease, grace, args.allow_background)?;
+    let mut is_stopping = false;
+    let lost = loop {
+        let deadline = lease.held_until();
         tokio::select! {
-            status = child.wait() => {
-                // A command that ends by itself may leave background processes running.
-                if signal == Signal::SIGTERM {
-                    watchdog.kill().await?;
-                }
-                return Ok(status?);
+            code = guard.wait() => {
+                // After the deadline, the exit may be the guard's doing.
+                let is_late = Instant::now() >= deadline;
+                return Ok(if is_late { End::Lost(LeaseLost::TimedOut) } else { End::Exited(code?) });
             }
-            () = stops.wait() => killpg(group, std::mem::replace(&mut signal, Signal::SIGKILL))?,
-            lost = lease.keep_alive() => {
-                killpg(group, Signal::SIGTERM)?;
-                // Half of what a lease that timed out has left.
-                let _ = tokio::time::timeout(args.ttl / 10, child.wait()).await;
-                killpg(group, Signal::SIGKILL)?;
-                // The command may have left the group; it is usually gone already.
-                let _ = child.kill().await;
-                anyhow::bail!("lost the lock `{}` and stopped the command: {lost}", args.key.to_string_lossy());
+            () = stops.wait() => {
+                if std::mem::replace(&mut is_stopping, true) {
+                    guard.kill();
+                } else {
+                    guard.terminate();
+                }
+            }
+            renewal = lease.renew_when_due() => {
+                if let Err(lost) = renewal {
+                    break lost;
+                }
+                guard.extend(lease.held_until());
+                if Instant::now() >= deadline {
+                    break LeaseLost::TimedOut;
+                }
             }
         }
+    };
+    guard.terminate();
+    if timeout(grace, guard.wait()).await.is_err() {
+        guard.kill();
+        // The caller kills whatever is left.
+        let _ = timeout(grace, guard.wait()).await;
     }
-}
-
-/// Starts the leader of a new process group. It kills the group when its input closes, so the command
-/// cannot outlive this process, even after `kill -9`.
-fn start_watchdog() -> anyhow::Result<(Child, Pid)> {
-    let watchdog = Command::new("/bin/sh")
-        .args([
-            "-c",
-            "trap '' TERM HUP TTIN TTOU; read -r line; kill -s KILL 0",
-        ])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .process_group(0)
-        .spawn()?;
-    let id = watchdog.id().context("it exited immediately")?;
-    Ok((watchdog, Pid::from_raw(id.try_into()?)))
-}
-
-/// Returns the command's standard input. Its process group is in the background, where reading from the
-/// terminal would suspend it.
-fn input() -> Stdio {
-    if io::stdin().is_terminal() {
-        Stdio::null()
-    } else {
-        Stdio::inherit()
-    }
+    Ok(End::Lost(lost))
 }

@@ -24,6 +24,7 @@ mod keys;
 mod lock;
 mod output;
 mod pki;
+mod reconnect;
 mod records;
 mod recover;
 mod repair;
@@ -55,6 +56,9 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ")");
 
 fn main() -> ExitCode {
+    if lock::guard::is_this_process() {
+        return block_on(lock::guard::run()).unwrap_or_else(|error| exit::report(&error));
+    }
     torc_node::transport::Build::set_binary(VERSION);
     let matches = context::with_defaults(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());

@@ -20,6 +20,7 @@ use crate::change::confirm;
 use crate::exit::Usage;
 use crate::keys::client;
 use crate::output;
+use crate::reconnect::reconnecting;
 use crate::records::RecordFormat;
 
 /// Keys per request.
@@ -28,8 +29,8 @@ const PAGE: usize = 1_000;
 const PAGE_MAX: usize = 10_000;
 /// The size of the keys and values at which a page with values ends, in bytes.
 const PAGE_BYTES: usize = 4 << 20;
-/// The length of each long poll.
-const WAIT: Duration = Duration::from_secs(30);
+/// The length of each long poll, and so the time that it takes to notice a hung node.
+const WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
@@ -171,9 +172,10 @@ fn named(name: &str, bytes: &[u8]) -> serde_json::Value {
     }
 }
 
-/// Prints the current state, then each change, until it is interrupted.
+/// Prints the current state, then each change, until it is interrupted. Once the first request has
+/// succeeded, it reconnects after outages.
 pub(crate) async fn watch(args: WatchArgs) -> anyhow::Result<ExitCode> {
-    let client = client(&args.data)?;
+    let client = client(&args.data)?.sticky();
     if args.prefix {
         watch_prefix(&client, &args).await
     } else {
@@ -202,9 +204,7 @@ async fn watch_key(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitCode
             shown = values;
         }
         let etag = shown.first().and_then(|value| value.meta.etag.as_deref());
-        read = client
-            .watch_siblings(bucket, key, etag, WAIT, &options)
-            .await?;
+        read = reconnecting(|| client.watch_siblings(bucket, key, etag, WAIT, &options)).await?;
     }
 }
 
@@ -249,20 +249,22 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
     (options.limit, options.r) = (Some(PAGE_MAX), args.r);
     options.content_etag = args.etag == EtagKind::Content;
     options.values = options.content_etag;
-    let (mut etag, mut known) = ("\"none\"".to_owned(), Vec::<ScannedKey>::new());
+    let (mut etag, mut known) = (None::<String>, Vec::<ScannedKey>::new());
     let read = ReadOptions {
         r: args.r,
         deadline: None,
     };
     loop {
-        let Some(page) = client
-            .watch_scan(&args.data.bucket, &options, &etag, WAIT)
-            .await?
-        else {
+        let poll = |etag| client.watch_scan(&args.data.bucket, &options, etag, WAIT);
+        let page = match &etag {
+            None => poll("\"none\"").await?,
+            Some(etag) => reconnecting(|| poll(etag)).await?,
+        };
+        let Some(page) = page else {
             continue;
         };
         check_complete(&page)?;
-        etag = page.etag.unwrap_or_default();
+        etag = Some(page.etag.unwrap_or_default());
         // A page that ran out of time says nothing about the keys after its last one.
         let end = page
             .keys
@@ -283,8 +285,7 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
         for new in page.keys.iter().filter(|new| {
             !find(&known, &new.key).is_some_and(|old| is_unchanged(args.etag, &old, new))
         }) {
-            let values = client
-                .get_siblings(&args.data.bucket, &new.key, &read)
+            let values = reconnecting(|| client.get_siblings(&args.data.bucket, &new.key, &read))
                 .await?
                 .values;
             if !values.is_empty() {

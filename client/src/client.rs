@@ -32,6 +32,8 @@ const RING_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
+    /// Only in a [`Client::sticky`] client: the node that answered last.
+    last_node: Option<Arc<Mutex<Option<String>>>>,
 }
 
 struct Inner {
@@ -128,7 +130,18 @@ impl Client {
                 transport,
                 routes: Mutex::default(),
             }),
+            last_node: None,
         })
+    }
+
+    /// Returns a client that shares this one's connections, and stays with the node that last answered it.
+    /// Use it for a series of watches or writes, each of which a hung node would otherwise delay.
+    #[must_use]
+    pub fn sticky(&self) -> Self {
+        Self {
+            inner: Arc::clone(&self.inner),
+            last_node: Some(Arc::default()),
+        }
     }
 
     /// The settings that this client was made with.
@@ -320,14 +333,22 @@ impl Client {
         place: Option<(&str, &[u8])>,
     ) -> Result<Answer, Error> {
         let routes = place.and_then(|_| self.routes());
-        let owners = match (&routes, place) {
+        let last_node = self.last_node.as_ref().and_then(|it| it.lock().clone());
+        let mut owners = match (&routes, place) {
             (Some(routes), Some((bucket, key))) => routes.owners(bucket, key),
             _ => Vec::new(),
         };
+        if let Some(node) = &last_node {
+            owners.retain(|owner| owner != node);
+            owners.insert(0, node);
+        }
         let candidates = self.inner.nodes.candidates(owners, operation.attempts_max);
         let result = operation.run(&self.inner.transport, &candidates).await;
         if result.as_ref().is_err_and(Error::is_clusters_fault) {
             self.inner.routes.lock().is_doubtful = true;
+        }
+        if let (Some(last_node), Ok(answer)) = (&self.last_node, &result) {
+            *last_node.lock() = Some(answer.node.clone());
         }
         result
     }
@@ -348,7 +369,10 @@ impl Client {
             state.is_fetching = true;
             state.fetched = Some(Instant::now());
             state.is_doubtful = false;
-            let client = self.clone();
+            let client = Self {
+                last_node: None,
+                ..self.clone()
+            };
             tokio::spawn(async move { client.refresh_routes().await });
         }
         state.routes.clone()

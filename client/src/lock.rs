@@ -1,19 +1,25 @@
-//! Locks with leases and fencing tokens, on keys of a `linearizable` bucket.
+//! Locks with leases and fencing tokens, on keys of a `linearizable` bucket. `docs/locks.md` specifies the
+//! protocol.
 //!
 //! The key holds a value that is unique to its holder, who can therefore resolve an unknown outcome by
 //! reading it. A lease is counted from when its request was sent, which is before its TTL starts.
 
+mod waiter;
+
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use self::waiter::{POLL, Waiter};
 use crate::client::Client;
 use crate::error::{Error, Outcome};
 use crate::options::{ReadOptions, WriteOptions};
 use crate::register::{AtomicOptions, Backoff, Condition};
 
-/// A waiter reads the key this often, because an expiry does not wake a watch at once.
-const POLL: Duration = Duration::from_millis(500);
+/// Failed attempts that are retried after the wait has ended, so that one hung node does not fail it.
+const LATE_RETRIES_MAX: u32 = 2;
+/// The longest time for which a release is retried.
+const RELEASE_MAX: Duration = Duration::from_secs(10);
 
 /// A held lock. Run [`Lease::keep_alive`] beside the protected work; a dropped lease expires.
 #[derive(Debug)]
@@ -45,12 +51,21 @@ enum Holder {
     Other(String),
 }
 
+/// The result of one attempt to acquire a lock.
+enum Attempt {
+    Acquired,
+    Again,
+    TimedOut,
+}
+
 impl Client {
-    /// Acquires the lock `key` with a lease of `ttl`. Returns `None` if somebody else still holds it
-    /// after `wait`. Waiters are not served in order.
+    /// Acquires the lock `key` with a lease of `ttl`. Returns `None` if another client still holds it
+    /// after `wait`. Waiters take turns, roughly in the order of their arrival, and wait through outages.
+    /// Dropping the future delays other waiters by up to 2 s, or by `ttl` if it was just taking the lock.
     ///
     /// # Errors
-    /// When the bucket is not `linearizable`, or the cluster is unavailable for a whole `ttl`.
+    /// When the bucket is not `linearizable`, or the cluster is unavailable at the start or at the end of
+    /// `wait`.
     pub async fn lock(
         &self,
         bucket: &str,
@@ -60,7 +75,7 @@ impl Client {
     ) -> Result<Option<Lease>, Error> {
         let began = Instant::now();
         let mut lease = Lease {
-            client: self.clone(),
+            client: self.sticky(),
             bucket: bucket.to_owned(),
             key: key.to_vec(),
             holder: format!("{:032x}", rand::random::<u128>()),
@@ -68,39 +83,28 @@ impl Client {
             token: 0,
             renewed: began,
         };
-        let (mut backoff, mut last_contact) = (Backoff::new(), began);
-        // Starting with a write has the node reject a bucket of another mode, whatever the key holds.
-        let mut holder = Ok(Holder::Nobody);
-        let mut reached = false;
-        loop {
-            let left = wait.saturating_sub(began.elapsed());
-            let step = match holder {
-                Ok(Holder::Nobody) => lease.write(Condition::Absent).await.map(Some),
-                Ok(Holder::Us(etag)) => lease.write(Condition::Matches(etag)).await.map(Some),
-                Ok(Holder::Other(_)) if left.is_zero() => return Ok(None),
-                Ok(Holder::Other(etag)) => {
-                    let known = (etag.as_str(), left.min(POLL));
-                    self.watch(bucket, key, known, &ReadOptions::default())
-                        .await
-                        .map(|_| None)
-                }
-                Err(error) => Err(error),
-            };
-            match step {
-                Ok(Some(token)) => return Ok(Some(Lease { token, ..lease })),
-                Err(error) if !error.is_condition_failed() => {
-                    let transient = error.is_clusters_fault()
-                        && (reached || error.outcome() == Outcome::Unknown);
-                    if !transient || last_contact.elapsed() >= ttl {
-                        return Err(error);
+        let left = || wait.saturating_sub(began.elapsed());
+        let mut waiter = Waiter::new(&lease);
+        let (mut backoff, mut late_retries) = (Backoff::new(), 0);
+        let result = loop {
+            match lease.attempt(&mut waiter, left).await {
+                Ok(Attempt::Acquired) => break Ok(true),
+                Ok(Attempt::TimedOut) => break Ok(false),
+                Ok(Attempt::Again) => backoff = Backoff::new(),
+                Err(error) => {
+                    let reached =
+                        waiter.has_reached_cluster() || error.outcome() == Outcome::Unknown;
+                    late_retries += u32::from(left().is_zero());
+                    if !(error.is_clusters_fault() && reached) || late_retries > LATE_RETRIES_MAX {
+                        break Err(error);
                     }
                     backoff.sleep().await;
                 }
-                _ => last_contact = Instant::now(),
             }
-            reached = true;
-            holder = lease.read().await;
-        }
+        };
+        // A claim that is not withdrawn expires.
+        let _ = timeout(lease.deadline(), waiter.leave()).await;
+        Ok(result?.then_some(lease))
     }
 }
 
@@ -111,36 +115,96 @@ impl Lease {
         self.token
     }
 
+    /// Returns when the protected work must stop, unless the lease is renewed first. That is a fifth of the
+    /// TTL before the key can expire.
+    #[must_use]
+    pub fn held_until(&self) -> std::time::Instant {
+        (self.renewed + self.ttl * 4 / 5).into_std()
+    }
+
     /// Renews the lease every third of its TTL, and returns only when it is lost. Safe to cancel.
     pub async fn keep_alive(&mut self) -> LeaseLost {
         loop {
-            sleep_until(self.renewed + self.ttl / 3).await;
-            match timeout_at(self.renewed + self.ttl * 4 / 5, self.renew()).await {
-                Ok(true) => {}
-                Ok(false) => return LeaseLost::Revoked,
-                Err(_) => return LeaseLost::TimedOut,
+            if let Err(lost) = self.renew_when_due().await {
+                return lost;
             }
+        }
+    }
+
+    /// Runs one step of [`Lease::keep_alive`], for callers that pass [`Lease::held_until`] on. Safe to cancel.
+    ///
+    /// # Errors
+    /// When the lease is lost.
+    pub async fn renew_when_due(&mut self) -> Result<(), LeaseLost> {
+        sleep_until(self.renewed + self.ttl / 3).await;
+        match timeout_at(self.held_until().into(), self.renew()).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(LeaseLost::Revoked),
+            Err(_) => Err(LeaseLost::TimedOut),
         }
     }
 
     /// Releases the lock, and returns whether it was still held.
     ///
     /// # Errors
-    /// When the cluster is unavailable; the lease then expires.
+    /// When the cluster stays unavailable for 10 s or the rest of the lease, which then expires.
     pub async fn release(self) -> Result<bool, Error> {
-        while let Holder::Us(etag) = self.read().await? {
-            let options = Condition::Matches(etag).into();
-            match self
-                .client
-                .delete_if(&self.bucket, &self.key, &options)
-                .await
-            {
-                // A cancelled renewal may have arrived in between.
-                Err(error) if error.is_condition_failed() => {}
-                result => return result.map(|_| true),
+        let end = (self.renewed + self.ttl).min(Instant::now() + RELEASE_MAX);
+        let (mut backoff, mut was_held) = (Backoff::new(), false);
+        loop {
+            let error = match self.read().await {
+                Ok(Holder::Us(etag)) => {
+                    was_held = true;
+                    let options = self.options(Condition::Matches(etag), None);
+                    let deleted = self.client.delete_if(&self.bucket, &self.key, &options);
+                    match deleted.await {
+                        Ok(_) => return Ok(true),
+                        Err(error) => error,
+                    }
+                }
+                Ok(Holder::Nobody | Holder::Other(_)) => return Ok(was_held),
+                Err(error) => error,
+            };
+            // The condition fails if a cancelled renewal arrived in between.
+            if !(error.is_condition_failed() || error.is_clusters_fault() && Instant::now() < end) {
+                return Err(error);
             }
+            backoff.sleep().await;
         }
-        Ok(false)
+    }
+
+    /// Waits for this client's turn, then takes the lock or waits briefly for it to change.
+    async fn attempt(
+        &mut self,
+        waiter: &mut Waiter,
+        left: impl Fn() -> Duration + Copy,
+    ) -> Result<Attempt, Error> {
+        waiter.wait_for_turn(left).await?;
+        // Starting with a write has the node reject a bucket of another mode, whatever the key holds.
+        let holder = if waiter.has_waited() {
+            self.read().await?
+        } else {
+            Holder::Nobody
+        };
+        let condition = match holder {
+            Holder::Nobody => Condition::Absent,
+            Holder::Us(etag) => Condition::Matches(etag),
+            Holder::Other(_) if left().is_zero() => return Ok(Attempt::TimedOut),
+            Holder::Other(etag) => {
+                let (known, options) = ((etag.as_str(), left().min(POLL)), ReadOptions::default());
+                let changed = self.client.watch(&self.bucket, &self.key, known, &options);
+                return changed.await.map(|_| Attempt::Again);
+            }
+        };
+        waiter.start_waiting();
+        match self.write(condition).await {
+            Ok(token) => {
+                self.token = token;
+                Ok(Attempt::Acquired)
+            }
+            Err(error) if error.is_condition_failed() => Ok(Attempt::Again),
+            Err(error) => Err(error),
+        }
     }
 
     /// Retries until the lease is renewed or known to be gone.
@@ -179,17 +243,21 @@ impl Lease {
         })
     }
 
-    async fn write(&mut self, condition: Condition) -> Result<u64, Error> {
+    fn options(&self, condition: Condition, ttl: Option<Duration>) -> AtomicOptions {
         let write = WriteOptions {
-            ttl: Some(self.ttl),
+            ttl,
             deadline: Some(self.deadline()),
             content_type: Some("text/plain".to_owned()),
             ..WriteOptions::default()
         };
-        let options = AtomicOptions {
+        AtomicOptions {
             write,
             ..condition.into()
-        };
+        }
+    }
+
+    async fn write(&mut self, condition: Condition) -> Result<u64, Error> {
+        let options = self.options(condition, Some(self.ttl));
         let sent = Instant::now();
         let committed = self
             .client

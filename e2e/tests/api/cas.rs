@@ -16,7 +16,7 @@ use torc_e2e::wait;
 /// Deleted keys are collected after about 9 s.
 pub(super) const CONFIG: &str = "partition_bits = 2\ndeadline = \"5s\"\ndeadline_max = \"5s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n[floor]\ninterval = \"1s\"\n";
 
-fn start(nodes: usize) -> Cluster {
+pub(super) fn start(nodes: usize) -> Cluster {
     let cluster = Cluster::start(
         nodes,
         Options {
@@ -191,7 +191,7 @@ async fn concurrent_updates_of_the_client_lose_nothing() {
     assert_eq!(list, (0..12).collect::<Vec<u8>>());
 }
 
-fn cli(cluster: &Cluster, arguments: &str) -> Command {
+pub(super) fn cli(cluster: &Cluster, arguments: &str) -> Command {
     let mut command = torc(cluster.folder());
     command
         .args(arguments.split(' '))
@@ -200,13 +200,13 @@ fn cli(cluster: &Cluster, arguments: &str) -> Command {
     command
 }
 
-fn lock(cluster: &Cluster, arguments: &str, script: &str) -> Child {
+pub(super) fn lock(cluster: &Cluster, arguments: &str, script: &str) -> Child {
     let mut command = cli(cluster, &format!("lock {arguments}"));
     command.args(["--", "sh", "-c", script]);
     spawn(command)
 }
 
-fn exit_code(mut child: Child) -> Option<i32> {
+pub(super) fn exit_code(mut child: Child) -> Option<i32> {
     wait::until("torc to exit", READY_MAX, || {
         child.try_wait().expect("a child").ok_or("running")
     })

@@ -56,6 +56,7 @@ mod heavy {
             guide("scans"),
             guide("siblings"),
             guide("conflict-modes"),
+            guide("locks"),
         ];
         follow(22_781, &pages);
     }

@@ -4,7 +4,7 @@ from ._async import AsyncBucket, AsyncClient
 from ._errors import ConditionFailed, Conflict, LockLost, LockTimeout, OutcomeUnknown, TorcError, Unavailable
 from ._lock import Lease
 from ._sync import Bucket, Client
-from ._types import Delete, Entry, Get, Put, Result, ScanOptions, Siblings, Value, Written
+from ._types import Delete, Entry, Expire, Get, Incr, Put, Result, ScanOptions, Siblings, Value, Written
 
 __all__ = [
     "AsyncBucket",
@@ -15,7 +15,9 @@ __all__ = [
     "Conflict",
     "Delete",
     "Entry",
+    "Expire",
     "Get",
+    "Incr",
     "Lease",
     "LockLost",
     "LockTimeout",

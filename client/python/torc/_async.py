@@ -2,17 +2,18 @@
 
 import asyncio
 import functools
+import math
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Concatenate, ParamSpec, Self, Unpack, cast
 
-import httpx
-
+from ._http import AsyncTransport, Request, TransportError
 from ._lock import Lease, Lock
-from ._nodes import LIMITS, Nodes, Steps, T
+from ._nodes import Nodes, Steps, T
 from ._operations import Operations
 from ._types import Data, Entry, ScanOptions, Value
+from ._watch import PrefixWatch, next_value
 
 P = ParamSpec("P")
 
@@ -27,10 +28,24 @@ def method(
     return call
 
 
+async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
+    """Runs `work` to its end, and only then raises a cancellation that arrived meanwhile."""
+    task = asyncio.create_task(work)
+    cancellation = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation:
+        raise cancellation from (None if task.cancelled() else task.exception())
+    return task.result()
+
+
 class AsyncBucket:
     """The keys of one bucket; see `AsyncClient.bucket`."""
 
-    def __init__(self, http: httpx.AsyncClient, operations: Operations) -> None:
+    def __init__(self, http: AsyncTransport, operations: Operations) -> None:
         self._http = http
         self._operations = operations
 
@@ -40,6 +55,8 @@ class AsyncBucket:
     delete = method(Operations.delete)
     delete_prefix = method(Operations.delete_prefix)
     incr = method(Operations.incr)
+    expire = method(Operations.expire)
+    update = method(Operations.update)
     batch = method(Operations.batch)
 
     async def scan(
@@ -54,44 +71,71 @@ class AsyncBucket:
             if cursor is None:
                 return
 
-    async def watch(self, key: Data) -> AsyncIterator[Value | None]:
-        """Yields the current value, then the latest one after each change."""
+    async def watch(self, key: Data, *, retry_for: float = math.inf) -> AsyncIterator[Value | None]:
+        """Yields the current value, then the latest one after each change.
+
+        After the first value it reconnects through outages of up to `retry_for` seconds.
+        """
         value = await self.get(key)
         while True:
             yield value
-            value = await self._run(self._operations.next_value(key, value))
+            value = await self._run(next_value(self._operations, key, value, retry_for))
+
+    async def watch_prefix(
+        self, prefix: Data = "", *, values: bool = True, retry_for: float = math.inf
+    ) -> AsyncIterator[list[Entry]]:
+        """Yields all entries with this prefix, and again whenever the keys or the requested values change.
+
+        A renewed TTL is no change. It needs an ordered bucket, and reconnects like `watch`.
+        """
+        watch = PrefixWatch(self._operations, prefix, values, retry_for)
+        while True:
+            yield await self._run(watch.next_entries())
 
     @asynccontextmanager
     async def lock(self, key: Data, *, ttl: float = 10, wait: float = 60) -> AsyncIterator[Lease]:
-        """Holds a lock in a linearizable bucket, renewing it in the background."""
+        """Holds a lock in a linearizable bucket, renewing it in the background. Cancellation releases it."""
         lock = Lock(self._operations, key, ttl)
-        lease = await self._run(lock.acquire(wait))
-        done = asyncio.get_running_loop().create_future()
 
         async def renew() -> None:
-            while not (await asyncio.wait([done], timeout=lock.interval))[0]:
+            while True:
+                await asyncio.sleep(lock.interval)
                 await self._run(lock.renew(lease))
 
-        renewer = asyncio.create_task(renew())
+        renewer = None
         try:
+            # An abandoned write could take the lock after the release below.
+            lease = await self._run(lock.acquire(wait), finish_writes=True)
+            renewer = asyncio.create_task(renew())
             yield lease
             lease.check()
         finally:
-            done.set_result(None)
-            await renewer
-            await self._run(lock.release(lease))
+            if renewer:
+                renewer.cancel()
+            if not lock.is_inherited:
+                await self._release(lock)
+        lock.check_released()
 
-    async def _run(self, steps: Steps[T]) -> T:
+    async def _release(self, lock: Lock) -> None:
+        try:
+            await uninterrupted(self._run(lock.release()))
+        except asyncio.CancelledError:
+            # When `asyncio.run` ends, it cancels the task that releases as well.
+            await uninterrupted(self._run(lock.release()))
+            raise
+
+    async def _run(self, steps: Steps[T], finish_writes: bool = False) -> T:
         try:
             step = next(steps)
             while True:
-                if not isinstance(step, httpx.Request):
+                if not isinstance(step, Request):
                     await asyncio.sleep(step)
                     step = next(steps)
                     continue
+                sending = self._http.send(step)
                 try:
-                    response = await self._http.send(step)
-                except httpx.RequestError as error:
+                    response = await (uninterrupted(sending) if finish_writes and step.method != "GET" else sending)
+                except TransportError as error:
                     step = steps.throw(error)
                 else:
                     step = steps.send(response)
@@ -111,13 +155,13 @@ class AsyncClient:
         timeout: float = 5,
     ) -> None:
         self._nodes = Nodes(nodes, token, ca, timeout)
-        self._http = httpx.AsyncClient(verify=self._nodes.tls, limits=LIMITS, trust_env=False)
+        self._http = AsyncTransport(self._nodes.tls)
 
     def bucket(self, name: str = "default") -> AsyncBucket:
         return AsyncBucket(self._http, Operations(self._nodes, name))
 
     async def aclose(self) -> None:
-        await self._http.aclose()
+        self._http.close()
 
     async def __aenter__(self) -> Self:
         return self

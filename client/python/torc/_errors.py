@@ -2,6 +2,9 @@
 
 from typing import Any
 
+# Errors that precede any work on a request, and so have no `outcome`.
+NOT_STARTED = ("urn:torc:problem:not-ready", "urn:torc:problem:too-many-connections")
+
 
 class TorcError(Exception):
     """A failed operation. `problem` is the node's error document, and `kind` the last part of its type."""
@@ -40,7 +43,7 @@ class LockLost(TorcError):
 def from_problem(problem: dict[str, Any], writes: bool) -> TorcError:
     status = problem["status"]
     message = f"{status}: {problem.get('detail', '')}"
-    not_written = problem.get("outcome") == "not-written" or problem.get("type") == "urn:torc:problem:not-ready"
+    not_written = problem.get("outcome") == "not-written" or problem.get("type") in NOT_STARTED
     if writes and (problem.get("outcome") == "unknown" or (status >= 500 and not not_written)):
         return OutcomeUnknown(message, problem)
     if status >= 500 or status == 429:

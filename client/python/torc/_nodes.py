@@ -4,42 +4,73 @@ Operations are generators without I/O, so that the sync and async clients share 
 seconds to sleep, and receive the response or have the transport's error thrown in.
 """
 
+import copy
 import os
 import random
 import ssl
 import time
-from collections.abc import Generator, Mapping, Sequence
-from typing import TypeVar
-
-import httpx
+from base64 import b64encode
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Self, TypeVar
+from urllib.parse import quote, unquote_to_bytes, urlencode, urlsplit
 
 from ._errors import OutcomeUnknown, TorcError, Unavailable, from_problem
+from ._http import Request, Response, TransportError
 
 T = TypeVar("T")
-Steps = Generator[httpx.Request | float, httpx.Response | None, T]
+Steps = Generator[Request | float, Response | None, T]
 
-ROUNDS = 3
 # Nodes remember an idempotency key for at least this many seconds.
 IDEMPOTENCY_WINDOW = 60
-NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 ABSENT = "no-such-key"
-# Watches must not take the connections that lease renewals need. Nodes close idle connections, so drop them first.
-LIMITS = httpx.Limits(max_connections=1000, max_keepalive_connections=20, keepalive_expiry=4)
+# Seconds after which an urgent read tries the next node.
+PROBE_TIMEOUT = 1
 
 
 def duration(seconds: float | None) -> str | None:
     return None if seconds is None else f"{round(seconds * 1000)}ms"
 
 
-def failure(response: httpx.Response, writes: bool) -> TorcError | None:
-    if response.is_success or response.status_code in (300, 304):
+def backoff(first: float, longest: float) -> Iterator[float]:
+    """Yields randomized pauses that double."""
+    while True:
+        yield random.uniform(first / 2, first)
+        first = min(2 * first, longest)
+
+
+def failure(response: Response, writes: bool) -> TorcError | None:
+    if 200 <= response.status <= 300 or response.status == 304:
         return None
     try:
         problem = {**response.json()}
     except (ValueError, TypeError):
-        problem = {"detail": response.text[:200]}
-    error = from_problem(problem | {"status": response.status_code}, writes)
+        problem = {"detail": response.body[:200].decode(errors="replace")}
+    error = from_problem(problem | {"status": response.status}, writes)
     return None if error.kind == ABSENT else error
+
+
+class Node:
+    """A parsed node address."""
+
+    def __init__(self, url: str) -> None:
+        parts = urlsplit(url)
+        if not parts.hostname:
+            raise ValueError(f"{url!r} has no host")
+        self.address = (parts.hostname, parts.port or (443 if parts.scheme == "https" else 80))
+        self.path = quote(parts.path, safe="/%")
+        user, _, host = parts.netloc.rpartition("@")
+        self.url = f"{parts.scheme}://{host}"
+        self.headers = {"Host": host if host.isascii() else host.encode("idna").decode()}
+        if user:
+            self.headers["Authorization"] = f"Basic {b64encode(unquote_to_bytes(user)).decode()}"
+
+
+@dataclass
+class Preferred:
+    """The node to try first. Copies of `Nodes` share it."""
+
+    index: int = 0
 
 
 class Nodes:
@@ -54,13 +85,24 @@ class Nodes:
         ca = ca or os.environ.get("TORC_CA")
         token = token or os.environ.get("TORC_TOKEN")
         scheme = "https://" if ca or any("https://" in address for address in addresses) else "http://"
-        self.urls = [("" if "://" in address else scheme) + address.strip().rstrip("/") for address in addresses]
-        if not all(url.startswith(scheme) for url in self.urls):
+        urls = [("" if "://" in address else scheme) + address.strip().rstrip("/") for address in addresses]
+        if not all(url.startswith(scheme) for url in urls):
             raise ValueError(f"every node address must use {scheme}")
-        self.tls = ssl.create_default_context(cafile=ca)
+        self.nodes = [Node(url) for url in urls]
+        self.tls = ssl.create_default_context(cafile=ca) if scheme == "https://" else None
         self.authorization = f"Bearer {token.strip()}" if token else None
-        self.timeout = timeout
-        self.preferred = 0
+        self.timeout = self.first_read_timeout = timeout
+        self.rounds = 3
+        self.preferred = Preferred()
+
+    def urgent(self, timeout: float) -> Self:
+        """Returns a copy that leaves a hung node sooner, for callers that retry by themselves."""
+        nodes = copy.copy(self)
+        nodes.timeout = nodes.first_read_timeout = min(self.timeout, timeout)
+        nodes.rounds = 2
+        if len(self.nodes) > 1:
+            nodes.first_read_timeout = min(nodes.timeout, PROBE_TIMEOUT)
+        return nodes
 
     def send(
         self,
@@ -69,49 +111,54 @@ class Nodes:
         *,
         query: Mapping[str, str | int | None] | None = None,
         headers: Mapping[str, str | None] | None = None,
-        body: bytes | None = None,
+        body: bytes = b"",
         writes: bool = False,
         idempotent: bool = False,
         wait: float = 0,
-    ) -> Steps[httpx.Response]:
+    ) -> Steps[Response]:
         """Sends a request to one node after another, for as long as repeating it is safe."""
-        parameters = httpx.QueryParams({name: value for name, value in (query or {}).items() if value is not None})
-        if parameters:
+        if parameters := urlencode({name: value for name, value in (query or {}).items() if value is not None}):
             path += f"{'&' if '?' in path else '?'}{parameters}"
-        # The node gives up first, because it can tell whether it wrote anything.
-        deadline = duration(min(0.8 * self.timeout, 60))
-        given = {"Authorization": self.authorization, "X-Torc-Deadline": deadline, **(headers or {})}
+        given = {
+            "Authorization": self.authorization,
+            "Content-Length": str(len(body)) if method in ("PUT", "POST") else None,
+            # The node gives up first, because it can tell whether it wrote anything.
+            "X-Torc-Deadline": duration(min(0.8 * self.timeout, 60)),
+            **(headers or {}),
+        }
         fields = {name: value for name, value in given.items() if value is not None}
         for name, value in fields.items():
             if not (value.isascii() and value.isprintable()) or value != value.strip():
                 raise ValueError(f"{name} must be printable ASCII without surrounding spaces")
-        extensions = {"timeout": httpx.Timeout(self.timeout, read=self.timeout + wait).as_dict()}
-        started, first = time.monotonic(), self.preferred
+        started, first = time.monotonic(), self.preferred.index
         unknown = None
-        for attempt in range(ROUNDS * len(self.urls)):
-            rounds, offset = divmod(attempt, len(self.urls))
+        for attempt in range(self.rounds * len(self.nodes)):
+            rounds, offset = divmod(attempt, len(self.nodes))
             if rounds and not offset:
                 yield random.uniform(0.25, 0.5) * rounds
             # Connecting, sending and executing may each take a timeout.
             if unknown and time.monotonic() - started + 3 * self.timeout > IDEMPOTENCY_WINDOW:
                 break
-            index = (first + offset) % len(self.urls)
+            index = (first + offset) % len(self.nodes)
+            node = self.nodes[index]
+            timeout = self.timeout if writes or rounds else self.first_read_timeout
+            request = Request(node.address, method, node.path + path, fields | node.headers, body, timeout, wait)
             error: TorcError
             try:
-                response = yield httpx.Request(
-                    method, self.urls[index] + path, headers=fields, content=body, extensions=extensions
-                )
-            except httpx.RequestError as cause:
-                kind = OutcomeUnknown if writes and not isinstance(cause, NOT_SENT) else Unavailable
-                error = kind(f"{self.urls[index]}: {cause!r}")
+                response = yield request
+            except TransportError as cause:
+                error = (OutcomeUnknown if writes and cause.sent else Unavailable)(f"{node.url}: {cause}")
             else:
                 assert response is not None
                 if (refusal := failure(response, writes)) is None:
+                    if attempt:
+                        self.preferred.index = index
                     return response
                 error = refusal
             if not isinstance(error, Unavailable | OutcomeUnknown):
                 break
-            self.preferred = (index + 1) % len(self.urls)
+            if self.preferred.index == index:
+                self.preferred.index = (index + 1) % len(self.nodes)
             if isinstance(error, OutcomeUnknown):
                 unknown = error
                 if not idempotent:

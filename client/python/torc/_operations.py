@@ -1,89 +1,109 @@
 """The operations on a bucket."""
 
 import json
-from base64 import b64decode, b64encode
-from collections.abc import Iterable
+import time
+from base64 import b64decode
+from collections.abc import Callable, Iterable
 from typing import Any, Unpack
 from urllib.parse import quote
 
-import httpx
+from ._batch import batch_line
+from ._errors import ConditionFailed, Conflict, OutcomeUnknown, Unavailable, from_problem
+from ._http import Response
+from ._nodes import ABSENT, Nodes, Steps, backoff, duration
+from ._types import (
+    Data,
+    Entry,
+    Get,
+    Operation,
+    Quorum,
+    Result,
+    ScanOptions,
+    Siblings,
+    Value,
+    WriteOptions,
+    Written,
+    as_bytes,
+    default_type,
+)
 
-from ._errors import Conflict, OutcomeUnknown, Unavailable, from_problem
-from ._nodes import ABSENT, Nodes, Steps, duration
-from ._types import Data, Delete, Entry, Get, Put, Quorum, Result, ScanOptions, Siblings, Value, WriteOptions, Written
-
-WATCH_SECONDS = 30
+UPDATE_SECONDS_MAX = 30
 
 
 def escape(text: Data) -> str:
-    # httpx would resolve the keys "." and ".." as path segments.
+    # A proxy would resolve the keys "." and ".." as path segments.
     return quote(text, safe="").replace(".", "%2E")
 
 
-def as_bytes(data: Data) -> bytes:
-    return data.encode() if isinstance(data, str) else bytes(memoryview(data))
-
-
-def default_type(value: Data) -> str:
-    return "text/plain; charset=utf-8" if isinstance(value, str) else "application/octet-stream"
+def flag(is_set: bool) -> str | None:
+    return "true" if is_set else None
 
 
 def decode(entry: dict[str, Any], field: str) -> bytes:
     return b64decode(entry[field]) if entry.get("encoding") == "base64" else as_bytes(entry[field])
 
 
-def number(response: httpx.Response, header: str) -> int | None:
+def number(response: Response, header: str) -> int | None:
     return int(response.headers[header]) if header in response.headers else None
 
 
 def json_values(document: dict[str, Any], etag: str) -> list[Value]:
     revision, context = document.get("revision"), document.get("context")
     return [
-        Value(decode(entry, "value"), entry["content_type"], etag, entry.get("expires_ms"), revision, context)
-        for entry in document.get("siblings", [document])
-        if "value" in entry
+        # The result of an `incr` line has no content type.
+        Value(decode(e, "value"), e.get("content_type", "text/plain"), etag, e.get("expires_ms"), revision, context)
+        for e in document.get("siblings", [document])
+        if "value" in e
     ]
 
 
-def values(response: httpx.Response) -> list[Value]:
-    if response.status_code == 404:
+def values(response: Response) -> list[Value]:
+    if response.status == 404:
         return []
     etag, context = response.headers["etag"], response.headers.get("x-torc-context")
-    if response.status_code == 300:
+    if response.status == 300:
         return json_values(response.json(), etag)
     expires, revision = number(response, "x-torc-expires"), number(response, "x-torc-revision")
-    return [Value(response.content, response.headers["content-type"], etag, expires, revision, context)]
+    return [Value(response.body, response.headers["content-type"], etag, expires, revision, context)]
 
 
-def single_value(response: httpx.Response) -> Value | None:
+def single_value(response: Response) -> Value | None:
     found = values(response)
     if len(found) > 1:
         raise Conflict(f"the key has {len(found)} values; read them with siblings()")
     return found[0] if found else None
 
 
-def batch_line(operation: Get | Put | Delete) -> str:
-    line: dict[str, str | None] = {
-        "op": "get",
-        "encoding": "base64",
-        "key": b64encode(as_bytes(operation.key)).decode(),
-    }
-    if isinstance(operation, Put):
-        line["value"] = b64encode(as_bytes(operation.value)).decode()
-        line["content_type"] = operation.content_type or default_type(operation.value)
-        line.update(op="put", ttl=duration(operation.ttl), context=operation.context)
-    elif isinstance(operation, Delete):
-        line.update(op="delete", context=operation.context)
-    return json.dumps({name: value for name, value in line.items() if value is not None})
+def written(response: Response) -> Written:
+    return Written(
+        response.headers.get("etag", ""),
+        number(response, "x-torc-revision"),
+        response.headers.get("x-torc-context"),
+        "x-torc-superseded" in response.headers,
+    )
+
+
+def parse_page(response: Response, reverse: bool = False) -> tuple[list[Entry], str | None]:
+    page = response.json()
+    entries = [
+        Entry(decode(e, "key"), e["size"], e.get("expires_ms"), json_values(e, f'"{e["etag"]}"')) for e in page["keys"]
+    ]
+    for folder in page.get("prefixes", []):
+        key = decode({"key": folder, "encoding": page.get("prefixes_encoding")}, "key")
+        entries.append(Entry(key, 0, None, is_folder=True))
+    if "prefixes" in page:
+        entries.sort(key=lambda entry: entry.key, reverse=reverse)
+    return entries, page["cursor"]
 
 
 def batch_result(line: dict[str, Any] | None, writes: bool) -> Result:
     if line is None:
         return Result(503, [], (OutcomeUnknown if writes else Unavailable)("the batch response ended early"))
+    etag, revision = f'"{line["etag"]}"' if "etag" in line else None, line.get("revision")
     if line["status"] < 400:
-        return Result(line["status"], json_values(line, f'"{line.get("etag")}"'), None)
+        return Result(line["status"], json_values(line, etag or ""), None, etag=etag, revision=revision)
     error = from_problem(line["error"], writes)
-    return Result(line["status"], [], None if error.kind == ABSENT else error)
+    return Result(line["status"], [], None if error.kind == ABSENT else error, etag=etag, revision=revision)
 
 
 class Operations:
@@ -94,7 +114,7 @@ class Operations:
 
     def read(
         self, key: Data, r: Quorum | None = None, etag: str | None = None, wait: float = 0
-    ) -> Steps[httpx.Response]:
+    ) -> Steps[Response]:
         query = {"r": r, "wait": duration(wait or None)}
         headers = {"Accept": "application/json", "If-None-Match": etag}
         return self.nodes.send("GET", f"{self.path}/{escape(key)}", query=query, headers=headers, wait=wait)
@@ -115,18 +135,63 @@ class Operations:
         *,
         ttl: float | None = None,
         content_type: str | None = None,
+        keep_ttl: bool = False,
         **options: Unpack[WriteOptions],
     ) -> Steps[Written]:
-        """Stores a value, which expires after `ttl` seconds."""
-        return self.write(key, options, as_bytes(value), ttl, content_type or default_type(value))
+        """Stores a value, which expires after `ttl` seconds. With `keep_ttl`, an existing key keeps its expiry."""
+        query = {"ttl": duration(ttl), "keep_ttl": flag(keep_ttl)}
+        body, content_type = as_bytes(value), content_type or default_type(value)
+        return written((yield from self.write("PUT", key, query, options, body, content_type)))
 
     def delete(self, key: Data, **options: Unpack[WriteOptions]) -> Steps[Written]:
         """Deletes the key, whether or not it exists."""
-        return self.write(key, options, None, None, None)
+        return written((yield from self.write("DELETE", key, {}, options)))
+
+    def expire(self, key: Data, ttl: float | None, **options: Unpack[WriteOptions]) -> Steps[Written | None]:
+        """Makes a key in a linearizable bucket expire in `ttl` seconds, or never. Returns None if it is absent."""
+        response = yield from self.write("POST", key, {"expire": duration(ttl) or "never"}, options)
+        return None if response.status == 404 else written(response)
+
+    def update(
+        self,
+        key: Data,
+        change: Callable[[Value | None], Data | None],
+        *,
+        ttl: float | None = None,
+        content_type: str | None = None,
+        keep_ttl: bool = False,
+    ) -> Steps[Written | None]:
+        """Replaces a value in a linearizable bucket with `change(value)`, unless that is None.
+
+        If another write gets in between, `change` is called again, for up to 30 seconds. The key keeps its expiry and
+        content type unless they are given.
+        """
+        deadline, pauses = time.monotonic() + UPDATE_SECONDS_MAX, backoff(0.004, 0.25)
+        while True:
+            current = yield from self.get(key)
+            if (value := change(current)) is None:
+                return None
+            if current is None:
+                put = self.put(key, value, ttl=ttl, content_type=content_type, if_absent=True)
+            else:
+                kind, keep = content_type or current.content_type, keep_ttl or ttl is None
+                put = self.put(key, value, ttl=ttl, content_type=kind, keep_ttl=keep, if_match=current.etag)
+            try:
+                return (yield from put)
+            except ConditionFailed:
+                if time.monotonic() >= deadline:
+                    raise
+            yield next(pauses)
 
     def write(
-        self, key: Data, options: WriteOptions, body: bytes | None, ttl: float | None, content_type: str | None
-    ) -> Steps[Written]:
+        self,
+        method: str,
+        key: Data,
+        query: dict[str, str | None],
+        options: WriteOptions,
+        body: bytes = b"",
+        content_type: str | None = None,
+    ) -> Steps[Response]:
         if unknown := options.keys() - WriteOptions.__optional_keys__:
             raise TypeError(f"unknown options: {', '.join(sorted(unknown))}")
         if not options.get("if_match", "*"):
@@ -138,39 +203,36 @@ class Operations:
             "If-None-Match": "*" if options.get("if_absent") else None,
             "Idempotency-Key": options.get("idempotency_key"),
         }
-        # Buckets that ignore idempotency keys refuse conditions, so only both together make a retry safe.
-        idempotent = bool(headers["Idempotency-Key"] and (headers["If-Match"] or headers["If-None-Match"]))
-        response = yield from self.nodes.send(
-            "DELETE" if body is None else "PUT",
+        # Buckets that ignore idempotency keys refuse these requests, so only both together make a retry safe.
+        is_atomic = method == "POST" or headers["If-Match"] or headers["If-None-Match"] or query.get("keep_ttl")
+        return self.nodes.send(
+            method,
             f"{self.path}/{escape(key)}",
-            query={"w": options.get("w"), "ttl": duration(ttl)},
+            query={"w": options.get("w"), **query},
             headers=headers,
             body=body,
             writes=True,
-            idempotent=idempotent,
-        )
-        return Written(
-            response.headers.get("etag", ""),
-            number(response, "x-torc-revision"),
-            response.headers.get("x-torc-context"),
-            "x-torc-superseded" in response.headers,
+            idempotent=bool(headers["Idempotency-Key"] and is_atomic),
         )
 
     def incr(
-        self, key: Data, by: int = 1, *, ttl: float | None = None, idempotency_key: str | None = None
+        self,
+        key: Data,
+        by: int = 1,
+        *,
+        ttl: float | None = None,
+        idempotency_key: str | None = None,
+        keep_ttl: bool = False,
     ) -> Steps[int]:
-        """Adds to a counter in a linearizable bucket, and returns the new number."""
-        response = yield from self.nodes.send(
-            "POST",
-            f"{self.path}/{escape(key)}",
-            query={"incr": by, "ttl": duration(ttl)},
-            headers={"Idempotency-Key": idempotency_key},
-            writes=True,
-            idempotent=bool(idempotency_key),
-        )
-        return int(response.text)
+        """Adds to a counter in a linearizable bucket, and returns the new number.
 
-    def batch(self, operations: Iterable[Get | Put | Delete]) -> Steps[list[Result]]:
+        `ttl` restarts the counter's expiry; with `keep_ttl` it applies only to a new counter.
+        """
+        query = {"incr": str(by), "ttl": duration(ttl), "keep_ttl": flag(keep_ttl)}
+        options: WriteOptions = {} if idempotency_key is None else {"idempotency_key": idempotency_key}
+        return int((yield from self.write("POST", key, query, options)).body)
+
+    def batch(self, operations: Iterable[Operation]) -> Steps[list[Result]]:
         """Runs up to 1,000 operations in one request. Each succeeds or fails on its own."""
         operations = list(operations)
         if not operations:
@@ -183,7 +245,7 @@ class Operations:
             body="\n".join(map(batch_line, operations)).encode(),
             writes=any(writes),
         )
-        lines = (line for line in map(json.loads, response.content.splitlines()) if "status" in line)
+        lines = (line for line in map(json.loads, response.body.splitlines()) if "status" in line)
         return [batch_result(next(lines, None), is_write) for is_write in writes]
 
     def page(
@@ -193,18 +255,10 @@ class Operations:
             raise TypeError(f"unknown options: {', '.join(sorted(unknown))}")
         path = f"{self.path}?prefix={escape(prefix)}"
         for name, value in options.items():
-            path += f"&{name}={escape(value if isinstance(value, bytes) else str(value))}"
-        page = (yield from self.nodes.send("GET", path, query={"limit": limit, "cursor": cursor})).json()
-        entries = [
-            Entry(decode(e, "key"), e["size"], e.get("expires_ms"), json_values(e, f'"{e["etag"]}"'))
-            for e in page["keys"]
-        ]
-        for folder in page.get("prefixes", []):
-            key = decode({"key": folder, "encoding": page.get("prefixes_encoding")}, "key")
-            entries.append(Entry(key, 0, None, is_folder=True))
-        if "prefixes" in page:
-            entries.sort(key=lambda entry: entry.key, reverse=options.get("reverse", False))
-        return entries, page["cursor"]
+            if value is not None:
+                path += f"&{name}={escape(bytes(value) if isinstance(value, bytes | bytearray) else str(value))}"
+        response = yield from self.nodes.send("GET", path, query={"limit": limit, "cursor": cursor})
+        return parse_page(response, bool(options.get("reverse")))
 
     def delete_prefix(self, prefix: Data, *, w: Quorum | None = None) -> Steps[int]:
         """Deletes the keys with this prefix in an ordered bucket, in steps, and returns their number."""
@@ -215,10 +269,3 @@ class Operations:
             deleted, cursor = deleted + int(step["deleted"]), step["cursor"]
             if cursor is None:
                 return deleted
-
-    def next_value(self, key: Data, known: Value | None) -> Steps[Value | None]:
-        while True:
-            response = yield from self.read(key, etag=known.etag if known else '"none"', wait=WATCH_SECONDS)
-            if response.status_code != 304 and (value := single_value(response)) != known:
-                return value
-            yield 0.1

@@ -1,6 +1,7 @@
 """The blocking client."""
 
 import functools
+import math
 import os
 import threading
 import time
@@ -8,12 +9,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Concatenate, ParamSpec, Self, Unpack, cast
 
-import httpx
-
+from ._http import Request, Transport, TransportError
 from ._lock import Lease, Lock
-from ._nodes import LIMITS, Nodes, Steps, T
+from ._nodes import Nodes, Steps, T
 from ._operations import Operations
 from ._types import Data, Entry, ScanOptions, Value
+from ._watch import PrefixWatch, next_value
 
 P = ParamSpec("P")
 
@@ -29,7 +30,7 @@ def method(operation: Callable[Concatenate[Operations, P], Steps[T]]) -> Callabl
 class Bucket:
     """The keys of one bucket; see `Client.bucket`."""
 
-    def __init__(self, http: httpx.Client, operations: Operations) -> None:
+    def __init__(self, http: Transport, operations: Operations) -> None:
         self._http = http
         self._operations = operations
 
@@ -39,6 +40,8 @@ class Bucket:
     delete = method(Operations.delete)
     delete_prefix = method(Operations.delete_prefix)
     incr = method(Operations.incr)
+    expire = method(Operations.expire)
+    update = method(Operations.update)
     batch = method(Operations.batch)
 
     def scan(
@@ -52,18 +55,31 @@ class Bucket:
             if cursor is None:
                 return
 
-    def watch(self, key: Data) -> Iterator[Value | None]:
-        """Yields the current value, then the latest one after each change."""
+    def watch(self, key: Data, *, retry_for: float = math.inf) -> Iterator[Value | None]:
+        """Yields the current value, then the latest one after each change.
+
+        After the first value it reconnects through outages of up to `retry_for` seconds.
+        """
         value = self.get(key)
         while True:
             yield value
-            value = self._run(self._operations.next_value(key, value))
+            value = self._run(next_value(self._operations, key, value, retry_for))
+
+    def watch_prefix(
+        self, prefix: Data = "", *, values: bool = True, retry_for: float = math.inf
+    ) -> Iterator[list[Entry]]:
+        """Yields all entries with this prefix, and again whenever the keys or the requested values change.
+
+        A renewed TTL is no change. It needs an ordered bucket, and reconnects like `watch`.
+        """
+        watch = PrefixWatch(self._operations, prefix, values, retry_for)
+        while True:
+            yield self._run(watch.next_entries())
 
     @contextmanager
     def lock(self, key: Data, *, ttl: float = 10, wait: float = 60) -> Iterator[Lease]:
         """Holds a lock in a linearizable bucket, renewing it in the background."""
         lock = Lock(self._operations, key, ttl)
-        lease = self._run(lock.acquire(wait))
         done = threading.Event()
 
         def renew() -> None:
@@ -71,26 +87,31 @@ class Bucket:
                 self._run(lock.renew(lease))
 
         renewer = threading.Thread(target=renew, daemon=True)
-        renewer.start()
         try:
+            lease = self._run(lock.acquire(wait))
+            renewer.start()
             yield lease
-            lease.check()
+            if not lock.is_inherited:
+                lease.check()
         finally:
-            done.set()
-            renewer.join()
-            self._run(lock.release(lease))
+            if not lock.is_inherited:
+                done.set()
+                self._run(lock.release())
+                if renewer.is_alive():
+                    renewer.join()
+        lock.check_released()
 
     def _run(self, steps: Steps[T]) -> T:
         try:
             step = next(steps)
             while True:
-                if not isinstance(step, httpx.Request):
+                if not isinstance(step, Request):
                     time.sleep(step)
                     step = next(steps)
                     continue
                 try:
                     response = self._http.send(step)
-                except httpx.RequestError as error:
+                except TransportError as error:
                     step = steps.throw(error)
                 else:
                     step = steps.send(response)
@@ -110,7 +131,7 @@ class Client:
         timeout: float = 5,
     ) -> None:
         self._nodes = Nodes(nodes, token, ca, timeout)
-        self._http = httpx.Client(verify=self._nodes.tls, limits=LIMITS, trust_env=False)
+        self._http = Transport(self._nodes.tls)
 
     def bucket(self, name: str = "default") -> Bucket:
         return Bucket(self._http, Operations(self._nodes, name))

@@ -1,6 +1,6 @@
 """Arguments and results."""
 
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Literal, TypedDict
 
 from ._errors import TorcError
@@ -9,8 +9,16 @@ Data = str | bytes
 Quorum = int | Literal["one", "quorum", "all"]
 
 
+def as_bytes(data: Data) -> bytes:
+    return data.encode() if isinstance(data, str) else bytes(memoryview(data))
+
+
+def default_type(value: Data) -> str:
+    return "text/plain; charset=utf-8" if isinstance(value, str) else "application/octet-stream"
+
+
 class WriteOptions(TypedDict, total=False):
-    """Options of `put` and `delete`. The last three need a linearizable bucket."""
+    """Options of `put`, `delete` and `expire`. The last three need a linearizable bucket."""
 
     w: Quorum
     context: str | None
@@ -20,14 +28,14 @@ class WriteOptions(TypedDict, total=False):
 
 
 class ScanOptions(TypedDict, total=False):
-    """Options of `scan`. All but `r` need an ordered bucket."""
+    """Options of `scan`. All but `r` need an ordered bucket. None means the default."""
 
-    start: Data
-    end: Data
+    start: Data | None
+    end: Data | None
     reverse: bool
-    delimiter: Data
+    delimiter: Data | None
     values: bool
-    r: Quorum
+    r: Quorum | None
 
 
 @dataclass(frozen=True)
@@ -84,27 +92,69 @@ class Get:
 
 @dataclass(frozen=True)
 class Put:
-    """A write in a batch."""
+    """A write in a batch. The keyword-only fields need a linearizable bucket."""
 
     key: Data
     value: Data
     ttl: float | None = None
     content_type: str | None = None
     context: str | None = None
+    _: KW_ONLY
+    keep_ttl: bool = False
+    if_match: str | None = None
+    if_absent: bool = False
+    idempotency_key: str | None = None
 
 
 @dataclass(frozen=True)
 class Delete:
-    """A deletion in a batch."""
+    """A deletion in a batch. The keyword-only fields need a linearizable bucket."""
 
     key: Data
     context: str | None = None
+    _: KW_ONLY
+    if_match: str | None = None
+    idempotency_key: str | None = None
+
+
+@dataclass(frozen=True)
+class Incr:
+    """An addition to a counter in a batch. The result's only value is the new number."""
+
+    key: Data
+    by: int = 1
+    ttl: float | None = None
+    _: KW_ONLY
+    keep_ttl: bool = False
+    if_match: str | None = None
+    if_absent: bool = False
+    idempotency_key: str | None = None
+
+
+@dataclass(frozen=True)
+class Expire:
+    """A change of expiry in a batch: to `ttl` seconds from now, or with None to never."""
+
+    key: Data
+    ttl: float | None
+    _: KW_ONLY
+    if_match: str | None = None
+    idempotency_key: str | None = None
+
+
+Operation = Get | Put | Delete | Incr | Expire
 
 
 @dataclass(frozen=True)
 class Result:
-    """The result of one batch operation. A `Get` of an absent key has neither values nor an error."""
+    """The result of one batch operation. A `Get` or `Expire` of an absent key has status 404 and no error.
+
+    `etag` and `revision` are those of the key after the operation, also if its condition failed.
+    """
 
     status: int
     values: list[Value]
     error: TorcError | None
+    _: KW_ONLY
+    etag: str | None = field(default=None, compare=False)
+    revision: int | None = field(default=None, compare=False)

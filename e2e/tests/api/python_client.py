@@ -2,22 +2,34 @@
 
 import asyncio
 import contextlib
+import gc
 import importlib
 import inspect
+import multiprocessing
 import os
+import random
+import select
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
+import warnings
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 from uuid import uuid4
 
-import httpx
 import pytest
+import requests
 import security
 
 PACKAGE = Path(__file__).parents[3] / "client/python"
 NODES = security.ported("127.0.0.1:8083,127.0.0.1:8081,127.0.0.1:8082")
+FIRST = NODES.split(",")[0]
+SEED = int(os.environ.get("TORC_SEED", "1"))
 cluster = security.cluster
 
 
@@ -27,7 +39,9 @@ def torc(cluster):
     subprocess.run([*pip, "wheel", "--no-deps", "-w", home, PACKAGE], check=True, timeout=120)
     subprocess.run([*pip, "install", "--no-deps", "-t", home / "lib", *home.glob("*.whl")], check=True, timeout=120)
     assert (home / "lib/torc/py.typed").exists()
-    sys.path.insert(0, str(home / "lib"))
+    assert list((home / "lib").glob("torc_kv-*.dist-info"))
+    sys.path[:0] = [str(home / "lib"), str(PACKAGE / "examples")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(sys.path[:2])
     token = cluster.run("torc token create python --role write")
     cluster.run("torc bucket create atomic --conflict linearizable; torc bucket create carts --conflict siblings")
     security.until(lambda: all(cluster.status(f"808{n}/kv/carts", token) == 200 for n in (1, 2, 3)))
@@ -64,12 +78,103 @@ class Driver:
 
 
 @pytest.fixture(params=["Client", "AsyncClient"])
-def do(request, torc):
-    client = getattr(torc, request.param)(NODES, timeout=15)
-    with asyncio.Runner() as runner:
-        driver = Driver(client, runner)
-        with driver.within(client):
-            yield driver
+def connect(request, torc):
+    with asyncio.Runner() as runner, contextlib.ExitStack() as clients:
+
+        def connect(nodes=NODES, timeout=15, **options):
+            client = getattr(torc, request.param)(nodes, timeout=timeout, **options)
+            driver = Driver(client, runner)
+            clients.enter_context(driver.within(client))
+            return driver
+
+        yield connect
+
+
+@pytest.fixture
+def do(connect):
+    return connect()
+
+
+@pytest.fixture
+def atomic(torc):
+    with torc.Client(NODES, timeout=15) as client:
+        yield client.bucket("atomic")
+
+
+@pytest.fixture
+def pool():
+    with ThreadPoolExecutor(32) as pool:
+        yield pool
+
+
+class Relay:
+    """A TCP relay to the first node. Its `state` is "up", "down" (closes connections) or "hung"."""
+
+    def __init__(self):
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
+        self.state = "up"
+        self.accepted = 0
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                threading.Thread(target=self.relay, args=[self.listener.accept()[0]], daemon=True).start()
+                self.accepted += 1
+
+    def relay(self, client):
+        with client, socket.create_connection(FIRST.split(":")) as node, contextlib.suppress(OSError):
+            while self.state != "down":
+                for source in select.select([client, node], [], [], 0.1)[0]:
+                    if not (data := source.recv(65536)):
+                        return
+                    if self.state == "up":
+                        (node if source is client else client).sendall(data)
+
+    def outage(self, meanwhile):
+        """Stays down for more connections than one operation attempts."""
+        self.state, before = "down", self.accepted
+        try:
+            security.until(lambda: self.accepted > before + 4)
+            meanwhile()
+        finally:
+            self.state = "up"
+
+
+@pytest.fixture
+def relay():
+    relay = Relay()
+    yield relay
+    relay.state = "down"
+    relay.listener.shutdown(socket.SHUT_RDWR)
+    relay.listener.close()
+
+
+@pytest.fixture
+def no_leaks():
+    """Fails the test if it leaves a socket open, even to the garbage collector."""
+    gc.collect()
+    before = len(os.listdir("/proc/self/fd"))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", ResourceWarning)
+        yield
+        gc.collect()
+    assert not [warning.message for warning in caught if warning.category is ResourceWarning]
+    assert len(os.listdir("/proc/self/fd")) <= before
+
+
+def in_child(work):
+    child = multiprocessing.get_context("fork").Process(target=work)
+    child.start()
+    return child
+
+
+def exit_codes(children):
+    for child in children:
+        child.join(60)
+        child.kill()
+    return [child.exitcode for child in children]
 
 
 @pytest.fixture
@@ -104,6 +209,7 @@ class TestClient:
         scan = keys.scan(prefix, start=names[1], end=names[4], reverse=True, values=True)
         assert [entry.values[0].data for entry in do.each(scan)] == names[3:0:-1]
         assert [(entry.key, entry.is_folder) for entry in do.each(keys.scan(key, delimiter="+"))] == [(prefix, True)]
+        assert [entry.key for entry in do.each(keys.scan(prefix, start=None, end=None, r=None))] == names
         assert do(keys.delete_prefix(names[4])) == 1
         found, absent, bad = do(keys.batch([torc.Get(names[0]), torc.Get(key), torc.Delete("")]))
         assert (found.values[0].data, absent.values, absent.error, bad.error.status) == (names[0], [], None, 400)
@@ -116,6 +222,110 @@ class TestClient:
         assert next(changes).data == b""
         do(keys.delete(key))
         assert next(changes) is None
+
+    def test_large_values(self, torc, do, key):
+        keys, value = do.bucket(), random.Random(SEED).randbytes(900_000)
+        do(keys.put(key, value))
+        with pytest.raises(torc.TorcError, match="413"):
+            do(keys.put(key, bytes(20 << 20)))
+        assert do(keys.get(key)).data == value
+
+    def test_watch_prefix(self, do, key):
+        keys = do.bucket()
+        changes = do.each(keys.watch_prefix(key))
+        names = do.each(keys.watch_prefix(key, values=False))
+        assert next(changes) == next(names) == []
+        do(keys.put(key + "a", "1"))
+        assert [entry.values[0].text for entry in next(changes)] == ["1"]
+        assert [(entry.key.decode(), entry.values) for entry in next(names)] == [(key + "a", [])]
+        do(keys.put(key + "a", "2", ttl=5))
+        assert [entry.values[0].text for entry in next(changes)] == ["2"]
+        # Neither a renewal nor, without values, a new value is a change. The expiry is.
+        do(keys.put(key + "a", "2", ttl=1))
+        assert next(changes) == next(names) == []
+
+    def test_watch_prefix_beyond_one_page(self, do, key, monkeypatch):
+        monkeypatch.setattr("torc._watch.PAGE_KEYS_MAX", 2)
+        keys = do.bucket()
+        for name in "abcde":
+            do(keys.put(key + name, name))
+        changes = do.each(keys.watch_prefix(key))
+        assert [entry.values[0].text for entry in next(changes)] == list("abcde")
+        do(keys.delete(key + "e"))
+        assert [entry.values[0].text for entry in next(changes)] == list("abcd")
+
+    def test_outage(self, torc, connect, atomic, relay, key, pool):
+        do = connect(relay.address)
+        keys = do.bucket("atomic")
+        values, lists = do.each(keys.watch(key)), do.each(keys.watch_prefix(key))
+        impatient = do.each(keys.watch(key, retry_for=0))
+        assert (next(values), next(lists), next(impatient)) == (None, [], None)
+        relay.state = "down"
+        with pytest.raises(torc.Unavailable):
+            next(impatient)
+        pool.submit(relay.outage, lambda: atomic.put(key, "1"))
+        assert next(values).text == "1"
+        relay.state = "down"
+        pool.submit(relay.outage, lambda: atomic.put(key, "2"))
+        assert next(lists)[0].values[0].text == "2"
+        pool.submit(relay.outage, lambda: atomic.delete(key))
+        with do.within(keys.lock(key, ttl=30, wait=100)) as lease:
+            assert lease.held
+
+    def test_expiry(self, torc, do, key):
+        atomic = do.bucket("atomic")
+        assert do(atomic.expire(key, 60)) is None
+        assert do(atomic.incr(key, ttl=600, keep_ttl=True)) == 1
+        first = do(atomic.get(key))
+        do(atomic.incr(key, ttl=9000, keep_ttl=True))
+        do(atomic.put(key, "7", ttl=9000, keep_ttl=True))
+        assert do(atomic.get(key)).expires_ms == first.expires_ms
+        with pytest.raises(torc.ConditionFailed):
+            do(atomic.expire(key, None, if_match=first.etag))
+        do(atomic.expire(key, 9000))
+        assert do(atomic.get(key)).expires_ms > first.expires_ms + 8_000_000
+        written, value = do(atomic.expire(key, None)), do(atomic.get(key))
+        assert (value.text, value.expires_ms, value.etag) == ("7", None, written.etag)
+        with pytest.raises(torc.TorcError, match="linearizable"):
+            do(do.bucket().expire(key, 60))
+
+    def test_update(self, do, atomic, key):
+        keys, seen = do.bucket("atomic"), []
+        assert do(keys.update(key, lambda value: None)) is None
+        do(keys.update(key, lambda value: "a", ttl=600, content_type="x/y"))
+        first = atomic.get(key)
+
+        def append(value):
+            if not seen:
+                atomic.put(key, "b", content_type="x/y", keep_ttl=True)
+            seen.append(value.text)
+            return value.text + "c"
+
+        do(keys.update(key, append))
+        last = atomic.get(key)
+        assert (seen, last.text, last.content_type, last.expires_ms) == (["a", "b"], "bc", "x/y", first.expires_ms)
+
+    def test_atomic_batch(self, torc, do, key):
+        atomic = do.bucket("atomic")
+        operations = [
+            torc.Expire(key, 60),
+            torc.Put(key, "1", ttl=600, if_absent=True),
+            torc.Put(key, "9", if_absent=True),
+            torc.Incr(key, 4, ttl=9000, keep_ttl=True, idempotency_key=key),
+            torc.Incr(key, 4, ttl=9000, keep_ttl=True, idempotency_key=key),
+            torc.Delete(key, if_match='"stale"'),
+            torc.Get(key),
+            torc.Expire(key, None),
+            torc.Get(key),
+        ]
+        results = do(atomic.batch(operations))
+        assert [result.status for result in results] == [404, 204, 412, 200, 200, 412, 200, 204, 200]
+        assert isinstance(results[2].error, torc.ConditionFailed) and results[2].etag == results[1].etag
+        assert results[3].values[0].text == results[8].values[0].text == "5"
+        assert results[6].values[0].expires_ms / 1000 < time.time() + 601 and results[8].values[0].expires_ms is None
+        assert do(atomic.batch([torc.Delete(key, if_match=results[7].etag)]))[0].status == 204
+        with pytest.raises(TypeError):
+            do(atomic.batch([key]))
 
     def test_compare_and_set(self, torc, do, key):
         atomic = do.bucket("atomic")
@@ -151,16 +361,221 @@ class TestClient:
         assert second.token > first.token
         assert do(atomic.get(key)).text == "another holder"
 
-    def test_only_safe_requests_are_repeated(self, torc, key, monkeypatch):
-        send = httpx.Client.send
+    def test_lock_taken_just_before_the_end(self, torc, do, key):
+        atomic = do.bucket("atomic")
+        with pytest.raises(torc.LockLost), do.within(atomic.lock(key, ttl=600)):
+            do(atomic.put(key, "another holder"))
 
-        def lose_response(client, request):
+    def test_locks_avoid_a_hung_node(self, connect, relay, key):
+        do = connect(f"{relay.address},{FIRST}")
+        atomic = do.bucket("atomic")
+        with do.within(atomic.lock(key, ttl=60)):
+            relay.state, before = "hung", relay.accepted
+        assert do(atomic.get(key)) is None
+        for _ in range(8):
+            with do.within(atomic.lock(key, ttl=60)):
+                pass
+        # On a slow machine, a read of the healthy node may time out too.
+        assert relay.accepted - before < 4
+
+    def test_lock_is_fair(self, atomic, key, pool):
+        turns = []
+
+        def work(worker):
+            while len(turns) < 60:
+                with atomic.lock(key, ttl=60):
+                    turns.append(worker)
+
+        list(pool.map(work, range(4)))
+        assert min(turns.count(worker) for worker in range(4)) >= len(turns) / 8, turns
+
+    def test_cli_takes_its_turn_with_a_scoped_token(self, torc, cluster, key):
+        token = cluster.run(f"torc token create {key} --role write --bucket atomic --prefix {key}")
+        cli = f"TORC_TOKEN={token} torc lock -b atomic {key}"
+        with torc.Client(NODES, token=token, timeout=15) as client:
+            atomic = client.bucket("atomic")
+            security.until(lambda: all(cluster.status(f"808{n}/kv/atomic/{key}", token) == 404 for n in (1, 2, 3)))
+            with atomic.lock(key, ttl=60) as first:
+                assert "is held" in cluster.run(f"{cli} --no-wait -- true", code=1)
+                waiter = cluster.start(f"{cli} -- printenv TORC_FENCING_TOKEN", stdout=subprocess.PIPE)
+                security.until(lambda: atomic.get(f"{key}.torc-waiter"))
+            with atomic.lock(key, ttl=60) as third:
+                assert first.token < int(waiter.communicate(timeout=30)[0]) < third.token
+
+    def test_fork(self, torc, atomic, key):
+        shared = torc.AsyncClient(NODES, timeout=15)
+
+        def read_own(name):
+            for _ in range(15):
+                assert atomic.get(key + name).text == asyncio.run(shared.bucket("atomic").get(key + name)).text == name
+
+        for name in "abcd":
+            atomic.put(key + name, name)
+        read_own("a")
+        children = [in_child(lambda name=name: read_own(name)) for name in "bcd"]
+        read_own("a")
+        assert exit_codes(children) == [0, 0, 0]
+        asyncio.run(shared.aclose())
+
+    def test_forked_child_leaves_the_lock_alone(self, atomic, key):
+        with contextlib.ExitStack() as block:
+            block.enter_context(atomic.lock(key, ttl=60))
+            assert exit_codes([in_child(block.close)]) == [0]
+            assert atomic.get(key)
+
+    def test_gunicorn_preload(self, torc, tmp_path, key, pool):
+        (tmp_path / "app.py").write_text(f"""
+import torc
+keys = torc.Client("{NODES}", timeout=15).bucket()
+for name in range(8):
+    keys.put(f"{key}/{{name}}", str(name))
+def app(environ, respond):
+    respond("200 OK", [])
+    return [keys.get("{key}" + environ["PATH_INFO"]).data]
+""")
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
+            command = f"-m gunicorn --preload --workers 4 --threads 2 --bind fd://{fd} app:app"
+            env = os.environ | {"HOME": str(tmp_path)}
+            server = subprocess.Popen([sys.executable, *command.split()], cwd=tmp_path, pass_fds=[fd], env=env)
+        try:
+            names = [str(n % 8) for n in range(120)]
+            options = {"timeout": 60, "proxies": {"no_proxy": "127.0.0.1"}}
+            assert list(pool.map(lambda name: requests.get(f"{url}/{name}", **options).text, names)) == names
+        finally:
+            server.terminate()
+            server.wait(60)
+
+    def test_threads(self, torc, key, pool, no_leaks, monkeypatch):
+        # More threads than idle connections, so that some are being closed all the time.
+        monkeypatch.setattr("torc._http.IDLE_CONNECTIONS_MAX", 8)
+        with torc.Client(NODES, timeout=15) as client:
+            keys = client.bucket()
+
+            def work(thread):
+                for turn in range(10):
+                    keys.put(f"{key}/{thread}", f"{thread}/{turn}")
+                    assert keys.get(f"{key}/{thread}").text == f"{thread}/{turn}"
+
+            list(pool.map(work, range(32)))
+
+    def test_cancellation(self, no_leaks, torc, atomic, key):
+        print("seed", SEED)
+        rng = random.Random(SEED)
+
+        async def work(keys, name):
+            async with keys.lock(f"{key}/locks/{name}", ttl=600):
+                assert (await keys.get(f"{key}/values/{name}")).text == name
+
+        async def cancel_at_random(keys, name):
+            await keys.put(f"{key}/values/{name}", name)
+            started = time.monotonic()
+            await work(keys, name)
+            longest = time.monotonic() - started
+            for _ in range(12):
+                task = asyncio.create_task(work(keys, name))
+                # The second cancellation interrupts the cleanup.
+                for pause in (longest, longest / 10):
+                    await asyncio.sleep(rng.uniform(0, pause))
+                    task.cancel()
+                with contextlib.suppress(asyncio.CancelledError):
+                    await task
+                assert await keys.get(f"{key}/locks/{name}") is None
+
+        async def hold(keys, held):
+            async with keys.lock(f"{key}/locks/at-exit", ttl=600):
+                held.set()
+                await asyncio.Event().wait()
+
+        async def main(keys):
+            await asyncio.gather(*(cancel_at_random(keys, name) for name in "abcdef"))
+            held = asyncio.Event()
+            holder = asyncio.create_task(hold(keys, held))
+            await held.wait()
+            return holder
+
+        client = torc.AsyncClient(NODES, timeout=15)
+        assert asyncio.run(main(client.bucket("atomic"))).cancelled()
+        asyncio.run(client.aclose())
+        assert list(atomic.scan(f"{key}/locks/")) == []
+
+    @pytest.mark.parametrize(
+        ("name", "output"),
+        [
+            ("rate_limiter", "allowed\n" * 3 + "refused\n" * 2),
+            ("service_discovery", "['10.0.0.1:80']\n[]\n"),
+            ("job_queue", "resize\nupload\nnotify\n"),
+            ("session_store", "{'user': 'ada', 'theme': 'dark'}\nNone\n"),
+        ],
+    )
+    def test_example_runs(self, torc, name, output):
+        command = [sys.executable, "-B", PACKAGE / f"examples/{name}.py", NODES]
+        assert subprocess.check_output(command, text=True, timeout=60) == output
+
+    def test_rate_limiter(self, atomic, key, pool):
+        allow = importlib.import_module("rate_limiter").allow
+        assert sum(pool.map(lambda _: allow(atomic, key, 5, 600), range(20))) == 5
+        # Refused requests must not extend the window.
+        assert allow(atomic, key + "x", 1, 1)
+        security.until(lambda: allow(atomic, key + "x", 1, 1))
+
+    def test_service_discovery(self, torc, atomic, key, monkeypatch):
+        pages = Mock(wraps=torc._watch.parse_page)
+        monkeypatch.setattr(torc._watch, "parse_page", pages)
+        discovery = importlib.import_module("service_discovery")
+        changes = discovery.instances(atomic, key)
+
+        def crash():
+            with discovery.registered(atomic, key, "b", ttl=4):
+                time.sleep(60)
+
+        with discovery.registered(atomic, key, "a", ttl=6):
+            assert next(changes) == ["a"]
+            child = in_child(crash)
+            assert next(changes) == ["a", "b"]
+            child.kill()
+            assert next(changes) == ["a"]
+        assert (next(changes), exit_codes([child])) == ([], [-signal.SIGKILL])
+        assert pages.call_count == 4, "heartbeats woke the watcher"
+
+    def test_job_queue(self, atomic, pool):
+        queue, done = importlib.import_module("job_queue"), []
+        for job in range(12):
+            queue.submit(atomic, str(job))
+        crashed = in_child(lambda: queue.run_next(atomic, lambda job: os._exit(9), ttl=3))
+        assert exit_codes([crashed]) == [9]
+
+        def consume(_):
+            security.until(lambda: not queue.run_next(atomic, done.append) and not list(atomic.scan("jobs/")))
+
+        list(pool.map(consume, range(3)))
+        assert Counter(done) == Counter(map(str, range(12)))
+
+    def test_session_store(self, atomic, pool):
+        sessions = importlib.import_module("session_store").Sessions(atomic)
+        session = sessions.login("ada")
+        first = atomic.get(f"sessions/{session}")
+        assert all(pool.map(lambda field: sessions.save(session, **{field: 1}), "abcdef"))
+        assert atomic.get(f"sessions/{session}").expires_ms == first.expires_ms
+        assert sessions.load(session) == {"user": "ada"} | dict.fromkeys("abcdef", 1)
+        assert atomic.get(f"sessions/{session}").expires_ms > first.expires_ms
+        racing = [pool.submit(sessions.load, session), pool.submit(sessions.save, session, late=1)]
+        sessions.logout(session)
+        for request in racing:
+            request.result()
+        assert (sessions.load(session), sessions.save(session, late=2)) == (None, False)
+
+    def test_only_safe_requests_are_repeated(self, torc, key, monkeypatch):
+        transport = torc._http.Transport
+        send = transport.send
+
+        def lose_response(self, request):
             monkeypatch.undo()
-            send(client, request)
-            raise httpx.ReadError("lost")
+            send(self, request)
+            raise torc._http.TransportError(ConnectionResetError(), sent=True)
 
         def lossy(operation, *args, **options):
-            monkeypatch.setattr(httpx.Client, "send", lose_response)
+            monkeypatch.setattr(transport, "send", lose_response)
             return operation(key, *args, **options)
 
         with torc.Client(NODES, timeout=15) as client:

@@ -1,0 +1,45 @@
+"""Service discovery with heartbeats. Start `torc demo`, then run `python service_discovery.py [NODES]`."""
+
+import contextlib
+import sys
+import threading
+from collections.abc import Iterator
+
+import torc
+
+
+@contextlib.contextmanager
+def registered(registry: torc.Bucket, service: str, address: str, ttl: float = 10) -> Iterator[None]:
+    """Lists an instance while the block runs. After a crash, the entry expires within `ttl` seconds."""
+    key = f"services/{service}/{address}"
+    done = threading.Event()
+
+    def heartbeat() -> None:
+        while not done.wait(ttl / 3):
+            # After an outage, the next put registers the instance again.
+            with contextlib.suppress(torc.Unavailable, torc.OutcomeUnknown):
+                registry.put(key, address, ttl=ttl)
+
+    registry.put(key, address, ttl=ttl)
+    thread = threading.Thread(target=heartbeat, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+        registry.delete(key)
+
+
+def instances(registry: torc.Bucket, service: str) -> Iterator[list[str]]:
+    """Yields the addresses of a service, and again whenever they change."""
+    for entries in registry.watch_prefix(f"services/{service}/"):
+        yield [entry.values[0].text for entry in entries]
+
+
+if __name__ == "__main__":
+    with torc.Client(*sys.argv[1:]) as client:
+        changes = instances(client.bucket(), "api")
+        with registered(client.bucket(), "api", "10.0.0.1:80"):
+            print(next(changes))
+        print(next(changes))

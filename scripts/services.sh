@@ -40,6 +40,9 @@ look() {
   need ip iproute2
   need openssl openssl
   need shellcheck shellcheck
+  need go golang-go
+  need javac default-jdk-headless
+  need node nodejs
   python3 -c 'import ensurepip' 2>/dev/null || packages="$packages python3-venv"
   have chromium-browser || have google-chrome || need chromium "chromium fonts-dejavu-core"
   # Only a machine that runs containers anyway has use for it. Version 1: see also compose.sh.

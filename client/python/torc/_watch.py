@@ -59,7 +59,7 @@ class PrefixWatch:
     def next_entries(self) -> Steps[list[Entry]]:
         while True:
             entries = yield from (self.poll() if self.content is None else reconnecting(self.poll, self.retry_for))
-            content = [(entry.key, [value.data for value in entry.values]) for entry in entries]
+            content = [(entry.key, sorted(value.data for value in entry.values)) for entry in entries]
             if content != self.content:
                 self.content = content
                 return entries

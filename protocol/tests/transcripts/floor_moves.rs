@@ -4,8 +4,9 @@ use crate::nodes::{A, B, C, Cluster, D, E, get};
 use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply};
 use torc_protocol::floor::Mark;
+use torc_protocol::floor_message::FloorAsk;
 use torc_protocol::hlc::Hlc;
-use torc_protocol::message::{Refusal, ReplyKind, RequestKind};
+use torc_protocol::message::{OpId, Refusal, ReplyKind, RequestKind};
 use torc_protocol::record::{Parts, Record};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::version::Version;
@@ -260,4 +261,20 @@ fn a_list_leaves_out_what_was_collected_and_keeps_what_is_newer() {
     };
     let keys: Vec<Bytes> = keys.into_iter().map(|key| key.key).collect();
     assert_eq!(keys, ["new"]);
+}
+
+#[test]
+fn a_close_from_before_a_restart_allows_no_raise() {
+    // The disk may have been rolled back to before the comparison, which brought records below the new floor.
+    let mut cluster = cluster();
+    let to = Hlc::from_micros(1_000_000);
+    cluster.ask_floor(A, B, OpId::new(0, 1), FloorAsk::Close { to });
+    cluster.restart(A);
+    cluster.repair();
+    cluster.ask_floor(A, B, OpId::new(0, 2), FloorAsk::Raise { to });
+    assert_eq!((cluster.mark(A).close, cluster.mark(A).floor), (to, Hlc(0)));
+
+    cluster.ask_floor(A, B, OpId::new(0, 3), FloorAsk::Close { to });
+    cluster.ask_floor(A, B, OpId::new(0, 4), FloorAsk::Raise { to });
+    assert_eq!(cluster.mark(A).floor, to);
 }

@@ -53,7 +53,7 @@ fn assert_data(node: &Node, token: &str) {
             format!("value-{i}")
         );
     }
-    assert_eq!(get("default/large").body, [b'x'; 40_000]);
+    assert_eq!(get("default/large").text(), "x".repeat(40_000));
     assert_eq!(get("atomic/counter").text(), "42");
     let expiring = get("atomic/expiring");
     assert_eq!(expiring.header("content-type"), Some("application/json"));

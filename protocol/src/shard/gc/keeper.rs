@@ -45,6 +45,9 @@ pub(crate) struct Keeper {
     pub(super) held: BTreeMap<TreeId, Held>,
     /// When this shard looks again whether a floor that it leads should be raised.
     pub(super) due: BTreeSet<(Mono, TreeId)>,
+    /// Closes since this start whose raise is still to come. One found on disk does not count: the disk may have
+    /// been rolled back to before the comparison.
+    pub(super) closed: BTreeMap<TreeId, Hlc>,
     pub(super) compares: BTreeMap<TreeId, Compare>,
     pub(super) scans: BTreeMap<ReadId, Scan>,
     pub(super) rebuilds: BTreeMap<TreeId, Rebuild>,
@@ -104,6 +107,7 @@ impl Keeper {
             raises: BTreeMap::new(),
             held: BTreeMap::new(),
             due: BTreeSet::new(),
+            closed: BTreeMap::new(),
             compares: BTreeMap::new(),
             scans: BTreeMap::new(),
             rebuilds: BTreeMap::new(),
@@ -281,6 +285,7 @@ impl Keeper {
         if !same {
             self.raises.clear();
             self.held.clear();
+            self.closed.clear();
             self.compares.clear();
             self.scans.clear();
             self.inherits.clear();

@@ -206,6 +206,8 @@ impl Keeper {
             }
             Ok(()) => {
                 cx.floors.close(asker.tree, to);
+                let closed = self.closed.entry(asker.tree).or_default();
+                *closed = to.max(*closed);
                 let id = cx.store_mark(asker.tree);
                 self.pending.insert(id, Pending::Close(asker));
             }
@@ -313,7 +315,8 @@ impl Keeper {
             return;
         }
         let mut mark = cx.floors.mark(asker.tree);
-        let closed = mark.close >= to || cx.topo.has(Mutant::FloorBeforeCloses);
+        let closed = self.closed.get(&asker.tree).is_some_and(|&at| at >= to)
+            || cx.topo.has(Mutant::FloorBeforeCloses);
         if !closed || self.is_rising(cx, asker.tree) {
             asker.refuse(cx, FloorRefusal::NotReady);
             return;
@@ -334,6 +337,9 @@ impl Keeper {
             return;
         }
         cx.floors.raise(asker.tree, to);
+        if self.closed.get(&asker.tree).is_some_and(|&at| at <= to) {
+            self.closed.remove(&asker.tree);
+        }
         cx.fx.event(Event::FloorRaised {
             partition: asker.tree.1,
             floor_micros: to.micros(),

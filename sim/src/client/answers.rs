@@ -157,7 +157,6 @@ impl World {
         let Some(placed) = self.placed_at(at) else {
             return;
         };
-        let latest = self.expiry_time_max();
         for (key, floor) in &op.floors {
             let sets = placed.sets(&self.record_key(*key));
             let asked = self.asked(op, (&placed, &sets), BUCKET, |bucket, of| {
@@ -166,13 +165,9 @@ impl World {
             let asked = self.whole(asked, &sets);
             let must = floor.seen_by(&asked);
             let found = listing.listed.get(key).copied();
-            // Only a deletion or an expiry that is not older than what was known explains a missing key.
-            let may_be_gone = |must| {
-                let later = self.clients.mortal.range((*key, must)..);
-                let mut later = later.take_while(|((of, _), _)| of == key);
-                later.any(|(_, &expiry)| expiry <= latest)
-            };
-            let missing = complete && found.is_none() && !must.is_some_and(may_be_gone);
+            let missing = complete
+                && found.is_none()
+                && !must.is_some_and(|must| self.may_be_gone(*key, must));
             if (here.contains(key) || missing) && found < must {
                 let what = format!(
                     "a list of {asked:?} names key {key} as {found:?}, but {must:?} was known"
@@ -180,5 +175,13 @@ impl World {
                 self.fail(Violation::new(Invariant::Order, what));
             }
         }
+    }
+
+    /// Returns whether a deletion or an expiry that is not older than `known` explains a missing key.
+    pub(super) fn may_be_gone(&self, key: u64, known: torc_protocol::version::Version) -> bool {
+        let latest = self.expiry_time_max();
+        let later = self.clients.mortal.range((key, known)..);
+        let mut later = later.take_while(|((of, _), _)| *of == key);
+        later.any(|(_, &expiry)| expiry <= latest)
     }
 }

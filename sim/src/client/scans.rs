@@ -23,22 +23,16 @@ pub(super) struct Scanning {
     reads: Vec<Attempt>,
 }
 
-/// The newest versions that any disk was sent, by key.
+/// The newest version of a value that any disk was sent, by key.
 #[derive(Debug, Default)]
 pub(super) struct Newest {
     values: BTreeMap<u64, Version>,
-    /// Tombstones and values that expire.
-    mortal: BTreeMap<u64, Version>,
 }
 
 impl Newest {
     pub(super) fn saw(&mut self, key: u64, record: &Record) {
-        let kinds = [
-            (&mut self.values, !record.is_deletion()),
-            (&mut self.mortal, record.dead_at().is_some()),
-        ];
-        for (newest, _) in kinds.into_iter().filter(|(_, applies)| *applies) {
-            let known = newest.entry(key).or_insert(record.version());
+        if !record.is_deletion() {
+            let known = self.values.entry(key).or_insert(record.version());
             *known = record.version().max(*known);
         }
     }
@@ -187,7 +181,10 @@ impl World {
                 self.deleted
                     .judge(place, (&floor, &asked), Some(digest.version), wrong)
             }),
-            None if self.clients.newest.mortal.get(&key).copied() >= floor.seen_by(&asked) => {
+            None if floor
+                .seen_by(&asked)
+                .is_none_or(|known| self.may_be_gone(key, known)) =>
+            {
                 Ok(())
             }
             None => order::read(&floor, &asked, None),

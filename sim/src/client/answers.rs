@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Returns whether a deletion or an expiry that is not older than `known` explains a missing key.
-    pub(super) fn may_be_gone(&self, key: u64, known: torc_protocol::version::Version) -> bool {
+    pub(super) fn may_be_gone(&mut self, key: u64, known: torc_protocol::version::Version) -> bool {
         let latest = self.expiry_time_max();
         let later = self.clients.mortal.range((key, known)..);
         let mut later = later.take_while(|((of, _), _)| *of == key);

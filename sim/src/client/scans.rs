@@ -181,13 +181,10 @@ impl World {
                 self.deleted
                     .judge(place, (&floor, &asked), Some(digest.version), wrong)
             }),
-            None if floor
-                .seen_by(&asked)
-                .is_none_or(|known| self.may_be_gone(key, known)) =>
-            {
-                Ok(())
-            }
-            None => order::read(&floor, &asked, None),
+            None => match floor.seen_by(&asked) {
+                Some(known) if !self.may_be_gone(key, known) => order::read(&floor, &asked, None),
+                _ => Ok(()),
+            },
         };
         self.check(checked.map_err(|violation| Violation {
             what: format!("a scan of key {key}: {}", violation.what),

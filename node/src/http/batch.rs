@@ -279,7 +279,10 @@ fn render(worker: &Worker, completed: Completed) -> Bytes {
             put_text(&mut line, "key", &key);
             line
         }
-        Completed::Invalid(refused) => failed(&refused),
+        Completed::Invalid(mut refused) => {
+            refused.ensure_outcome();
+            failed(&refused)
+        }
     };
     let line = text(&answer);
     if line.len() <= room::SMALL {
@@ -334,7 +337,11 @@ fn reply_line(worker: &Worker, key: &[u8], access: Access, reply: ClientReply) -
         ClientReply::Updated(outcome) => failed(&Problem::not_applied(outcome)),
         ClientReply::Found { .. } => failed(&Problem::no_key()),
         ClientReply::Failed(error) => {
-            failed(&Problem::client(error, access, worker.handle.ready()))
+            let mut problem = Problem::client(error, access, worker.handle.ready());
+            if access == Access::Write {
+                problem.ensure_outcome();
+            }
+            failed(&problem)
         }
         ClientReply::Listed { .. }
         | ClientReply::Scanned { .. }

@@ -95,6 +95,7 @@ pub(super) async fn put_bucket(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let name = bucket_name(call)?;
     let request = read(call, body).await?;
+    super::secrets::check_new_bucket(call, &name)?;
     let bucket = admin::put_bucket(call.handle(), call.credential(), name, request).await?;
     if bucket.settings.id.is_some() {
         return Ok(json_response(&bucket));

@@ -99,6 +99,18 @@ impl Problem {
             .filter(|_| !self.members.iter().any(is_unknown))
     }
 
+    /// Adds the `outcome` of a failed write, if it has none. An error that can follow a write's first message to a
+    /// replica sets its own, so the others are refusals. Only a bug leaves the outcome open.
+    pub(super) fn ensure_outcome(&mut self) {
+        if self.members.iter().all(|(name, _)| *name != "outcome") {
+            let outcome = match self.status {
+                StatusCode::INTERNAL_SERVER_ERROR => "unknown",
+                _ => "not-written",
+            };
+            self.members.push(("outcome", outcome.into()));
+        }
+    }
+
     /// Removes secrets from the parts that repeat the request.
     pub(super) fn redact(&mut self, secrets: impl FnOnce() -> Secrets) {
         let Cow::Owned(detail) = &mut self.detail else {
@@ -293,7 +305,9 @@ impl Problem {
     }
 
     /// The whole HTTP/1.1 response, for where hyper is not in between.
-    fn to_wire(&self) -> Bytes {
+    fn into_wire(mut self) -> Bytes {
+        // The request was not parsed, so it may be a write.
+        self.ensure_outcome();
         let text = self.to_json().to_string();
         let reason = self.status.canonical_reason().unwrap_or("Error");
         let retry = self
@@ -328,18 +342,18 @@ pub(super) fn for_refused_head(status: u16, line: usize, header_bytes: usize) ->
             Problem::bad("malformed", "Malformed request", detail)
         }
     };
-    problem.to_wire()
+    problem.into_wire()
 }
 
 /// What a client is told that did not send its head in time.
 pub(super) fn for_slow_head(limit: Duration) -> Bytes {
-    Problem::head_too_slow(limit).to_wire()
+    Problem::head_too_slow(limit).into_wire()
 }
 
 /// The response to plain HTTP on a TLS listener.
 pub(super) fn for_plain_http() -> Bytes {
     let detail = "this port serves TLS only: use https://";
-    Problem::bad("tls-required", "TLS required", detail).to_wire()
+    Problem::bad("tls-required", "TLS required", detail).into_wire()
 }
 
 /// What a client is told that is one connection too many.
@@ -353,7 +367,7 @@ pub(super) fn for_connection_limit(limit: usize) -> Bytes {
     )
     .with("limit", limit)
     .retry(1)
-    .to_wire()
+    .into_wire()
 }
 
 /// What a client gave, short enough to be repeated.

@@ -72,7 +72,10 @@ pub(super) async fn serve(
         Err(refused) if resource.is_some_and(|found| found.routes[0].is_legacy()) => {
             refused.into_compatible_response()
         }
-        Err(refused) => {
+        Err(mut refused) => {
+            if side == Side::Data && !parts.method.is_safe() {
+                refused.ensure_outcome();
+            }
             tracing::debug!(request_id = %Text(&trace), kind = refused.kind, detail = %refused.detail, "request refused");
             refused.into_response()
         }

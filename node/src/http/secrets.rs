@@ -7,7 +7,7 @@ use http::header::AUTHORIZATION;
 use torc_client::api::TokenRequest;
 use torc_ring::auth::{ApiToken, AuthError};
 
-use super::problem::Refused;
+use super::problem::{Problem, Refused};
 use super::{Call, access, path};
 use crate::service::tokens::{SECRET_PREFIX, TokenError};
 
@@ -126,6 +126,16 @@ pub(super) fn check_new_token(call: &Call<'_>, request: &TokenRequest) -> Result
     if shown.any(|text| Some(text) == own || generated_len(text) > 0 || is_secret(call, text)) {
         let rule = "a token's name, bucket and prefix are not secret, so they must not be a token's secret";
         return Err(TokenError::from(AuthError::Invalid(rule)).into());
+    }
+    Ok(())
+}
+
+/// Refuses a secret as the name of a new bucket, which every token could read from then on.
+pub(super) fn check_new_bucket(call: &Call<'_>, name: &str) -> Result<(), Refused> {
+    let view = call.handle().view();
+    let exists = view.is_some_and(|view| view.config.bucket(name).is_some());
+    if !exists && name.len() >= SECRET_MIN && is_secret(call, name) {
+        return Err(Problem::secret_bucket_name());
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ mod keys;
 mod limits;
 mod lists;
 mod outbox;
+mod outcomes;
 mod plans;
 mod prefix_delete;
 mod problem_types;

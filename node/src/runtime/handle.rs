@@ -10,7 +10,7 @@ use torc_protocol::cluster_admin::{AdminError, AdminReply, AdminRequest};
 use torc_protocol::key_range::KeyRange;
 use torc_protocol::shard_io::Input;
 use torc_protocol::time::{Mono, Now, Wall};
-use torc_ring::{BucketId, NodeId, PartitionId};
+use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId};
 use torc_storage::Store;
 
 use super::backpressure::Backpressure;
@@ -106,15 +106,25 @@ impl RuntimeHandle {
     /// Asks the cluster machine what an operator wants; answered within about ten seconds.
     ///
     /// # Errors
-    /// Says why it is not done. [`AdminError::NotServing`] also while the node starts or stops.
+    /// Says why it is not done. [`AdminError::NotServing`] also while the node starts or stops, and
+    /// [`AdminError::Unknown`] for a change that was handed over and got no reply.
     pub async fn admin(&self, request: AdminRequest) -> Result<AdminReply, AdminError> {
         let (reply, answer) = oneshot::channel();
         let mail = self.0.operators.get().ok_or(AdminError::NotServing)?;
+        let unanswered = if is_change(&request) {
+            let view = self.0.published.view();
+            let current = view.as_ref().map_or(0, |view| view.config.version.0);
+            AdminError::Unknown {
+                version: ConfigVersion(current + 1),
+            }
+        } else {
+            AdminError::NotServing
+        };
         let sent = mail.send(ClusterMail::Admin(request, reply));
         sent.map_err(|_| AdminError::NotServing)?;
         match tokio::time::timeout(ADMIN_WAIT, answer).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(_)) | Err(_) => Err(AdminError::NotServing),
+            Ok(Err(_)) | Err(_) => Err(unanswered),
         }
     }
 
@@ -295,5 +305,14 @@ impl RuntimeHandle {
             }
             ClientOp::List { partition, .. } => *partition,
         })
+    }
+}
+
+/// Returns whether a request can change the config.
+fn is_change(request: &AdminRequest) -> bool {
+    match request {
+        AdminRequest::OnBehalf(_, request) => is_change(request),
+        AdminRequest::Plan(_) | AdminRequest::Status => false,
+        _ => true,
     }
 }

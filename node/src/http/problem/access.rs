@@ -93,6 +93,11 @@ impl Problem {
         .boxed()
     }
 
+    pub(in crate::http) fn secret_bucket_name() -> Refused {
+        let detail = "a bucket's name is not secret, so it must not be a token's secret";
+        Self::bad("bucket-name", "Invalid bucket name", detail).boxed()
+    }
+
     pub(in crate::http) fn cross_origin() -> Refused {
         let detail = "this request came from a web page of another origin; to allow it, add the origin to `cors.origins`";
         Self::new(

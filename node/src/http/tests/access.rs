@@ -60,6 +60,28 @@ async fn get(facade: &Facade, token: &str, target: &str) -> Answer {
         .await
 }
 
+#[tokio::test]
+async fn a_secret_cannot_name_a_new_bucket() {
+    let facade = Facade::start().await;
+    let secret = "0123456789abcdef0123456789abcdef";
+    edit(&facade, |auth| {
+        let token = ApiToken {
+            name: "app".to_owned(),
+            hash: SecretHash(blake3::hash(secret.as_bytes()).into()),
+            role: Role::Read,
+            bucket: None,
+            prefix: None,
+            expires_ms: None,
+        };
+        auth.create(token).unwrap();
+    });
+    let json = [("content-type", "application/json")];
+    let (mut admin, target) = (facade.admin().await, format!("/buckets/{secret}"));
+    let answer = admin.ask("PUT", &target, &json, b"{}").await;
+    assert_eq!(answer.problem(), "bucket-name");
+    assert!(!answer.text().contains(secret));
+}
+
 /// Calls a route on the key `app/k` of the bucket `default`.
 async fn call(facade: &Facade, side: Side, route: &Route, method: &str, token: &str) -> Answer {
     let (query, body) = match (route.template.as_str(), method) {

@@ -504,6 +504,7 @@ async fn a_connection_too_many_is_told_so() {
         (answer.status, answer.problem().as_str()),
         (503, "too-many-connections")
     );
+    assert_eq!(answer.json()["outcome"], "not-written");
     assert_eq!(one.ask("GET", "/health/live", &[], b"").await.status, 200);
     drop(two);
     let deadline = tokio::time::Instant::now() + PATIENCE;
@@ -550,11 +551,23 @@ async fn every_failure_of_the_core_has_its_status() {
             ClientError::QuorumTooLarge { given: 4, n: 3 },
             400,
             "quorum-size",
-            None,
+            Some("not-written"),
             false,
         ),
-        (ClientError::Mode, 400, "conflict-mode", None, false),
-        (ClientError::NoBucket, 404, "no-such-bucket", None, false),
+        (
+            ClientError::Mode,
+            400,
+            "conflict-mode",
+            Some("not-written"),
+            false,
+        ),
+        (
+            ClientError::NoBucket,
+            404,
+            "no-such-bucket",
+            Some("not-written"),
+            false,
+        ),
         (full, 507, "disk-full", Some("not-written"), false),
         (
             ClientError::ClockDrift,
@@ -563,7 +576,13 @@ async fn every_failure_of_the_core_has_its_status() {
             Some("not-written"),
             true,
         ),
-        (ClientError::ContextFromFuture, 400, "context", None, false),
+        (
+            ClientError::ContextFromFuture,
+            400,
+            "context",
+            Some("not-written"),
+            false,
+        ),
         (
             ClientError::Overloaded,
             503,

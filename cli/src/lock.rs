@@ -5,6 +5,7 @@
 
 mod descendants;
 pub(crate) mod guard;
+mod stops;
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -21,8 +22,8 @@ use torc_client::{Lease, LeaseLost};
 
 use self::descendants::Descendants;
 use self::guard::Guard;
+use self::stops::Stops;
 use crate::args::{DataArgs, time, time_to_live};
-use crate::demo::Stops;
 use crate::exit::Usage;
 
 #[derive(Debug, Args)]

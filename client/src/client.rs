@@ -332,6 +332,10 @@ impl Client {
         operation: &Operation,
         place: Option<(&str, &[u8])>,
     ) -> Result<Answer, Error> {
+        // A node refuses a write of the empty key, but responds to a read with the bucket's listing.
+        if operation.repeat == Repeat::Freely && place.is_some_and(|(_, key)| key.is_empty()) {
+            return Err(Error::empty_key());
+        }
         let routes = place.and_then(|_| self.routes());
         let last_node = self.last_node.as_ref().and_then(|it| it.lock().clone());
         let mut owners = match (&routes, place) {

@@ -137,6 +137,20 @@ impl Error {
         }
     }
 
+    /// Returns the refusal of an empty key, with the status and type that a node gives it.
+    pub(crate) fn empty_key() -> Self {
+        Self::Refused {
+            node: "the client".to_owned(),
+            problem: Box::new(Problem {
+                kind: "urn:torc:problem:key".to_owned(),
+                title: "Empty key".to_owned(),
+                status: 400,
+                detail: "a key must have at least one byte".to_owned(),
+                ..Problem::default()
+            }),
+        }
+    }
+
     /// Returns this error for a call of which an earlier attempt or step may have written something.
     pub(crate) fn after_possible_write(self) -> Self {
         match self {

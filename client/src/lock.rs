@@ -163,6 +163,7 @@ impl Lease {
                     }
                 }
                 Ok(Holder::Nobody | Holder::Other(_)) => return Ok(was_held),
+                Err(error) if is_bucket_gone(&error) => return Ok(was_held),
                 Err(error) => error,
             };
             // The condition fails if a cancelled renewal arrived in between.
@@ -266,4 +267,10 @@ impl Lease {
         self.renewed = sent;
         Ok(committed.revision)
     }
+}
+
+fn is_bucket_gone(error: &Error) -> bool {
+    error
+        .problem()
+        .is_some_and(|problem| problem.kind.ends_with(":no-such-bucket"))
 }

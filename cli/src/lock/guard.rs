@@ -27,6 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use torc_client::Lease;
 
 use super::descendants::Descendants;
+use super::stops::is_hangup_ignored;
 
 /// The guard's `argv[0]`, by which `main` recognizes it.
 const NAME: &str = "lease-guard";
@@ -186,6 +187,10 @@ pub(crate) async fn run() -> anyhow::Result<ExitCode> {
     nix::sys::prctl::set_name(&std::ffi::CString::new(NAME)?)?;
     let pipe = take_pipe(settings.pipe).context("cannot open the pipe from `torc lock`")?;
     for ignored in IGNORED {
+        if ignored == Signal::SIGHUP && is_hangup_ignored() {
+            // The command inherits the effect of `nohup`.
+            continue;
+        }
         // The handler outlasts the stream. Unlike `SIG_IGN`, the command does not inherit it.
         drop(signal(SignalKind::from_raw(ignored as i32))?);
     }

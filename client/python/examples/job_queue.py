@@ -2,10 +2,11 @@
 
 A job stays in the queue until it is done, and its consumer holds a lock on it. If the consumer crashes, the lock
 expires and another one runs the job. So each job runs at least once, and handlers must tolerate a repeat. A job
-whose handler raises stays in the queue too.
+whose handler raises stays in the queue too, and later jobs go ahead of it.
 """
 
 import contextlib
+import logging
 import sys
 import time
 from collections.abc import Callable
@@ -13,18 +14,24 @@ from uuid import uuid4
 
 import torc
 
+log = logging.getLogger("jobs")
+
 
 def submit(queue: torc.Bucket, job: str) -> None:
     queue.put(f"jobs/{time.time_ns()}-{uuid4().hex}", job)
 
 
 def run_next(queue: torc.Bucket, handle: Callable[[str], None], ttl: float = 10) -> bool:
-    """Runs the oldest job that no other consumer has. Returns False if there is none."""
+    """Runs the oldest job that no other consumer has. Returns False if none could be finished."""
     for entry in queue.scan("jobs/", page_size=20):
         with contextlib.suppress(torc.LockTimeout), queue.lock(b"running/" + entry.key, ttl=ttl, wait=0):
             # Another consumer may have finished it since the scan.
             if job := queue.get(entry.key):
-                handle(job.text)
+                try:
+                    handle(job.text)
+                except Exception:
+                    log.exception("job %r failed", entry.key)
+                    continue
                 queue.delete(entry.key)
                 return True
     return False

@@ -118,13 +118,13 @@ class AsyncBucket:
 
     async def _release(self, lock: Lock) -> None:
         try:
-            await uninterrupted(self._run(lock.release()))
+            await uninterrupted(self._run(lock.release(), is_release=True))
         except asyncio.CancelledError:
             # When `asyncio.run` ends, it cancels the task that releases as well.
-            await uninterrupted(self._run(lock.release()))
+            await uninterrupted(self._run(lock.release(), is_release=True))
             raise
 
-    async def _run(self, steps: Steps[T], finish_writes: bool = False) -> T:
+    async def _run(self, steps: Steps[T], finish_writes: bool = False, is_release: bool = False) -> T:
         try:
             step = next(steps)
             while True:
@@ -132,6 +132,8 @@ class AsyncBucket:
                     await asyncio.sleep(step)
                     step = next(steps)
                     continue
+                if not is_release:
+                    self._http.check_open()
                 sending = self._http.send(step)
                 try:
                     response = await (uninterrupted(sending) if finish_writes and step.method != "GET" else sending)

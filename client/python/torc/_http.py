@@ -154,9 +154,12 @@ class Pool:
         self.idle: deque[Connection] = deque()
         self.closed = False
 
-    def take(self, address: tuple[str, int]) -> Connection | None:
+    def check_open(self) -> None:
+        """Raises after `close`. A lock's release skips this check, and its connections are not kept."""
         if self.closed:
             raise RuntimeError("the client is closed")
+
+    def take(self, address: tuple[str, int]) -> Connection | None:
         # All requests go to one node until it fails, so connections to other nodes are not worth keeping.
         with contextlib.suppress(IndexError):
             while True:

@@ -180,7 +180,12 @@ class Lock:
 
     def own_etag(self) -> Steps[str | None]:
         """Reads the ETag, which a renewal with an unknown outcome may have changed. None if the key is not ours."""
-        current = yield from self.operations.get(self.key)
+        try:
+            current = yield from self.operations.get(self.key)
+        except TorcError as error:
+            if error.kind != "no-such-bucket":
+                raise
+            return None
         return current.etag if current and current.data == self.owner else None
 
     def renew(self, lease: Lease) -> Steps[None]:

@@ -115,6 +115,10 @@ class Operations:
     def read(
         self, key: Data, r: Quorum | None = None, etag: str | None = None, wait: float = 0
     ) -> Steps[Response]:
+        if not key:
+            # A node would respond with the bucket's listing. This is its error for a write.
+            problem = {"type": "urn:torc:problem:key", "status": 400, "detail": "a key must not be empty"}
+            raise from_problem(problem, writes=False)
         query = {"r": r, "wait": duration(wait or None)}
         headers = {"Accept": "application/json", "If-None-Match": etag}
         return self.nodes.send("GET", f"{self.path}/{escape(key)}", query=query, headers=headers, wait=wait)

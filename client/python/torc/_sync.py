@@ -96,12 +96,12 @@ class Bucket:
         finally:
             if not lock.is_inherited:
                 done.set()
-                self._run(lock.release())
+                self._run(lock.release(), is_release=True)
                 if renewer.is_alive():
                     renewer.join()
         lock.check_released()
 
-    def _run(self, steps: Steps[T]) -> T:
+    def _run(self, steps: Steps[T], is_release: bool = False) -> T:
         try:
             step = next(steps)
             while True:
@@ -109,6 +109,8 @@ class Bucket:
                     time.sleep(step)
                     step = next(steps)
                     continue
+                if not is_release:
+                    self._http.check_open()
                 try:
                     response = self._http.send(step)
                 except TransportError as error:

@@ -12,10 +12,10 @@ use nix::unistd::Pid;
 use torc_client::{Client, ClientConfig};
 use torc_e2e::cluster::{Cluster, READY_MAX};
 use torc_e2e::http::Request;
-use torc_e2e::process::{spawn, torc};
+use torc_e2e::process::{spawn, torc, torc_behind};
 use torc_e2e::wait;
 
-use super::cas::{exit_code, expect, lock, start};
+use super::cas::{cli, exit_code, expect, lock, start};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -222,4 +222,43 @@ fn allow_background_leaves_processes_running() {
     let stat = fs::read_to_string(format!("/proc/{daemon}/stat")).unwrap();
     kill(daemon, Signal::SIGKILL).unwrap();
     assert!(!stat.contains(") Z"), "{stat}");
+}
+
+#[test]
+fn nohup_keeps_the_command_running() {
+    let cluster = start(1);
+    let node = cluster.nodes[0].http.to_string();
+    let script = "echo $$ >started; until [ -e proceed ]; do sleep 0.1; done; sleep 0.5; exit 7";
+    let mut command = torc_behind(&["nohup".to_owned()], cluster.folder());
+    command
+        .args(["lock", "-b", "b", "--node", &node, "job"])
+        .args(["--", "sh", "-c", script])
+        .current_dir(cluster.folder());
+    let holder = spawn(command);
+    kill(pid_in(&cluster, "started"), Signal::SIGHUP).unwrap();
+    signal(&holder, Signal::SIGHUP);
+    fs::write(cluster.folder().join("proceed"), "").unwrap();
+    assert_eq!(exit_code(holder), Some(7));
+}
+
+#[tokio::test]
+async fn lock_is_lost_with_its_bucket() {
+    let cluster = start(1);
+    let client = client(&cluster);
+    let lease = client.lock("b", b"job", MINUTE, MINUTE).await.unwrap();
+    let admin = cluster.nodes[0].admin.to_string();
+    let mut delete = torc(cluster.folder());
+    delete.args(["bucket", "delete", "b", "--yes", "--admin", &admin]);
+    assert_eq!(exit_code(spawn(delete)), Some(0));
+    assert!(!lease.unwrap().release().await.unwrap());
+}
+
+#[test]
+fn empty_key_is_refused() {
+    let cluster = start(1);
+    for name in ["get", "watch"] {
+        let mut command = cli(&cluster, name);
+        command.arg("");
+        assert_eq!(exit_code(spawn(command)), Some(1), "{name}");
+    }
 }

@@ -54,6 +54,7 @@ class Driver:
 
     def __init__(self, client, runner):
         self.bucket = client.bucket
+        self.close = getattr(client, "aclose", None) or client.close
         self.loop = runner.get_loop()
 
     def __call__(self, result):
@@ -200,6 +201,12 @@ class TestClient:
             do(do.bucket("missing").get("k"))
         with pytest.raises(TypeError, match="if_mach"):
             do(keys.put("k", "v", if_mach="*"))
+
+    def test_empty_key_is_refused(self, torc, do):
+        keys = do.bucket()
+        for read in [keys.get, keys.siblings, lambda key: next(do.each(keys.watch(key)))]:
+            with pytest.raises(torc.TorcError, match=r"400.*empty"):
+                do(read(""))
 
     def test_batch_and_scan(self, torc, do, key):
         keys, prefix = do.bucket(), key.encode() + b"\xff+"
@@ -365,6 +372,24 @@ class TestClient:
         atomic = do.bucket("atomic")
         with pytest.raises(torc.LockLost), do.within(atomic.lock(key, ttl=600)):
             do(atomic.put(key, "another holder"))
+
+    def test_lock_is_lost_with_its_bucket(self, torc, cluster, do, key):
+        def all_respond(status):
+            return all(cluster.status(f"808{n}/kv/{key}", os.environ["TORC_TOKEN"]) == status for n in (1, 2, 3))
+
+        cluster.run(f"torc bucket create {key} --conflict linearizable")
+        security.until(lambda: all_respond(200))
+        with pytest.raises(torc.LockLost), do.within(do.bucket(key).lock("job", ttl=600)):
+            cluster.run(f"torc bucket delete {key} --yes")
+            security.until(lambda: all_respond(404))
+
+    def test_closed_client_releases_its_lock(self, do, atomic, key):
+        keys = do.bucket("atomic")
+        with do.within(keys.lock(key, ttl=600)):
+            do(do.close())
+        assert atomic.get(key) is None
+        with pytest.raises(RuntimeError, match="closed"):
+            do(keys.get(key))
 
     def test_locks_avoid_a_hung_node(self, connect, relay, key):
         do = connect(f"{relay.address},{FIRST}")
@@ -550,6 +575,14 @@ def app(environ, respond):
 
         list(pool.map(consume, range(3)))
         assert Counter(done) == Counter(map(str, range(12)))
+
+    def test_failing_job_blocks_no_other(self, atomic):
+        queue = importlib.import_module("job_queue")
+        for job in ["not a number", "1"]:
+            queue.submit(atomic, job)
+        assert [queue.run_next(atomic, int) for _ in range(2)] == [True, False]
+        assert [entry.values[0].text for entry in atomic.scan("jobs/", values=True)] == ["not a number"]
+        atomic.delete_prefix("jobs/")
 
     def test_session_store(self, atomic, pool):
         sessions = importlib.import_module("session_store").Sessions(atomic)

@@ -77,6 +77,10 @@ pub struct Restored {
     pub too_large: u64,
     /// The first of them, as `bucket/key`.
     pub too_large_examples: Vec<String>,
+    /// Keys whose writes kept losing to a newer version.
+    pub superseded: u64,
+    /// The first of them, as `bucket/key`.
+    pub superseded_examples: Vec<String>,
     /// Buckets of which a partial backup has no complete copy, with the reason.
     pub missing: BTreeMap<String, String>,
     /// Problems that leave the restore complete.
@@ -99,6 +103,13 @@ impl Restored {
                 "{} exceeded the limit for values ({}); raise `limits.value_bytes` on every node, and repeat the restore",
                 plural(self.too_large, "key"),
                 self.too_large_examples.join(", ")
+            ));
+        }
+        if self.superseded > 0 {
+            problems.push(format!(
+                "{} lost to a newer version ({}); stop the clients that write them, check the clocks with `torc status`, and repeat the restore",
+                plural(self.superseded, "key"),
+                self.superseded_examples.join(", ")
             ));
         }
         if !self.truncated.is_empty() {
@@ -132,6 +143,7 @@ impl Restored {
             self.conflicts += sample(&mut self.conflict_examples, &outcome.different);
         }
         self.too_large += sample(&mut self.too_large_examples, &outcome.too_large);
+        self.superseded += sample(&mut self.superseded_examples, &outcome.superseded);
         self.truncated.extend(outcome.truncated.iter().map(name));
     }
 }
@@ -193,6 +205,12 @@ impl<'a> Restore<'a> {
                 "the backup is of a cluster that required tokens, but this one has no authentication: anyone who reaches it can read the keys; see `torc auth enable`".to_owned(),
             );
         }
+        let names = manifest.buckets.iter().map(|bucket| bucket.name.as_str());
+        let new: Vec<&str> = names
+            .filter(|name| Settings::find(&existing, name).is_none())
+            .collect();
+        let warnings = target::token_warnings(&cluster.admin, &new).await?;
+        manifest.warnings.extend(warnings);
         let restore = Self {
             cluster,
             repository,
@@ -249,7 +267,7 @@ impl<'a> Restore<'a> {
             }
         }
         // Another run can resolve these, and must find the same backup.
-        if self.restored.conflicts + self.restored.too_large == 0 {
+        if self.restored.conflicts + self.restored.too_large + self.restored.superseded == 0 {
             self.job.finish().await?;
         }
         Ok(self.restored)

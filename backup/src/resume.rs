@@ -185,8 +185,8 @@ impl<'a> Job<'a> {
     }
 }
 
-/// Gives up the unfinished restores into the buckets of `options`, and returns those buckets. Their
-/// keys stay, and backups of them count as complete again.
+/// Gives up the unfinished restore with these options or, without one, all those into the chosen buckets.
+/// Returns their buckets, whose keys stay and whose backups count as complete again.
 ///
 /// # Errors
 /// When there is no such restore, or the cluster stays unavailable.
@@ -199,13 +199,13 @@ pub async fn abandon_restore(
         .into
         .as_ref()
         .map_or(&options.buckets[..], std::slice::from_ref);
-    let mut buckets: Vec<String> = job
-        .records
-        .iter()
-        .flatten()
-        .map(|(name, _)| name.clone())
-        .collect();
-    buckets.retain(|name| chosen.is_empty() || chosen.contains(name));
+    let mut records = job.records.clone().unwrap_or_default();
+    if records.values().any(|record| record.job == job.id) {
+        records.retain(|_, record| record.job == job.id);
+    } else {
+        records.retain(|name, _| chosen.is_empty() || chosen.contains(name));
+    }
+    let buckets: Vec<String> = records.into_keys().collect();
     if buckets.is_empty() && job.checkpoint.backup.is_empty() {
         return Err(Error::Refused("there is no unfinished restore".to_owned()));
     }

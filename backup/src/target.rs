@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use torc_client::bulk::{Entry, EntryValue, Expiry};
+use torc_client::bulk::{Entry, EntryValue, Expiry, Stored};
 use torc_client::{Admin, Client, Problem, Quorum};
 
 use crate::Error;
-use crate::pace::{Backoff, RETRY_TIMEOUT, has_status, key_error, retry};
+use crate::pace::{Backoff, RETRY_TIMEOUT, has_status, key_error, now_ms, retry};
 use crate::settings::Settings;
 use crate::source::Source;
 
@@ -17,6 +17,12 @@ use crate::source::Source;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Attempts at one batch in which a key may appear between its read and its conditional write.
 const RACES_MAX: u32 = 3;
+/// Pauses before the repetitions of a write that lost to a newer version. Gossip advances the clocks meanwhile.
+const SUPERSEDED_PAUSES: [Duration; 3] = [
+    Duration::from_millis(100),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+];
 
 /// Returns the lowest `limits.value_bytes` of the client's nodes, unless they are too old to report it.
 pub(crate) async fn value_limit(client: &Client) -> Result<Option<u64>, Error> {
@@ -29,6 +35,31 @@ pub(crate) async fn value_limit(client: &Client) -> Result<Option<u64>, Error> {
         }
     }
     Ok(limits.into_iter().min())
+}
+
+/// Returns a warning for each of these future buckets to whose name valid tokens are limited.
+pub(crate) async fn token_warnings(admin: &Admin, buckets: &[&str]) -> Result<Vec<String>, Error> {
+    if buckets.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut tokens = match retry(|| admin.tokens()).await {
+        // Version 0.1.0 has no tokens.
+        Err(error) if has_status(&error, &[404]) => Vec::new(),
+        other => other?.tokens,
+    };
+    tokens.retain(|token| token.expires_ms.is_none_or(|end| end > now_ms()));
+    tokens.sort_by(|a, b| a.name.cmp(&b.name));
+    let warning = |&bucket: &&str| {
+        let limited = tokens
+            .iter()
+            .filter(|token| token.bucket.as_deref() == Some(bucket));
+        let names: Vec<&str> = limited.map(|token| token.name.as_str()).collect();
+        (!names.is_empty()).then(|| format!(
+            "these existing tokens will have access to the new bucket `{bucket}`: {}; to prevent that, run `torc token revoke NAME`",
+            names.join(", ")
+        ))
+    };
+    Ok(buckets.iter().filter_map(warning).collect())
 }
 
 pub(crate) async fn is_empty(client: &Client, bucket: &Settings) -> Result<bool, Error> {
@@ -110,6 +141,8 @@ pub(crate) struct Outcome {
     /// Keys that got only some of their siblings. Replicas can merge to a set above the limit for writes.
     pub(crate) truncated: Vec<Bytes>,
     pub(crate) too_large: Vec<Bytes>,
+    /// Keys whose every write lost to a newer version.
+    pub(crate) superseded: Vec<Bytes>,
 }
 
 /// A bucket that a restore writes to.
@@ -145,6 +178,7 @@ impl Target {
     ) -> Result<Outcome, Error> {
         let mut outcome = Outcome::default();
         let mut backoff = Backoff::new(RETRY_TIMEOUT);
+        let mut pauses = SUPERSEDED_PAUSES.iter().peekable();
         let mut attempts = 0;
         while !entries.is_empty() {
             let is_retry = attempts > 0;
@@ -172,10 +206,16 @@ impl Target {
                     continue;
                 }
             };
-            let mut failure = None;
+            let (mut failure, mut has_lost) = (None, false);
             for (entry, result) in pending.into_iter().zip(results) {
                 match result {
-                    Ok(()) => outcome.written += 1,
+                    Ok(stored) if !stored.superseded => outcome.written += 1,
+                    Ok(_) if pauses.peek().is_none() => outcome.superseded.push(entry.key),
+                    // The next comparison decides whether the newer version stays.
+                    Ok(_) => {
+                        has_lost = true;
+                        entries.push(entry);
+                    }
                     Err(problem) if problem.kind.ends_with("too-many-siblings") => {
                         outcome.written += 1;
                         outcome.truncated.push(entry.key);
@@ -188,6 +228,9 @@ impl Target {
                         entries.push(entry);
                     }
                 }
+            }
+            if let Some(&pause) = pauses.next_if(|_| has_lost) {
+                tokio::time::sleep(pause).await;
             }
             if let Some(error) = failure {
                 backoff.retry(error).await?;
@@ -239,7 +282,7 @@ impl Target {
         &self,
         mut entries: Vec<Entry>,
         if_present: IfPresent,
-    ) -> Result<Vec<Result<(), Box<Problem>>>, torc_client::Error> {
+    ) -> Result<Vec<Result<Stored, Box<Problem>>>, torc_client::Error> {
         let (client, bucket) = (&self.reader.client, &self.settings);
         for value in entries.iter_mut().flat_map(|entry| &mut entry.values) {
             // Equivalent, and also understood by older nodes.
@@ -254,7 +297,9 @@ impl Target {
             client.put_entries(name, &entries, if_absent, w).await
         } else {
             let has_siblings = bucket.text("conflict") == "siblings";
-            client.write_entries(name, &entries, has_siblings, w).await
+            client
+                .replace_entries(name, &entries, has_siblings, w)
+                .await
         }
     }
 }

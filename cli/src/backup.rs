@@ -310,7 +310,12 @@ pub(crate) async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
         )?;
         let buckets = torc_backup::abandon_restore(&cluster, &options).await?;
         let json = serde_json::json!({ "abandoned": buckets });
-        let text = "gave up the restore; the keys that it wrote stay".to_owned();
+        let into = if buckets.is_empty() {
+            String::new()
+        } else {
+            format!(" into {}", buckets.join(", "))
+        };
+        let text = format!("gave up the restore{into}; the keys that it wrote stay");
         return print(transfer.admin.output, &json, text);
     }
     let repository = Repository::open(&transfer.dest)?;

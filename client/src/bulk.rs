@@ -69,6 +69,14 @@ pub struct Fetched {
     pub context: Option<String>,
 }
 
+/// The acknowledgement of an entry's write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stored {
+    /// Whether a newer version was already stored, so that reads do not return the entry.
+    pub superseded: bool,
+}
+
 /// Identifies a bucket beyond its name, which can be reused.
 #[derive(Clone, Debug, Deserialize)]
 #[non_exhaustive]
@@ -172,6 +180,7 @@ struct Line {
     revision: Option<u64>,
     context: Option<String>,
     siblings: Vec<Line>,
+    superseded: bool,
     error: Option<Box<Problem>>,
 }
 
@@ -312,6 +321,22 @@ impl Client {
         keeps_siblings: bool,
         w: Option<Quorum>,
     ) -> Result<Vec<Result<(), Box<Problem>>>, Error> {
+        let results = self.replace_entries(bucket, entries, keeps_siblings, w);
+        let results = results.await?.into_iter();
+        Ok(results.map(|result| result.map(drop)).collect())
+    }
+
+    /// Like [`Client::write_entries`], but also tells which writes lost to a newer version.
+    ///
+    /// # Errors
+    /// When a request fails as a whole. Some entries may have been written.
+    pub async fn replace_entries(
+        &self,
+        bucket: &str,
+        entries: &[Entry],
+        keeps_siblings: bool,
+        w: Option<Quorum>,
+    ) -> Result<Vec<Result<Stored, Box<Problem>>>, Error> {
         let w = w.map(|w| member("w", w.to_string())).unwrap_or_default();
         let mut current = Vec::new().into_iter();
         if keeps_siblings {
@@ -319,7 +344,7 @@ impl Client {
             let read = self.read_entries(bucket, &keys, Some(Quorum::Quorum));
             current = read.await?.into_iter();
         }
-        let mut results = vec![Ok(()); entries.len()];
+        let mut results = vec![Ok(Stored::default()); entries.len()];
         let mut lines = Vec::with_capacity(entries.len());
         let mut entry_of_line = Vec::with_capacity(entries.len());
         for (at, entry) in entries.iter().enumerate() {
@@ -350,7 +375,7 @@ impl Client {
         entries: &[Entry],
         if_absent: bool,
         w: Option<Quorum>,
-    ) -> Result<Vec<Result<(), Box<Problem>>>, Error> {
+    ) -> Result<Vec<Result<Stored, Box<Problem>>>, Error> {
         let mut common = w.map(|w| member("w", w.to_string())).unwrap_or_default();
         if if_absent {
             common.push_str(&member("if_none_match", "*"));
@@ -362,7 +387,7 @@ impl Client {
                 entry_of_line.resize(lines.len(), at);
             }
         }
-        let results = vec![Ok(()); entries.len()];
+        let results = vec![Ok(Stored::default()); entries.len()];
         self.send_writes(bucket, &lines, entry_of_line, results)
             .await
     }
@@ -373,14 +398,17 @@ impl Client {
         bucket: &str,
         lines: &[String],
         entry_of_line: Vec<usize>,
-        mut results: Vec<Result<(), Box<Problem>>>,
-    ) -> Result<Vec<Result<(), Box<Problem>>>, Error> {
+        mut results: Vec<Result<Stored, Box<Problem>>>,
+    ) -> Result<Vec<Result<Stored, Box<Problem>>>, Error> {
         let replies = self.send_lines(bucket, lines, true).await?;
         // An entry with siblings has several lines.
         let mut may_be_written = vec![false; results.len()];
         for (line, at) in replies.into_iter().zip(entry_of_line) {
             if (200..300).contains(&line.status) {
                 may_be_written[at] = true;
+                if let Ok(stored) = &mut results[at] {
+                    stored.superseded |= line.superseded;
+                }
             } else {
                 let problem = line.into_problem();
                 may_be_written[at] |= problem.outcome() == Outcome::Unknown;

@@ -5,6 +5,7 @@ mod disaster;
 mod import;
 mod interruptions;
 mod partial;
+mod proxy;
 mod restore;
 mod s3;
 

@@ -6,7 +6,9 @@ use serde_json::json;
 use torc_e2e::cluster::{Cluster, Options};
 use torc_e2e::{process, wait};
 
-use super::{Running, TIMEOUT, batch, export, fails, fill, ok, pipe, report, start, torc, warns};
+use super::{
+    Running, TIMEOUT, batch, export, fails, fill, ok, pipe, proxy, report, start, torc, warns,
+};
 
 const KEYS: u64 = 200;
 
@@ -109,6 +111,58 @@ fn a_backup_of_an_unfinished_restore_is_partial_and_does_not_replace_its_source(
     ok(&target, &format!("{restore} --abandon"));
     ok(&target, &backup);
     fails(&target, &restore, "not empty");
+}
+
+#[test]
+fn abandoning_one_restore_leaves_the_others_unfinished() {
+    let (source, _) = backed_up();
+    let restore = format!("restore {}/dest --yes", source.folder().display());
+    let target = start(1);
+    interrupt(&target, &restore, "default");
+    interrupt(&target, &format!("{restore} --into copy"), "copy");
+    let printed = ok(&target, &format!("{restore} --abandon"));
+    assert!(printed.contains("into default;"), "{printed}");
+    fails(&target, "backup create own", "`copy` had an unfinished");
+}
+
+#[test]
+fn a_write_that_loses_to_a_newer_version_is_repeated_or_reported() {
+    let cluster = start(1);
+    ok(&cluster, "put key saved");
+    ok(&cluster, "backup create dest");
+    let restore_losing = |mut losses: u32, option: &str| {
+        let node = proxy::start(cluster.nodes[0].http, move |_, body| {
+            let loses = losses > 0 && body.starts_with(br#"{"op":"put""#);
+            losses -= u32::from(loses);
+            let line = json!({ "status": 204, "superseded": true });
+            loses.then(|| ("200 OK", format!("{line}\n")))
+        });
+        format!("restore dest --yes --node {node} {option}")
+    };
+    for (change, option) in [
+        ("put key new", "--overwrite"),
+        ("delete key", "--only-missing"),
+    ] {
+        ok(&cluster, change);
+        let lost = "1 key lost to a newer version (default/key)";
+        fails(&cluster, &restore_losing(u32::MAX, option), lost);
+        assert_eq!(report(&cluster, &restore_losing(1, option))["keys"], 1);
+        assert_eq!(ok(&cluster, "get key"), "saved");
+    }
+}
+
+#[test]
+fn a_restore_names_the_tokens_of_a_bucket_before_it_creates_it() {
+    let cluster = start(1);
+    ok(&cluster, "put key value");
+    ok(&cluster, "backup create dest");
+    ok(&cluster, "bucket create copy");
+    ok(&cluster, "token create old --role read -b copy");
+    ok(&cluster, "token create other --role read -b default");
+    ok(&cluster, "bucket delete copy --yes");
+    let warning = "access to the new bucket `copy`: old;";
+    fails(&cluster, "restore dest --into copy", warning);
+    warns(&cluster, "restore dest --into copy --yes", warning);
 }
 
 #[test]

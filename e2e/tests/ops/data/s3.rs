@@ -1,59 +1,30 @@
 //! Backups on an S3 server that throttles and lacks `DeleteObjects`.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::thread;
 
 use torc_e2e::http::{self, Request};
 use torc_e2e::{ports, process, wait};
 
-use super::{Running, TIMEOUT, export, fill, ok, pipe, start, torc};
+use super::{Running, TIMEOUT, export, fill, ok, pipe, proxy, start, torc};
 
 /// More than the ten retries that the S3 library makes by default.
 const SLOW_DOWNS: usize = 11;
 
 /// Starts a proxy that answers the first uploads with 503, and every `POST` with 405.
 fn start_proxy(server: SocketAddr) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address");
-    thread::spawn(move || {
-        let mut slow_downs = 0;
-        for client in listener.incoming().flatten() {
-            // The client reports a broken exchange.
-            let _ = serve(&client, server, &mut slow_downs);
+    let mut slow_downs = 0;
+    proxy::start(server, move |header, _| {
+        if header.starts_with("POST") {
+            Some(("405 Method Not Allowed", String::new()))
+        } else if header.starts_with("PUT") && slow_downs < SLOW_DOWNS {
+            slow_downs += 1;
+            Some(("503 SlowDown", String::new()))
+        } else {
+            None
         }
-    });
-    address
-}
-
-fn serve(mut client: &TcpStream, server: SocketAddr, slow_downs: &mut usize) -> io::Result<()> {
-    let mut reader = BufReader::new(client);
-    let mut header = String::new();
-    while reader.read_line(&mut header)? > 2 {}
-    let length = header.lines().find_map(|line| {
-        let line = line.to_ascii_lowercase();
-        line.strip_prefix("content-length: ")?.parse().ok()
-    });
-    let mut body = vec![0; length.unwrap_or(0)];
-    reader.read_exact(&mut body)?;
-    let refusal = if header.starts_with("POST") {
-        "405 Method Not Allowed"
-    } else if header.starts_with("PUT") && *slow_downs < SLOW_DOWNS {
-        *slow_downs += 1;
-        "503 SlowDown"
-    } else {
-        let mut upstream = TcpStream::connect(server)?;
-        let header = header.replacen("\r\n", "\r\nConnection: close\r\n", 1);
-        upstream.write_all(&[header.as_bytes(), &body].concat())?;
-        io::copy(&mut upstream, &mut client)?;
-        return client.shutdown(Shutdown::Both);
-    };
-    write!(
-        client,
-        "HTTP/1.1 {refusal}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-    )
+    })
 }
 
 #[test]

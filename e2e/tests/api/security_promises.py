@@ -56,7 +56,7 @@ class TestPromises:
             "/openapi.json",
         }
         any_token = allowed["read"] & allowed["metrics"]
-        assert {path for _, path in any_token} - public == {"/ring", "/health", "/auth"}
+        assert {path for _, path in any_token} - public == {"/ring", "/health", "/auth", "/limits"}
         assert {method for method, _ in allowed["metrics"]} == {"get"}
         assert not any(path.startswith(("/kv", "/tokens")) for _, path in allowed["metrics"])
         assert {("get", "/metrics"), ("get", "/status"), ("get", "/buckets")} < allowed["metrics"]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
+use torc_protocol::io::memory_store::Tables;
 use torc_protocol::message::RecordKey;
 use torc_protocol::mutant::Mutant;
 use torc_protocol::record::{Kind, Record};
@@ -17,6 +18,7 @@ use super::What;
 use crate::check::fencing::Fence;
 use crate::check::register::{Call, History, Response, number_of_put};
 use crate::check::{Invariant, Violation};
+use crate::disk::Store;
 use crate::world::{World, number_of_bytes};
 
 /// The histories of all registers.
@@ -33,7 +35,7 @@ pub(super) struct Registers {
     /// The values that each node has had a change feed entry for, or took before it was an owner.
     stored: BTreeSet<(usize, Option<Digest>)>,
     /// Each node's records a few requests ago, for a deliberate bug.
-    earlier: Vec<BTreeMap<RecordKey, Record>>,
+    earlier: Vec<Store>,
 }
 
 /// A request, by its place in a history.
@@ -66,7 +68,7 @@ impl World {
             self.clients.registers.earlier = self
                 .nodes
                 .iter()
-                .map(|node| node.disk.visible.records.clone())
+                .map(|node| node.disk.visible.clone())
                 .collect();
         }
         if let Some(&(attempt, since)) = self.clients.registers.retryable.get(&client)
@@ -264,14 +266,16 @@ impl World {
 
     /// Applies the deliberate bugs by which a disk loses synced votes in a crash.
     pub(crate) fn lose_votes(&mut self, node: usize) {
-        let records = &mut self.nodes[node].disk.visible.records;
+        let Tables { records, index, .. } = &mut *self.nodes[node].disk.visible;
         if self.plan.mutant == Some(Mutant::PromiseLost) {
             records.retain(|key, record| !is_promise(key, record));
         } else if let Some(earlier) = self.clients.registers.earlier.get(node) {
             *records = records
                 .keys()
-                .filter_map(|key| Some((key.clone(), earlier.get(key)?.clone())))
+                .filter_map(|key| Some((key.clone(), earlier.records.get(key)?.clone())))
                 .collect();
+            // Index entries are in the same WAL.
+            index.extend(earlier.index.clone());
         }
     }
 

@@ -49,10 +49,21 @@ impl World {
         if this.slots.get(usize::from(at.shard)).map(Slot::ring) != Some(reply.ring) {
             return;
         }
-        let unsynced = votes.into_iter().find(|(key, ballot)| {
-            let durable = this.disk.durable().records.get(key).map(Record::version);
-            durable < Some(*ballot) && ballot.hlc > self.close_of(at.node, key)
-        });
+        // A scan may also have read a partition that this ring drops. The coordinator counts only replicas.
+        let Some(view) = self.placed_at(at).map(|placed| placed.view.clone()) else {
+            return;
+        };
+        let this = &self.nodes[at.node];
+        let is_replica =
+            |key: &RecordKey| view.keeps(node, key.bucket, view.ring.partition(key.token));
+        let unsynced =
+            votes
+                .into_iter()
+                .filter(|(key, _)| is_replica(key))
+                .find(|(key, ballot)| {
+                    let durable = this.disk.durable().records.get(key).map(Record::version);
+                    durable < Some(*ballot) && ballot.hlc > self.close_of(at.node, key)
+                });
         if let Some((key, ballot)) = unsynced {
             let what = format!("{node} votes for {ballot} of {key:?} before it is durable");
             self.fail(Violation::new(Invariant::Durable, what));

@@ -1,4 +1,4 @@
-//! What the ring costs: a table once for each configuration, a lookup for each request.
+//! Benchmarks of the ring: computing a table (once per config) and looking up a key (once per request).
 
 use std::collections::BTreeMap;
 use std::hint::black_box;

@@ -1,9 +1,9 @@
 //! Prints how evenly the ring spreads replicas, and how many move when a node joins or leaves.
 //!
 //! `cargo run --release -p torc-ring --example balance [SEEDS] [computed]` prints the figures of
-//! `docs/ring-balance.md`: owners as a cluster writes them down, or with `computed` as placement computes
-//! them from the members alone. SEEDS (default 10) is the number of clusters with random node ids in each row
-//! (at most 10 in those with the greatest tables).
+//! `docs/ring-balance.md`, for owner tables stored in the config or, with `computed`, for placement computed
+//! from the members alone. SEEDS (default 10) is the number of clusters with random node ids in each row (at
+//! most 10 in the rows with the largest tables).
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -83,8 +83,8 @@ fn config(seed: u64, nodes: std::ops::Range<u64>, case: &Case) -> Config {
     config.with_members(nodes.map(|index| member(seed, index, case)).collect())
 }
 
-/// A join and a leave of a cluster whose owners are written down. The cluster has grown by one change, then
-/// another `nodes` / 10 members (20 at most, and 2 where tables are great) have come and gone one by one.
+/// Plans a join and a leave in a cluster with stored owner tables. The cluster first grows in one change, then
+/// `nodes` / 10 members (at most 20, and 2 for large tables) join and leave one at a time.
 fn written(seed: u64, case: &Case) -> (LayoutPlan, LayoutPlan) {
     let first = member(seed, 0, case);
     let mut start = Config::bootstrap(ClusterId(1), (seed, Secret([0; 32])), case.bits, first);
@@ -95,7 +95,7 @@ fn written(seed: u64, case: &Case) -> (LayoutPlan, LayoutPlan) {
     } else {
         2
     };
-    // The cluster needs room for a joiner of each turn.
+    // Stay one member short, for the node that joins in each turn.
     let size = case.nodes - 1;
     let mut joins: Vec<Member> = (1..size).map(|at| member(seed, at, case)).collect();
     change(&mut cluster, &mut joins, None);
@@ -110,7 +110,7 @@ fn written(seed: u64, case: &Case) -> (LayoutPlan, LayoutPlan) {
     (joined, left)
 }
 
-/// These members join, and the one at that place of the list leaves.
+/// Applies one ring change in which `joins` join and the member at index `leaver` leaves.
 fn change(cluster: &mut Config, joins: &mut Vec<Member>, leaver: Option<usize>) -> LayoutPlan {
     let join = |m: &Member| RingChange::Join { node: m.id };
     let leave = |at: usize| RingChange::Leave {
@@ -118,16 +118,16 @@ fn change(cluster: &mut Config, joins: &mut Vec<Member>, leaver: Option<usize>) 
     };
     let changes: Vec<RingChange> = joins.iter().map(join).chain(leaver.map(leave)).collect();
     let waiting: BTreeMap<NodeId, Member> = joins.drain(..).map(|m| (m.id, m)).collect();
-    let joint = stage(cluster, &changes, &waiting).expect("members of the cluster's own");
+    let joint = stage(cluster, &changes, &waiting).expect("the changes are valid");
     let mut plan = Plan::running(&joint).expect("a joint configuration");
     *cluster = joint.switched().expect("a joint configuration");
     plan.layouts.remove(0)
 }
 
-/// The same two changes where owners follow from the members.
+/// Plans the same two changes with placement computed from the members.
 fn computed(seed: u64, case: &Case) -> (LayoutPlan, LayoutPlan) {
     let present = config(seed, 0..case.nodes, case);
-    // Ids are random, so the last one is any one.
+    // Ids are random, so the last member is an arbitrary one.
     let before = config(seed, 0..case.nodes - 1, case);
     let after = config(seed, 1..case.nodes, case);
     (
@@ -155,7 +155,7 @@ impl Sum {
     }
 }
 
-/// The most replicas that a fair share allows: 1.10 of it, or the next whole replica where that is more.
+/// Maximum replicas for a fair share: 1.10 times the share, or the share rounded up if that is more.
 fn allowed(fair: f64) -> f64 {
     (1.1 * fair + 1e-6).floor().max((fair - 1e-3).ceil())
 }
@@ -176,7 +176,7 @@ fn main() -> std::io::Result<()> {
     for case in CASES {
         let (mut fullest, mut join, mut leave) = (Sum::default(), Sum::default(), Sum::default());
         let (mut fair, mut replicas, mut over) = (0.0, 0, 0);
-        // The greatest tables take seconds each.
+        // The largest tables take seconds each.
         let clusters = if case.bits < 15 { seeds } else { seeds.min(10) };
         for seed in 0..clusters {
             let (joining, leaving) = if compute {

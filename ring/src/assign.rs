@@ -1,13 +1,12 @@
-//! Owners of each partition from the walks, with bounded loads.
+//! Assigns owners to each partition by walking the ring, with bounded loads.
 //!
-//! 1. Each partition takes the first members that its walk meets: distinct nodes, and distinct zones as
-//!    long as any are left.
-//! 2. A node that has more than its bound keeps its nearest partitions and gives up the rest.
-//! 3. What was given up walks on, all partitions at the same pace, to nodes below their bound.
+//! 1. Each partition takes the first members on its walk: distinct nodes, in distinct zones while unused zones remain.
+//! 2. A node above its load bound keeps its nearest partitions and drops the rest.
+//! 3. The dropped partitions continue their walks, in order of distance, to nodes below their bound.
 //!
-//! Steps 2 and 3 touch only what is over the bound, because each replica that they touch is one more that
-//! a change of the members may move. Source: Mirrokni, Thorup, Zadimoghaddam, "Consistent Hashing with
-//! Bounded Loads" (2016); unlike there, a node that is full keeps what is nearest, not what came first.
+//! Steps 2 and 3 touch only replicas above the bound, because a membership change may move every replica that
+//! they touch. Source: Mirrokni, Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2016). Unlike
+//! in the paper, a full node keeps its nearest partitions, not those that arrived first.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -16,7 +15,7 @@ use crate::fair::{Fair, ONE, fair_shares};
 use crate::placement::Site;
 use crate::walk::{Stop, Walks, die};
 
-/// Owners and stand-ins of each partition as positions in the list of sites, in order of preference.
+/// Owners and fallback replicas of each partition, as indexes into the sites, in order of preference.
 pub(crate) struct Assignment {
     pub(crate) owners_each: usize,
     pub(crate) owners: Vec<u32>,
@@ -25,7 +24,7 @@ pub(crate) struct Assignment {
     pub(crate) fair: Vec<Fair>,
 }
 
-/// A walk did not go far enough to answer.
+/// A walk was too short and must be extended.
 #[derive(Debug)]
 struct Short;
 
@@ -63,8 +62,7 @@ pub(crate) fn assign(sites: &[Site], n: usize, bits: u8) -> Assignment {
     }
 }
 
-/// The assignment whose owners are given, `n` for each partition or as many as there are sites: stand-ins
-/// follow them on the walks.
+/// Builds an assignment from given owners, `min(n, sites)` per partition. The fallback replicas come from the walks.
 pub(crate) fn assigned(sites: &[Site], n: usize, bits: u8, owners: Vec<u32>) -> Assignment {
     let owners_each = n.min(sites.len());
     let stand_ins_each = n.min(sites.len() - owners_each);
@@ -86,7 +84,7 @@ pub(crate) fn assigned(sites: &[Site], n: usize, bits: u8, owners: Vec<u32>) -> 
     }
 }
 
-/// The nodes that follow the owners in each walk, whatever their zone or load.
+/// Picks the fallback replicas: the first non-owners on each walk, regardless of zone or load.
 fn stand_ins(
     walks: &Walks,
     owners: &[u32],
@@ -106,20 +104,20 @@ fn stand_ins(
     Ok(stand_ins)
 }
 
-/// Members that a walk should meet, so that it seldom has to be prolonged: owners and stand-ins, as many
-/// again that are full or in the wrong zone, and some for chance.
+/// Number of members that a walk should cover so that it rarely needs extending: owners and fallback replicas,
+/// as many again that are full or in the wrong zone, and a margin.
 fn stops_wanted(owners_each: usize) -> usize {
     4 * owners_each + 16
 }
 
-/// The most replicas that a site may hold: 1.10 of its fair share, rounded to a whole number by the node's
-/// die, but never below the fair share rounded up.
+/// Maximum replicas of a site: 1.10 times its fair share, rounded using a hash of the node id, but never below
+/// the fair share rounded up.
 ///
-/// If all bounds were rounded alike, they would all fall by one with the same join, and each full node
-/// would move a replica at once; so the rounding is spread over half a replica. From [`ROOMY`] replicas on it
-/// is spread over the lower half, and no load exceeds 1.10 of the fair share. A node with few replicas is
-/// at its bound so often that this would cost more movement than it is worth: down to [`TIGHT`] the spread
-/// rises to the upper half, and loads stay at most `ceil(1.10 * fair)`.
+/// If all bounds were rounded the same way, one join would lower them all by one, and every full node would
+/// move a replica at once. So the rounding is jittered over half a replica. From [`ROOMY`] replicas up, the
+/// jitter covers the lower half, and no load exceeds 1.10 times the fair share. A node with few replicas
+/// reaches its bound so often that this would move too much data, so towards [`TIGHT`] the jitter shifts to the
+/// upper half, and loads stay at most `ceil(1.10 * fair)`.
 fn bound(site: &Site, fair: u64, partitions: usize) -> u32 {
     let one = u128::from(ONE);
     let replicas = u128::from(fair) * partitions as u128;
@@ -130,7 +128,7 @@ fn bound(site: &Site, fair: u64, partitions: usize) -> u32 {
     bound.max(replicas.div_ceil(one)).min(partitions as u128) as u32
 }
 
-/// Fair shares, in replicas, between which the rounding of bounds goes from up to down.
+/// Fair shares, in replicas, between which bounds shift from rounding up to rounding down.
 const TIGHT: u128 = 40;
 const ROOMY: u128 = 80;
 
@@ -140,7 +138,7 @@ struct Pass<'a> {
     bounds: &'a [u32],
     owners_each: usize,
     zones_each: usize,
-    /// Owners of each partition as positions in its walk; the first `held[partition]` of each row count.
+    /// Owners of each partition as indexes into its walk. Only the first `held[partition]` of a row are valid.
     picks: Vec<u32>,
     held: Vec<u8>,
     loads: Vec<u32>,
@@ -238,9 +236,9 @@ impl<'a> Pass<'a> {
         Ok(stuck)
     }
 
-    /// Finds an owner for a partition whose walk met only nodes at their bound: one of them swaps another
-    /// of its partitions against this one, with a node that has room. Where no single swap does it, the
-    /// least loaded node takes the partition above its bound.
+    /// Finds an owner for a partition whose walk met only full nodes. One of them takes it and passes another
+    /// of its partitions to a node below its bound. If no single swap works, the least loaded node takes the
+    /// partition and exceeds its bound.
     fn settle(&mut self, partition: usize) {
         let walks = self.walks;
         let candidates: Vec<usize> = (0..walks.stops(partition).len())
@@ -257,7 +255,7 @@ impl<'a> Pass<'a> {
         }
         let load = |at: &usize| {
             let site = walks.stops(partition)[*at].site as usize;
-            // Replicas above the bound in proportion to it.
+            // Load relative to the bound.
             (u64::from(self.loads[site]) << 32) / u64::from(self.bounds[site].max(1))
         };
         if let Some(&at) = candidates.iter().min_by_key(|at| load(at)) {
@@ -265,7 +263,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// A partition of `full` that a node with room could own instead, and that node's place in its walk.
+    /// Finds a partition of `full` that a node below its bound could take, and that node's index in its walk.
     fn swap(&mut self, full: u32) -> Option<(usize, usize)> {
         (0..self.held.len()).find_map(|other| {
             let place = self.place_of(other, full)?;
@@ -283,8 +281,8 @@ impl<'a> Pass<'a> {
         })
     }
 
-    /// The owners of each partition: the nearest of each zone first, then the others, each by the distance
-    /// that it would have if its pace were its share, so that each is first as often as its share says.
+    /// Orders each partition's owners: the nearest of each zone first, then the rest. Distances are rescaled
+    /// from pace to share, so that how often a node comes first is proportional to its share.
     fn in_order_of_preference(&mut self, fair: &[Fair]) -> Vec<u32> {
         let mut owners = Vec::with_capacity(self.picks.len());
         for partition in 0..self.held.len() {
@@ -318,8 +316,8 @@ impl<'a> Pass<'a> {
         owners
     }
 
-    /// Whether the stop at that place of the walk may become an owner: it is none yet, and enough owners
-    /// are missing that each zone still gets its turn.
+    /// Whether the stop at index `at` may become an owner: it is not one yet, and enough slots remain to cover
+    /// the required zones.
     fn admits(&self, partition: usize, at: usize) -> bool {
         let stops = self.walks.stops(partition);
         let owned = self.picks_of(partition);

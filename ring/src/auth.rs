@@ -16,7 +16,7 @@ pub const PREFIX_MAX: usize = 256;
 /// Maximum length of each list of revoked secrets.
 const REVOKED_MAX: usize = 2_048;
 
-/// What a token may do.
+/// A token's permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -85,11 +85,11 @@ pub struct ApiToken {
     pub name: String,
     /// The hash of its secret.
     pub hash: SecretHash,
-    /// What it may do.
+    /// Its permissions.
     pub role: Role,
     /// The only bucket that it may use.
     pub bucket: Option<String>,
-    /// What its keys must start with.
+    /// The prefix that its keys must start with.
     pub prefix: Option<String>,
     /// When it expires, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
@@ -162,9 +162,9 @@ impl ApiToken {
     }
 }
 
-/// Why the tokens cannot be changed as requested.
+/// An invalid change to the tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the error messages document the variants
 pub enum AuthError {
     #[error("{0}")]
     Invalid(&'static str),
@@ -195,7 +195,7 @@ pub struct Credential {
 
 /// Why a credential may not change the config.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the error messages document the variants
 pub enum AccessError {
     #[error("a token is required")]
     NoToken,
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revoked_admin_secret_stays_revoked_however_many_tokens_follow() {
+    fn revoked_admin_secret_is_never_evicted() {
         let mut auth = Auth::bootstrap(token(0, Role::Admin).hash);
         assert_eq!(auth.revoke("admin", 0), Err(AuthError::NoAdmin));
         auth.create(token(1, Role::Admin)).unwrap();

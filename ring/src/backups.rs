@@ -1,4 +1,4 @@
-//! What a cluster remembers about backups and restores. It is in the config, so it outlives any node.
+//! Backup and restore state. It is part of the config, so it outlives any node.
 
 use std::collections::BTreeMap;
 

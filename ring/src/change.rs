@@ -1,9 +1,8 @@
-//! The versions that a configuration may go through: staged changes of the ring become a joint
-//! configuration, which ends in a switch or is taken back.
+//! Config transitions: staged ring changes become a joint config, which ends in a switch or an abort.
 //!
-//! Invariant: each of these functions yields the **next** version, and [`follows`] accepts exactly what
-//! they can yield, so that a faulty proposal is refused by every acceptor. Who may propose which of them,
-//! and when, is the protocol's business.
+//! Invariant: each of these functions returns the **next** version, and [`follows`] accepts exactly what they
+//! can return, so every acceptor rejects a faulty proposal. The protocol decides which node may propose each
+//! transition, and when.
 //!
 //! Source: joint consensus (Ongaro, "Consensus: Bridging Theory and Practice", section 4.3).
 
@@ -23,47 +22,47 @@ use crate::recovery::is_forced_recovery;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "lowercase")]
 pub enum RingChange {
-    /// A node that has asked to be taken in becomes a member.
+    /// Adds a node that is waiting to join.
     Join {
-        /// Who.
+        /// The joining node.
         node: NodeId,
     },
-    /// A member gives its data to the others and goes.
+    /// Decommissions a member, which hands its data to the others.
     Leave {
-        /// Who.
+        /// The leaving member.
         node: NodeId,
     },
-    /// A member that is dead is taken out: nobody waits for it.
+    /// Removes a dead member without waiting for it.
     Remove {
-        /// Who.
+        /// The dead member.
         node: NodeId,
     },
-    /// A member that is dead is taken out, and a node that has asked to be taken in comes in its place.
+    /// Removes a dead member and adds a node that is waiting to join.
     Replace {
-        /// Who is dead.
+        /// The dead member.
         dead: NodeId,
-        /// Who comes.
+        /// Its replacement.
         by: NodeId,
     },
-    /// A member gets another share of the ring.
+    /// Changes a member's share of the ring.
     Reweigh {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// 1..=10,000.
+        /// The new weight, 1..=10,000.
         weight: u32,
     },
-    /// A member is in another failure domain.
+    /// Moves a member to another failure domain.
     Rezone {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// Where.
+        /// The new zone.
         zone: String,
     },
-    /// A bucket gets another number of replicas.
+    /// Changes a bucket's replication factor.
     Replicas {
-        /// Its name.
+        /// The bucket's name.
         bucket: String,
-        /// 1..=16.
+        /// The new replication factor, 1..=16.
         n: u8,
     },
 }
@@ -73,7 +72,7 @@ pub enum RingChange {
 pub struct LastChange {
     /// The ring version of its joint phase.
     pub ring: RingVersion,
-    /// How.
+    /// The outcome.
     pub end: ChangeEnd,
 }
 
@@ -81,17 +80,17 @@ pub struct LastChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeEnd {
-    /// The target is the ring now.
+    /// The target ring became the current ring.
     Switched,
-    /// An operator took it back.
+    /// An operator aborted it.
     Aborted,
-    /// Too few owners of the target ring could be reached for too long.
+    /// The target ring lacked a reachable quorum for too long.
     NoTargetQuorum,
 }
 
 /// Why changes cannot be staged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the error messages document the variants
 pub enum StageError {
     #[error("a ring change is running: wait for it, or abort it first")]
     Running,
@@ -115,11 +114,10 @@ pub enum StageError {
     Config(#[from] ConfigError),
 }
 
-/// The joint configuration that `changes` make of `config`; `waiting` are the nodes that have asked to be
-/// taken in.
+/// Returns the joint config that applies `changes` to `config`. `waiting` holds the nodes waiting to join.
 ///
 /// # Errors
-/// Says which change cannot be made, and why.
+/// Names the invalid change and the reason.
 pub fn stage(
     config: &Config,
     changes: &[RingChange],
@@ -162,7 +160,7 @@ pub fn stage(
         abandoned: staged.abandoned.into_iter().collect(),
         ..config.clone()
     };
-    // Also before the owners are worked out, which relies on it.
+    // Validate first too: computing the owners requires a valid config.
     joint.validate()?;
     joint.target_tables = target_tables(&joint);
     joint.validate()?;
@@ -268,8 +266,7 @@ impl Staged {
 }
 
 impl Config {
-    /// The number of replicas that a bucket will have in the target ring; its present one unless that
-    /// changes.
+    /// Returns a bucket's replication factor in the target ring, which is the current one unless it is changing.
     #[must_use]
     pub fn target_replicas(&self, bucket: &Bucket) -> u8 {
         let at = self
@@ -278,7 +275,7 @@ impl Config {
         at.ok().map_or(bucket.n, |at| self.target_n[at].1)
     }
 
-    /// The switch that ends the joint phase: the target is the ring. `None` outside one.
+    /// Returns the next config, in which the target ring is current. `None` outside a joint phase.
     #[must_use]
     pub fn switched(&self) -> Option<Self> {
         let target = self.target.clone()?;
@@ -293,7 +290,7 @@ impl Config {
         Some(next)
     }
 
-    /// The joint phase is taken back: the current ring stays. `None` outside one, and in a forced recovery.
+    /// Returns the next config, which aborts the ring change. `None` outside a joint phase or in a forced recovery.
     #[must_use]
     pub fn aborted(&self, why: ChangeEnd) -> Option<Self> {
         self.target.as_ref().filter(|_| !self.is_forced())?;
@@ -317,16 +314,15 @@ impl Config {
         next
     }
 
-    /// Who is no member any more does not recover either.
+    /// Removes former members from the recovering list.
     fn forget_strangers(&mut self) {
         let mut recovering = std::mem::take(&mut self.recovering);
         recovering.retain(|&id| self.member(id).is_some());
         self.recovering = recovering;
     }
 
-    /// The same ring, in whatever phase it is, under a new ring version, in which that member may lack records
-    /// which it had stored: also when it is said to already, since it may have lost more. `None` when it is no
-    /// member.
+    /// Returns the same ring and phase under a new ring version that lists `node` as recovering. The version
+    /// rises even if it is already listed, since it may have lost more records. `None` if it is not a member.
     #[must_use]
     pub fn with_recovering(&self, node: NodeId) -> Option<Self> {
         self.member(node)?;
@@ -337,8 +333,8 @@ impl Config {
         Some(next)
     }
 
-    /// The same ring under a new ring version, in which that member has got back what it may have lost. `None`
-    /// when it is not said to lack anything.
+    /// Returns the same ring under a new ring version that no longer lists `node` as recovering. `None` if it
+    /// is not listed.
     #[must_use]
     pub fn recovered(&self, node: NodeId) -> Option<Self> {
         let at = self.recovering.binary_search(&node).ok()?;
@@ -347,7 +343,7 @@ impl Config {
         Some(next)
     }
 
-    /// The same ring under a new ring version: acks and answers of the old one are void.
+    /// Returns the same ring under a new ring version, which invalidates acks and responses from the old one.
     #[must_use]
     pub fn reissued(&self) -> Self {
         let version = ConfigVersion(self.version.0 + 1);
@@ -358,12 +354,11 @@ impl Config {
         }
     }
 
-    /// The next version with these buckets (put in order here), which leaves the ring alone. Tables of
-    /// owners that no bucket uses any more go; where a bucket is the first with its n, its owners are
-    /// computed until the ring changes.
+    /// Returns the next config with these buckets (sorted here) and the same ring. Unused owner tables are
+    /// dropped. If a bucket is the first with its n, its owners are computed until the next ring change.
     ///
-    /// When a bucket goes, the ring has a new version all the same: nobody drops what was in it while a write to it may
-    /// be on its way. (Not while the ring changes: the end of that does it.)
+    /// Deleting a bucket still raises the ring version, so that no node drops its data while a write to it may
+    /// be in flight. During a ring change, the end of the change raises it instead.
     #[must_use]
     pub fn with_buckets(&self, mut buckets: Vec<Bucket>, next_bucket: BucketId) -> Self {
         buckets.sort_by(|a, b| a.name.cmp(&b.name));
@@ -389,8 +384,8 @@ impl Config {
         next
     }
 
-    /// The next version with these members (put in order here) of a cluster without keys: nothing has to
-    /// be copied, and owners are spread as evenly as they can be.
+    /// Returns the next config with these members (sorted here), for a cluster without keys. No data has to
+    /// move, so owners are spread as evenly as possible.
     #[must_use]
     pub fn regrouped(&self, members: Vec<Member>) -> Self {
         let mut next = self.with_members(members);
@@ -458,7 +453,7 @@ fn is_upgrade(decided: &Config, next: &Config) -> bool {
         && decided.finalized(next.cluster_version) == *next
 }
 
-/// Buckets come, go, or change what moves nothing.
+/// Whether `next` only creates or deletes buckets, or changes bucket settings that move no data.
 fn is_plain(decided: &Config, next: &Config) -> bool {
     let keeps = |bucket: &Bucket| match decided.bucket_by_id(bucket.id) {
         Some(before) => before.n == bucket.n,
@@ -489,7 +484,7 @@ fn is_end(decided: &Config, next: &Config) -> bool {
     }
 }
 
-/// Others may lack records now; also in a joint phase.
+/// Whether `next` only reissues the ring with an updated recovering list. Allowed in a joint phase too.
 fn is_recovery(decided: &Config, next: &Config) -> bool {
     let changed = Config {
         recovering: next.recovering.clone(),
@@ -529,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn several_changes_become_one_joint_configuration_and_one_ring() {
+    fn several_changes_form_one_joint_config() {
         let before = three();
         let changes = [
             RingChange::Join { node: NodeId(4) },
@@ -548,7 +543,7 @@ mod tests {
         ];
         let joint = stage(&before, &changes, &waiting(&[4, 5])).expect("staged");
         assert!(follows(&before, &joint));
-        assert_eq!(joint.current, before.current, "the old ring goes on");
+        assert_eq!(joint.current, before.current, "the old ring stays current");
         assert_eq!(joint.abandoned, [NodeId(2)]);
         let after = joint.switched().expect("joint");
         assert!(follows(&joint, &after));
@@ -564,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_staged_says_why() {
+    fn invalid_changes_report_the_reason() {
         let before = three();
         let stage = |changes: &[RingChange]| stage(&before, changes, &waiting(&[4]));
         let node = NodeId(9);
@@ -591,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_recovers_under_a_ring_version_of_its_own_also_in_a_joint_phase() {
+    fn recovering_member_raises_ring_version() {
         let base = three();
         let lost = base.with_recovering(NodeId(2)).expect("a member");
         assert!(lost.recovers(NodeId(2)) && !lost.recovers(NodeId(1)));
@@ -599,7 +594,7 @@ mod tests {
         assert!(lost.validate().is_ok() && follows(&base, &lost));
         assert!(base.with_recovering(NodeId(9)).is_none(), "no member");
 
-        // It may lose more: a new ring version says so again.
+        // It may lose records again, which takes another ring version.
         let again = lost.with_recovering(NodeId(2)).expect("a member");
         assert_eq!(again.recovering, [NodeId(2)]);
         assert!(follows(&lost, &again) && again.ring_version > lost.ring_version);
@@ -611,7 +606,7 @@ mod tests {
         assert_eq!(both.target, joint.target);
         assert!(follows(&joint, &both));
 
-        // Who is no member any more does not recover either.
+        // A former member leaves the recovering list.
         let switched = both.switched().expect("joint");
         assert_eq!(switched.recovering, [NodeId(2)]);
         assert!(switched.validate().is_ok() && follows(&both, &switched));
@@ -619,13 +614,13 @@ mod tests {
         assert_eq!(aborted.recovering, [NodeId(2), NodeId(3)]);
         assert!(follows(&both, &aborted));
 
-        let back = switched.recovered(NodeId(2)).expect("it recovers");
+        let back = switched.recovered(NodeId(2)).expect("it is recovering");
         assert!(back.recovering.is_empty() && follows(&switched, &back));
         assert!(back.recovered(NodeId(2)).is_none());
     }
 
     #[test]
-    fn who_recovers_is_a_member_and_stands_in_order() {
+    fn recovering_list_must_be_sorted_members() {
         let mut config = three();
         config.recovering = vec![NodeId(2), NodeId(1)];
         assert_eq!(config.validate(), Err(ConfigError::BadRecovering));
@@ -634,16 +629,16 @@ mod tests {
         let base = three();
         let mut same_ring = base.with_recovering(NodeId(2)).expect("a member");
         same_ring.ring_version = base.ring_version;
-        assert!(!follows(&base, &same_ring), "acks of before would count");
+        assert!(!follows(&base, &same_ring), "old acks would count");
     }
 
     #[test]
-    fn nothing_else_may_follow() {
+    fn follows_rejects_invalid_transitions() {
         let before = three();
         let other_members = before.with_members(vec![member(1), member(2)]);
         assert!(
             !follows(&before, &other_members),
-            "members change by way of a joint phase"
+            "membership changes need a joint phase"
         );
         let joint = stage(
             &before,
@@ -660,21 +655,21 @@ mod tests {
         let mut buckets = joint.buckets.clone();
         buckets[0].n = 2;
         let moved = joint.with_buckets(buckets, joint.next_bucket);
-        assert!(!follows(&joint, &moved), "another n moves data");
+        assert!(!follows(&joint, &moved), "changing n moves data");
         let mut buckets = joint.buckets.clone();
         buckets.push(Bucket::new(joint.next_bucket, "photos"));
         let next_bucket = BucketId(joint.next_bucket.0 + 1);
         let more = joint.with_buckets(buckets, next_bucket);
-        assert!(follows(&joint, &more), "buckets may come at any time");
+        assert!(follows(&joint, &more), "buckets can be created at any time");
         assert_eq!(more.ring_version, joint.ring_version);
         let fewer = more.with_buckets(joint.buckets.clone(), next_bucket);
-        assert!(follows(&more, &fewer), "and go at any time");
+        assert!(follows(&more, &fewer), "and deleted at any time");
         assert_eq!(fewer.ring_version, joint.ring_version);
         let none = before.with_buckets(Vec::new(), next_bucket);
         assert!(follows(&before, &none));
         assert_eq!(
             none.ring_version.0, none.version.0,
-            "what is on its way to them is waited for"
+            "in-flight writes to deleted buckets must drain"
         );
         assert!(follows(&before, &before.reissued()));
     }

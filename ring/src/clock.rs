@@ -42,7 +42,7 @@ impl ClockOffset {
         self.steps.last().map_or(0, |step| step.offset)
     }
 
-    /// Returns what the physical clocks showed at an ordering time.
+    /// Converts an ordering time to the physical time at that moment.
     #[must_use]
     pub fn physical_time(&self, ordering: u64) -> u64 {
         let step = self.steps.iter().rfind(|step| step.from <= ordering);

@@ -1,7 +1,7 @@
 //! The cluster configuration: members, buckets, current and target ring, under one version number.
 //!
 //! Invariant: a `Config` that passed [`Config::validate`] yields a ring on every node, and the same one.
-//! How nodes agree on it stands in `torc-protocol`; this crate only says what it is.
+//! `torc-protocol` implements agreement on it; this crate only defines the value.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use crate::owner_table::{OWNERS_MAX, OwnerTable};
 use crate::token::PARTITION_BITS_MAX;
 use crate::version::{ClusterVersion, NotFinalized};
 
-/// Identity of a node: drawn at random when its data directory is made, and never used again.
+/// Identity of a node: generated at random when its data directory is created, and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
@@ -31,7 +31,7 @@ impl std::str::FromStr for NodeId {
     }
 }
 
-/// Identity of a cluster, drawn at bootstrap.
+/// Identity of a cluster, generated at bootstrap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
@@ -51,7 +51,7 @@ pub struct BucketId(pub u32);
 )]
 pub struct ConfigVersion(pub u64);
 
-/// The [`ConfigVersion`] that last touched the ring. Nodes never serve each other across ring versions.
+/// The [`ConfigVersion`] that last changed the ring. Nodes never serve each other across ring versions.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -62,9 +62,9 @@ pub struct RingVersion(pub u64);
 pub struct Member {
     /// Identity.
     pub id: NodeId,
-    /// Name for people, unique in the cluster: 1–64 bytes of `a-z A-Z 0-9 _ - .`.
+    /// Human-readable name, unique in the cluster: 1–64 bytes of `a-z A-Z 0-9 _ - .`.
     pub name: String,
-    /// Failure domain; replicas of a key are put into distinct zones as long as there are any left.
+    /// Failure domain. A key's replicas are spread over as many zones as possible.
     pub zone: String,
     /// Relative share of the ring, 1..=10,000; 100 is usual.
     pub weight: u32,
@@ -74,18 +74,18 @@ pub struct Member {
     pub http: String,
 }
 
-/// Weight of a member that says nothing else.
+/// Default weight of a member.
 pub const WEIGHT_DEFAULT: u32 = 100;
-/// Greatest weight of a member.
+/// Maximum weight of a member.
 pub const WEIGHT_MAX: u32 = 10_000;
-/// Greatest number of members.
+/// Maximum number of members.
 pub const MEMBERS_MAX: usize = 1_000;
-/// Greatest number of replicas of a key.
+/// Maximum number of replicas of a key.
 pub const REPLICAS_MAX: u8 = 16;
-/// Greatest number of buckets.
+/// Maximum number of buckets.
 pub const BUCKETS_MAX: usize = 1_000;
 
-/// How many replicas must answer.
+/// The number of replicas that must respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Quorum {
@@ -100,10 +100,9 @@ pub enum Quorum {
 }
 
 impl Quorum {
-    /// The number of replicas that this asks for where a key has `owners` of them, never more than `owners`.
+    /// Returns the number of responses required from a key's `owners` replicas, at most `owners`.
     ///
-    /// A cluster with fewer members than n has fewer owners: a `Count` above them is capped, so that one
-    /// node alone is a working store.
+    /// A cluster with fewer than n members has fewer replicas. `Count` is capped so that a single node still works.
     #[must_use]
     pub fn required(self, owners: usize) -> usize {
         match self {
@@ -120,7 +119,7 @@ impl Quorum {
         2 * self.required(n.into()) > usize::from(n)
     }
 
-    /// Whether this makes sense for a bucket of `n` replicas.
+    /// Whether this is valid for a bucket of `n` replicas.
     #[must_use]
     pub fn fits(self, n: u8) -> bool {
         match self {
@@ -163,7 +162,7 @@ impl std::str::FromStr for Quorum {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConflictMode {
-    /// The greatest (HLC, node id) wins.
+    /// The highest (HLC, node id) wins.
     #[default]
     Lww,
     /// Concurrent values are all kept and handed to the client.
@@ -172,14 +171,14 @@ pub enum ConflictMode {
     Linearizable,
 }
 
-/// When a read that saw replicas differ writes the merged value back.
+/// Read repair mode: when a read writes the merged value back to replicas that differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadRepair {
-    /// Before it answers: later reads never go back in time.
+    /// Before responding, so later reads never return an older value.
     #[default]
     Blocking,
-    /// After it answered.
+    /// After responding.
     Async,
     /// Never.
     Off,
@@ -200,11 +199,11 @@ pub struct Bucket {
     pub w: Quorum,
     /// Conflict resolution.
     pub conflict: ConflictMode,
-    /// Time to live of values that name none, in milliseconds.
+    /// Default time to live, in milliseconds.
     pub ttl_ms: Option<u64>,
     /// Read repair.
     pub read_repair: ReadRepair,
-    /// Whether the next nodes on the ring may stand in for dead owners and count towards `w`.
+    /// Whether the next nodes on the ring may act as fallbacks for dead replicas and count towards `w`.
     pub sloppy: bool,
 }
 
@@ -247,7 +246,7 @@ pub fn is_node_name(name: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.'))
 }
 
-/// Key of the cluster's message authentication codes (causal contexts), drawn at bootstrap. Never printed.
+/// Key of the cluster's message authentication codes (causal contexts), generated at bootstrap. Never printed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub [u8; 32]);
 
@@ -264,34 +263,34 @@ pub struct Config {
     pub cluster: ClusterId,
     /// Its version.
     pub version: ConfigVersion,
-    /// The version that last touched the ring.
+    /// The version that last changed the ring.
     pub ring_version: RingVersion,
-    /// Seed of the token hash, drawn at bootstrap.
+    /// Seed of the token hash, generated at bootstrap.
     pub seed: u64,
-    /// Key of message authentication codes, drawn at bootstrap.
+    /// Key of message authentication codes, generated at bootstrap.
     pub secret: Secret,
     /// Number of partitions as a power of two, fixed at bootstrap.
     pub partition_bits: u8,
-    /// Members of the ring that serves, ordered by id.
+    /// Members of the current ring, ordered by id.
     pub current: Vec<Member>,
-    /// Members of the ring that is being moved to, while a change is in its joint phase; ordered by id.
+    /// Members of the target ring, ordered by id. Set only during the joint phase of a ring change.
     pub target: Option<Vec<Member>>,
-    /// Buckets that will have another n in the target ring, with that n; ordered by id.
+    /// Buckets whose n differs in the target ring, with the new n; ordered by id.
     pub target_n: Vec<(BucketId, u8)>,
-    /// Current members that are dead and not in the target: nobody waits for them. Ordered.
+    /// Dead current members that are not in the target ring. The ring change does not wait for them. Sorted.
     pub abandoned: Vec<NodeId>,
     /// How the last change of the ring ended.
     pub last_change: Option<LastChange>,
     /// Buckets, ordered by name.
     pub buckets: Vec<Bucket>,
-    /// Id of the next bucket to be made.
+    /// Id of the next bucket to be created.
     pub next_bucket: BucketId,
     /// Owners in the current ring, ordered by n. Where a bucket's n has no table, its owners are computed
     /// from the members.
     pub tables: Vec<OwnerTable>,
     /// Owners in the target ring, ordered by n; only while a change is in its joint phase.
     pub target_tables: Vec<OwnerTable>,
-    /// Members that may have lost records which they had stored, and have not got them back yet. Ordered.
+    /// Members that may have lost stored records and have not yet fetched them again. Sorted.
     pub recovering: Vec<NodeId>,
     /// The formats that members may use. The config codec encodes it and the extensions separately, so
     /// that a config at the base version keeps its bytes.
@@ -304,7 +303,7 @@ pub struct Config {
 
 /// Why a configuration, or a part of one, is not valid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the error messages document the variants
 pub enum ConfigError {
     #[error("the configuration has no members")]
     NoMembers,
@@ -416,7 +415,7 @@ impl Config {
         self.current.binary_search_by_key(&id, |m| m.id).is_ok()
     }
 
-    /// Whether that member may lack records which it had stored.
+    /// Whether that member is recovering, and so may lack records that it had stored.
     #[must_use]
     pub fn recovers(&self, id: NodeId) -> bool {
         self.recovering.binary_search(&id).is_ok()
@@ -432,9 +431,8 @@ impl Config {
         self.current.iter().chain(joining)
     }
 
-    /// The next version of this configuration with `current` as its members (put in order here), which
-    /// raises the ring version too. For tests and tables: a cluster changes its members by way of a joint
-    /// configuration ([`crate::change`]). All owners are computed from the members.
+    /// Returns the next config, with `current` as its members (sorted here), a new ring version and computed owners.
+    /// For tests and reports only: a real cluster changes members through a joint config ([`crate::change`]).
     #[must_use]
     pub fn with_members(&self, mut current: Vec<Member>) -> Self {
         current.sort_by_key(|m| m.id);
@@ -453,10 +451,10 @@ impl Config {
         }
     }
 
-    /// Checks what every node relies on.
+    /// Checks the invariants that every node relies on.
     ///
     /// # Errors
-    /// Says which rule is broken.
+    /// Names the violated rule.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.partition_bits > PARTITION_BITS_MAX {
             return Err(ConfigError::BadPartitionBits {
@@ -517,7 +515,7 @@ impl Config {
         })
     }
 
-    /// What is only there while a change is in its joint phase.
+    /// Checks the fields that are set only during a joint phase.
     fn validate_joint(&self) -> Result<(), ConfigError> {
         let outside = self.target.is_none();
         let empty =
@@ -642,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bootstrapped_config_is_valid_and_serves_the_default_bucket() {
+    fn bootstrap_config_has_default_bucket() {
         let config = Config::bootstrap(ClusterId(1), (7, Secret([0; 32])), 10, member(1));
         config.validate().expect("valid");
         assert_eq!(
@@ -652,10 +650,10 @@ mod tests {
     }
 
     #[test]
-    fn what_would_make_nodes_disagree_is_refused() {
+    fn invalid_configs_are_rejected() {
         let config = Config::bootstrap(ClusterId(1), (7, Secret([0; 32])), 10, member(1));
         let mut twice = config.with_members(vec![member(2), member(1)]);
-        twice.validate().expect("put in order");
+        twice.validate().expect("members are sorted");
         twice.current[1].name = "node-1".into();
         assert_eq!(
             twice.validate(),

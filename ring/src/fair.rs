@@ -1,22 +1,22 @@
-//! Fair shares: how many replicas each member would hold if replicas could be cut at will.
+//! Fair shares: how many replicas each member would hold if replicas were divisible.
 //!
-//! A share is proportional to weight, except where that cannot be: no node holds a partition twice, and
-//! each partition wants as many zones as there are. What such a limit takes from one node is spread over
-//! the others by weight (water-filling). Whole numbers only, so that every machine gets the same result.
+//! A share is proportional to weight, within two limits: no node holds a partition twice, and each partition
+//! spans as many zones as possible. A limited node's excess is spread over the others by weight
+//! (water-filling). All arithmetic is in integers, so that every machine gets the same result.
 
 use crate::placement::Site;
 
-/// One replica of each partition, in the fixed point that shares are computed in.
+/// One replica of each partition, in the fixed-point format of shares.
 pub(crate) const ONE: u64 = 1 << 48;
 
-/// What a site gets, in units of [`ONE`].
+/// A site's share and virtual node density, in units of [`ONE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fair {
-    /// Fair share in replicas per partition, 0..=`ONE`. All shares add up to `n`, less a rounding below one
+    /// Fair share in replicas per partition, 0..=`ONE`. The shares sum to `n`, with a rounding error below one
     /// millionth.
     pub(crate) share: u64,
-    /// Virtual nodes per distance, of which only the proportions matter: as the weights, but at least the
-    /// share and at most a fixed multiple of it, so that small zones and light nodes are met in time.
+    /// Virtual nodes per unit of distance; only ratios matter. Proportional to weight, but clamped between the
+    /// share and a fixed multiple of it, so that walks reach small zones and light nodes early enough.
     pub(crate) pace: u64,
 }
 
@@ -53,9 +53,9 @@ pub(crate) fn fair_shares(sites: &[Site], n: usize) -> Vec<Fair> {
     let fair = |site: &Site| {
         let weight = u64::from(site.weight);
         let share = ONE.min(levels[site.zone] * weight).max(1);
-        // With a place for each zone, how fast zones are met in comparison decides nothing.
+        // If every zone gets a replica, the relative pace of zones does not matter.
         let common = if zones <= n { levels[site.zone] } else { level };
-        // Who holds everything has but one virtual node in each partition to place, however fast.
+        // Even at a high pace, a node that holds everything places only one virtual node per partition.
         let haste = if share == ONE {
             HASTE_OF_ALL
         } else {
@@ -67,7 +67,7 @@ pub(crate) fn fair_shares(sites: &[Site], n: usize) -> Vec<Fair> {
     sites.iter().map(fair).collect()
 }
 
-/// Least and greatest number of replicas of one partition that a zone of `size` nodes can hold.
+/// Minimum and maximum number of replicas of one partition that a zone of `size` nodes can hold.
 fn limits(size: usize, zones: usize, n: usize) -> (u64, u64) {
     if zones >= n {
         (0, ONE)
@@ -76,7 +76,7 @@ fn limits(size: usize, zones: usize, n: usize) -> (u64, u64) {
     }
 }
 
-/// What nodes of these weights hold when the water stands at `level` per unit of weight.
+/// Total share of nodes with these weights, at a water level of `level` per unit of weight.
 fn volume(weights: &[u64], level: u64) -> u64 {
     weights.iter().map(|weight| ONE.min(level * weight)).sum()
 }
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_zone_carries_what_its_zone_must() {
+    fn zone_limits_override_weights() {
         // Three zones for three replicas: each zone holds one, however many nodes it has.
         assert_eq!(
             shares(&[(100, 0), (100, 1), (100, 1), (100, 2), (100, 2)], 3),

@@ -1,8 +1,8 @@
-//! Which tables of owners the next configuration gets.
+//! Computes the owner tables of the next config.
 //!
-//! A table is written down for each n that a bucket has, unless every member owns everything anyway, or the
-//! tables would become too large ([`crate::owner_table::OWNERS_MAX`]). What the present owners are, a table
-//! says or placement computes: so a configuration without tables goes on from what it has.
+//! The config stores a table for each n in use, unless every member owns every partition or the tables would be
+//! too large ([`crate::owner_table::OWNERS_MAX`]). The current owners come from a stored table or else from
+//! computed placement, so a config without tables also continues from its existing placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ pub(crate) fn target_tables(joint: &Config) -> Vec<OwnerTable> {
     let Some(target) = &joint.target else {
         return Vec::new();
     };
-    // For each n to come, the n that its owners are made from: the same if there are such buckets.
+    // Maps each target n to the current n whose owners it starts from: itself, if a bucket already uses it.
     let mut from: BTreeMap<u8, u8> = BTreeMap::new();
     for bucket in &joint.buckets {
         from.entry(joint.target_replicas(bucket))
@@ -31,7 +31,7 @@ pub(crate) fn target_tables(joint: &Config) -> Vec<OwnerTable> {
     }
     let table = |n: u8| joint.tables.iter().find(|table| table.n() == n);
     let same_ring = *target == joint.current;
-    // Those that are written down already stay so: to compute them again would move most of the data.
+    // Stored tables go first so that they stay stored: falling back to computed placement would move most data.
     let mut order: Vec<(u8, u8)> = from.into_iter().collect();
     order.sort_by_key(|&(n, from)| (table(from).is_none(), n));
     let mut tables = Vec::new();

@@ -1,12 +1,12 @@
-//! The owners of all partitions as a part of the configuration.
+//! The owners of all partitions, stored in the config.
 //!
-//! A table that is written down can be changed as little as a change of the members demands; one that is
-//! computed from the members alone cannot (`docs/ring-balance.md`). What it says is checked before it is
-//! believed: the right number of owners for each partition, each of them a member, none of them twice.
+//! A stored table can be edited minimally for a membership change; one computed from the members alone cannot
+//! (`docs/ring-balance.md`). A table is validated before use: each partition has the right number of owners,
+//! all distinct members.
 //!
-//! Bytes: for each partition in order, `min(n, members)` positions in the list of members (ordered by id),
-//! in order of preference, each in as few bits as the last position needs, first bit first; the last byte is
-//! filled with zeros.
+//! Encoding: for each partition in order, `min(n, members)` indexes into the member list (ordered by id), in
+//! order of preference. Each takes as many bits as the highest index needs, most significant bit first. The
+//! last byte is padded with zeros.
 
 use std::fmt;
 
@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::REPLICAS_MAX;
 
-/// Owners that all tables of one ring may name together: n × partitions, summed over the values of n. At
-/// 1,000 members that is 120 KiB. A table that finds no room is not written down, and its owners are
-/// computed: with so many partitions this moves as little.
+/// Maximum entries in all tables of one ring: n × partitions, summed over the values of n. At 1,000 members
+/// that is 120 KiB. A table that does not fit is not stored, and its owners are computed; with that many
+/// partitions, computed placement moves just as little data.
 pub const OWNERS_MAX: usize = 3 << 15;
 
 /// The owners of all partitions for one n.
@@ -34,25 +34,25 @@ impl fmt::Debug for OwnerTable {
 }
 
 impl OwnerTable {
-    /// A table as somebody else sent it. Nothing is checked before [`crate::Config::validate`].
+    /// Wraps received bytes. They are not checked until [`crate::Config::validate`].
     #[must_use]
     pub fn from_bytes(n: u8, packed: Vec<u8>) -> Self {
         Self { n, packed }
     }
 
-    /// Its bytes, as the module's text lays them out.
+    /// Returns the bytes, in the encoding that the module documentation describes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.packed
     }
 
-    /// The number of replicas that it is for, 1..=16.
+    /// Returns the table's replication factor, 1..=16.
     #[must_use]
     pub fn n(&self) -> u8 {
         self.n
     }
 
-    /// Whether a table of this n has room beside others that name `named` owners.
+    /// Whether a table for this n fits next to tables with `named` entries in total.
     pub(crate) fn has_room(n: u8, partition_bits: u8, named: usize) -> bool {
         named + (usize::from(n) << partition_bits) <= OWNERS_MAX
     }
@@ -77,8 +77,8 @@ impl OwnerTable {
         Self { n, packed }
     }
 
-    /// The owners of each partition as positions below `members`; `None` if this is no table for so many
-    /// members and partitions.
+    /// Returns the owners of each partition as indexes below `members`, or `None` if the table is invalid for
+    /// these numbers of members and partitions.
     pub(crate) fn unpack(&self, members: usize, partition_bits: u8) -> Option<Vec<u32>> {
         let each = usize::from(self.n).min(members);
         if each == 0 || self.n > REPLICAS_MAX {
@@ -109,7 +109,7 @@ impl OwnerTable {
     }
 }
 
-/// Bits of a position in a list of `members`, 1..=10 for a valid configuration.
+/// Bits per index into a list of `members`, 1..=10 for a valid config.
 fn width(members: usize) -> u32 {
     let last = members.saturating_sub(1) as u32;
     (u32::BITS - last.leading_zeros()).max(1)
@@ -145,16 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_table_is_refused() {
+    fn malformed_tables_are_rejected() {
         let good = OwnerTable::pack(2, &[0, 1, 2, 0], 3);
         assert!(good.unpack(3, 1).is_some());
         let twice = OwnerTable::pack(2, &[0, 1, 2, 2], 3);
-        assert_eq!(twice.unpack(3, 1), None, "an owner stands there twice");
+        assert_eq!(twice.unpack(3, 1), None, "duplicate owner");
         let stranger = OwnerTable::pack(2, &[0, 1, 3, 0], 3);
-        assert_eq!(stranger.unpack(3, 1), None, "3 is no position of three");
+        assert_eq!(stranger.unpack(3, 1), None, "index 3 is out of range");
         let mut filled = OwnerTable::pack(1, &[0, 1], 2);
         filled.packed[0] |= 1;
-        assert_eq!(filled.unpack(2, 1), None, "what fills the byte is not zero");
+        assert_eq!(filled.unpack(2, 1), None, "nonzero padding");
         assert_eq!(OwnerTable::from_bytes(0, Vec::new()).unpack(3, 1), None);
         assert_eq!(OwnerTable::from_bytes(17, vec![0; 64]).unpack(3, 1), None);
         assert_eq!(good.unpack(0, 1), None);

@@ -1,13 +1,13 @@
-//! From a configuration to immutable tables of owners.
+//! Builds immutable owner tables from a config.
 //!
-//! Invariant: the tables are a pure function of the configuration: any two machines compute the same ones,
-//! byte for byte, in whatever order they list the members. Owners stand in the configuration, or follow from
-//! (node id, zone, weight) of the members, n and the number of partitions, as stand-ins always do. It is
-//! computed once for each configuration; a request only indexes a table.
+//! Invariant: the tables are a pure function of the config. Any two machines compute identical ones, regardless
+//! of member order. Owners are either stored in the config or derived from the members' (node id, zone,
+//! weight), n and the partition count; fallback replicas are always derived. The tables are computed once per
+//! config, and a request only indexes into them.
 //!
 //! Source: Dynamo (2007), sections 4.2 and 6.2 (fixed partitions, virtual nodes, preference lists);
-//! Mirrokni, Thorup, Zadimoghaddam (2016) for the load bound. How they come together here, with numbers,
-//! stands in `docs/ring-balance.md`.
+//! Mirrokni, Thorup, Zadimoghaddam (2016) for the load bound. `docs/ring-balance.md` explains how they are
+//! combined here, with measurements.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub struct Ring {
     partition_bits: u8,
     current: Tables,
     target: Option<Tables>,
-    /// Of the buckets that will have another n.
+    /// The new n of each bucket whose n is changing.
     target_n: BTreeMap<BucketId, u8>,
     layouts: KeyLayouts,
 }
@@ -35,8 +35,8 @@ pub struct Ring {
 pub struct Owners<'a> {
     /// In the current ring, in order of preference.
     pub current: &'a [NodeId],
-    /// In the target ring, in order of preference; only while the partition moves, which is when a change
-    /// is in its joint phase and these are other nodes than the current ones.
+    /// In the target ring, in order of preference. Set only while the partition is moving: during a joint phase
+    /// in which its set of owners changes.
     pub target: Option<&'a [NodeId]>,
 }
 
@@ -48,7 +48,7 @@ impl Owners<'_> {
     }
 }
 
-/// What one node holds in one table.
+/// One node's load in one table.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct NodeLoad {
     /// The node.
@@ -57,8 +57,8 @@ pub struct NodeLoad {
     pub replicas: u32,
     /// Partitions of which it is the first owner, 0..=replicas.
     pub firsts: u32,
-    /// Replicas that it would hold if they could be cut at will: in proportion to its weight, as far as
-    /// no node holds a partition twice and zones allow it.
+    /// Its fair share in fractional replicas: proportional to its weight, as far as zones and the limit of one
+    /// replica per partition allow.
     pub fair: f64,
 }
 
@@ -95,7 +95,7 @@ impl Ring {
         }
     }
 
-    /// Who owns that partition of that bucket, in both rings. Empty where [`Ring::owners`] is.
+    /// Returns the owners of a bucket's partition in both rings. Empty where [`Ring::owners`] is.
     #[must_use]
     pub fn owners_of(&self, bucket: &Bucket, partition: PartitionId) -> Owners<'_> {
         let current = self.current.owners(bucket.n, partition);
@@ -140,11 +140,10 @@ impl Ring {
     }
 
     /// Owners of a partition in the current ring, in order of preference: `min(n, members)` distinct nodes,
-    /// the first ones in distinct zones, as many as there are.
+    /// starting with one from each of as many zones as possible.
     ///
-    /// Empty where there is no table: no bucket has this `n`, or the partition is outside
-    /// `0..partitions()`. Callers take both from the same configuration, so asking for such a thing is a
-    /// bug of theirs, and no owners means that no quorum is met.
+    /// Empty if no bucket has this `n`, or the partition is outside `0..partitions()`. Callers take both from
+    /// the same config, so either case is a bug in the caller; with no owners, no quorum can be met.
     #[must_use]
     pub fn owners(&self, n: u8, partition: PartitionId) -> &[NodeId] {
         self.current.owners(n, partition)
@@ -158,8 +157,8 @@ impl Ring {
             .map(|tables| tables.owners(n, partition))
     }
 
-    /// The nodes that may stand in for dead owners: up to `n` distinct nodes that follow them on the
-    /// current ring, in order of preference. Empty where [`Ring::owners`] is, and where all are owners.
+    /// Returns the fallback replicas: up to `n` distinct non-owners from the partition's walk of the current
+    /// ring, in order of preference. Empty where [`Ring::owners`] is, and if every member is an owner.
     #[must_use]
     pub fn stand_ins(&self, n: u8, partition: PartitionId) -> &[NodeId] {
         self.current.stand_ins(n, partition)
@@ -171,8 +170,8 @@ impl Ring {
         self.owners(n, partition).contains(&node)
     }
 
-    /// Whether a change is in its joint phase and gives that partition other owners. (Another order of
-    /// preference alone moves nothing.)
+    /// Whether a ring change is in its joint phase and changes that partition's set of owners. Reordering them
+    /// alone moves nothing.
     #[must_use]
     pub fn is_moving(&self, n: u8, partition: PartitionId) -> bool {
         let owners = self.owners(n, partition);
@@ -205,13 +204,13 @@ impl Ring {
             .filter(owned)
     }
 
-    /// What each member holds in the current ring, ordered by node id; empty where there is no table.
+    /// Returns each member's load in the current ring, ordered by node id; empty if there is no table.
     #[must_use]
     pub fn loads(&self, n: u8) -> &[NodeLoad] {
         self.current.table(n).map_or(&[], |table| &table.loads)
     }
 
-    /// What each member of the target ring will hold; `None` unless a change is in its joint phase.
+    /// Returns each member's load in the target ring; `None` outside a joint phase.
     #[must_use]
     pub fn target_loads(&self, n: u8) -> Option<&[NodeLoad]> {
         self.target
@@ -219,7 +218,7 @@ impl Ring {
             .map(|tables| tables.table(n).map_or(&[][..], |table| &table.loads))
     }
 
-    /// The node of the current ring that holds most in proportion to its fair share.
+    /// Returns the node of the current ring with the highest load relative to its fair share.
     ///
     /// It holds at most 1.10 of that, rounded up to a whole replica, unless zones leave no other choice.
     #[must_use]
@@ -228,7 +227,7 @@ impl Ring {
     }
 }
 
-/// The load with the greatest [`NodeLoad::ratio`].
+/// The load with the highest [`NodeLoad::ratio`].
 pub(crate) fn fullest(loads: &[NodeLoad]) -> Option<NodeLoad> {
     loads
         .iter()
@@ -236,12 +235,12 @@ pub(crate) fn fullest(loads: &[NodeLoad]) -> Option<NodeLoad> {
         .max_by(|a, b| a.ratio().total_cmp(&b.ratio()))
 }
 
-/// What placement knows of a member.
+/// The attributes of a member that placement uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Site {
     pub(crate) id: NodeId,
     pub(crate) weight: u32,
-    /// Number of its zone, 0..zones.
+    /// Index of its zone, 0..zones.
     pub(crate) zone: usize,
 }
 
@@ -269,7 +268,7 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Owners stand in `tables`; where none is for that n, they follow from the members.
+    /// Takes owners from `tables`, or computes them from the members for an n that has no table.
     pub(crate) fn compute(
         (members, tables): (&[Member], &[OwnerTable]),
         counts: &[u8],

@@ -1,5 +1,5 @@
-//! What a change of the ring would move, without doing it. Pure values: `torc ring plan` prints them, and
-//! they travel as JSON.
+//! Dry runs of ring changes: the data that a change would move. Plans are pure values, sent as JSON and printed
+//! by `torc ring plan`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +11,17 @@ use crate::placement::{NodeLoad, Tables, fullest, sites};
 use crate::rebalance::kept_most;
 use crate::token::PartitionId;
 
-/// What a change would move, for each kind of bucket.
+/// The data movement of a ring change, grouped by replication factor.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     /// Number of partitions, 1..=65,536.
     pub partitions: u32,
-    /// One entry for each pair (n before, n after) that buckets have, ascending. Buckets that are new or
-    /// go away hold nothing that could move.
+    /// One entry for each pair (n before, n after) that buckets have, ascending. Created and deleted buckets
+    /// have no data to move.
     pub layouts: Vec<LayoutPlan>,
 }
 
-/// What a change would move in the buckets that have the same n before, and the same n after.
+/// The data movement of the buckets that share one pair (n before, n after).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LayoutPlan {
     /// Replicas of a key before.
@@ -30,10 +30,10 @@ pub struct LayoutPlan {
     pub n_after: u8,
     /// Names of the buckets, ascending.
     pub buckets: Vec<String>,
-    /// The partitions that change hands, ascending.
+    /// The partitions whose owners change, ascending.
     pub moves: Vec<PartitionMove>,
-    /// Partitions of which a majority of the owners is given up as dead. A write that a quorum has
-    /// acknowledged may have been on these alone, and is lost then.
+    /// Partitions with a majority of their owners removed as dead. A write that a quorum acknowledged is lost
+    /// if only those owners had it.
     pub majority_abandoned: u32,
     /// Every node that is a member before or after, ordered by id.
     pub nodes: Vec<NodePlan>,
@@ -43,9 +43,8 @@ pub struct LayoutPlan {
     pub replicas_after: u32,
     /// Replicas that have to be copied to a node that does not hold them.
     pub moved: u32,
-    /// The least that has to be copied, in replicas, whatever the placement: the sum of what the nodes' fair
-    /// shares gain; or, if those are more, the replicas whose owners are no members any more or cannot stay
-    /// because another zone must have its turn.
+    /// Lower bound on the replicas that any placement must copy. It is the larger of the total increase in fair
+    /// shares and the number of replicas whose owners have left or must make way for another zone.
     pub unavoidable: f64,
     /// The fullest node's replicas as a multiple of its fair share, before.
     pub fullest_before: f64,
@@ -53,7 +52,7 @@ pub struct LayoutPlan {
     pub fullest_after: f64,
 }
 
-/// A partition that changes hands.
+/// A partition whose owners change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionMove {
     /// The partition.
@@ -64,7 +63,7 @@ pub struct PartitionMove {
     pub loses: Vec<NodeId>,
 }
 
-/// What a change means for one node.
+/// The effect of a change on one node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodePlan {
     /// The node.
@@ -86,8 +85,8 @@ pub struct NodePlan {
 }
 
 impl Plan {
-    /// What the way from `before` (its current ring) to `after` (its current ring) would move. Both are
-    /// configurations of the same cluster, hence have the same number of partitions.
+    /// Plans the move from the current ring of `before` to that of `after`. Both must be configs of the same
+    /// cluster, so that they have the same number of partitions.
     #[must_use]
     pub fn between(before: &Config, after: &Config) -> Self {
         let mut layouts: BTreeMap<(u8, u8), Vec<String>> = BTreeMap::new();
@@ -108,7 +107,7 @@ impl Plan {
         )
     }
 
-    /// What is moving in `config`'s joint phase: from its current ring to its target. `None` outside one.
+    /// Plans the move from the current ring of `config` to its target ring. `None` outside a joint phase.
     #[must_use]
     pub fn running(config: &Config) -> Option<Self> {
         let target = config.target.as_ref()?;
@@ -177,9 +176,9 @@ impl LayoutPlan {
         f64::from(self.moved) / f64::from(self.replicas_after.max(1))
     }
 
-    /// Replicas copied, as a multiple of the unavoidable; `None` where nothing was unavoidable.
+    /// Replicas copied, as a multiple of `unavoidable`; `None` if no copy is needed.
     pub fn overhead(&self) -> Option<f64> {
-        // Below half a replica there is only rounding.
+        // Less than half a replica is only rounding error.
         (self.unavoidable >= 0.5).then(|| f64::from(self.moved) / self.unavoidable)
     }
 }
@@ -189,9 +188,9 @@ struct Change<'a> {
     before: &'a Tables,
     after: &'a Tables,
     names: &'a BTreeMap<NodeId, &'a str>,
-    /// Numbers of the zones of the members to come.
+    /// Zone index of each target member.
     zones: &'a BTreeMap<NodeId, usize>,
-    /// Members that are given up as dead.
+    /// Members removed as dead.
     abandoned: &'a [NodeId],
 }
 
@@ -250,7 +249,7 @@ impl Change<'_> {
         })
     }
 
-    /// Partitions of which most owners are given up.
+    /// Counts the partitions with a majority of their owners removed as dead.
     fn majority_abandoned(&self, n_before: u8) -> u32 {
         let is_lost = |index: &u32| {
             let owners = self.before.owners(n_before, PartitionId(*index as u16));

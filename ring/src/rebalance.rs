@@ -1,17 +1,17 @@
-//! The next owners of all partitions as a small change of the present ones.
+//! Computes the next owners of all partitions as a small edit of the current ones.
 //!
-//! 1. What cannot stay goes: owners that are no members any more, owners above n, and second owners in one
-//!    zone where another zone must have its turn.
-//! 2. Gaps are filled by the nodes that hold least in comparison with their fair share.
-//! 3. Nodes whose fair share has grown take that much from those that hold most; nodes whose fair share has
-//!    shrunk, and nodes above their bound, give to those that hold least.
-//! 4. The order of preference stays, as far as each zone is met first and first owners are spread evenly.
+//! 1. Drop owners that cannot stay: former members, owners beyond n, and a zone's extra owners if another zone
+//!    needs a replica.
+//! 2. Fill the gaps with the nodes that are furthest below their fair share.
+//! 3. Nodes whose fair share grew take the difference from the most loaded nodes. Nodes whose fair share
+//!    shrank, and nodes above their bound, give replicas to the least loaded.
+//! 4. Keep the order of preference, except to put distinct zones first and to spread first owners evenly.
 //!
-//! Invariant: the outcome depends on the present owners and on both sets of members, and on no order in
-//! which they are listed. Whoever plans a change computes it once; everybody else reads it in the config.
+//! Invariant: the result depends on the current owners and both member sets, but not on the order of the
+//! members. The node that plans a change computes it once; all others read it from the config.
 //!
-//! Every step of 3 brings two nodes nearer to their fair shares, so that loads stay within a replica of
-//! them and the next change finds room. Distinct zones come before loads.
+//! Each move in step 3 brings two nodes closer to their fair shares, so loads stay within one replica of them
+//! and leave headroom for the next change. Zone diversity takes priority over load.
 
 use std::collections::BTreeSet;
 
@@ -19,24 +19,24 @@ use crate::fair::{ONE, fair_shares};
 use crate::placement::Site;
 use crate::walk::die;
 
-/// A replica, in the fixed point of shares here.
+/// One replica, in this module's fixed-point format.
 const REPLICA: i64 = 1 << 32;
-/// Fair shares are exact to this much of a replica.
+/// Precision of fair shares.
 const ROUNDING: i64 = REPLICA / 1000;
 const NOBODY: u32 = u32::MAX;
-/// Pairs of nodes that all searches for a way down look at together: a bound on their time.
+/// Maximum node pairs that all `way_down` searches examine together, which bounds their time.
 const TRIES_MAX: usize = 1 << 16;
-/// Rounds in which first owners change places.
+/// Maximum rounds of swapping first owners.
 const ROUNDS_MAX: usize = 32;
 
-/// Who owns what at present.
+/// The current placement.
 pub(crate) struct Present<'a> {
     pub(crate) sites: &'a [Site],
     /// Owners of each partition as positions in `sites`, in order of preference.
     pub(crate) rows: &'a [u32],
-    /// Owners of each partition.
+    /// Number of owners per partition.
     pub(crate) each: usize,
-    /// Whether there is nothing to be copied: then everybody's load becomes even.
+    /// Whether the cluster has no data to copy, in which case all loads are evened out.
     pub(crate) is_empty: bool,
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn rebalance(present: &Present<'_>, sites: &[Site], n: usize, bits: u
     shift.rows
 }
 
-/// Owners that a partition can keep, where `owners` of them are members still and stand in `zones` zones.
+/// Number of owners that a partition can keep, if `owners` of them are still members and span `zones` zones.
 pub(crate) fn kept_most(owners: usize, zones: usize, each: usize, zones_each: usize) -> usize {
     owners.min(each - zones_each.saturating_sub(zones).min(each))
 }
@@ -62,29 +62,29 @@ struct Shift<'a> {
     sites: &'a [Site],
     each: usize,
     zones_each: usize,
-    /// `each` places for each partition; before step 1 as many as there were, if those are more.
+    /// `each` slots per partition; before step 1, the previous number if that is larger.
     rows: Vec<u32>,
     partitions: usize,
-    /// Whether that place of `rows` has got a new owner.
+    /// Whether each slot of `rows` has a new owner.
     is_new: Vec<bool>,
-    /// How many have.
+    /// Number of slots with a new owner.
     moved: usize,
-    /// How many may have in the end, unless somebody is above its bound.
+    /// Limit on `moved`, exceeded only to relieve a node above its bound.
     budget: usize,
-    /// Whether nothing has to be copied.
+    /// Whether moves are free, because there is no data to copy.
     is_free: bool,
     /// The partitions of each site.
     held: Vec<Vec<u32>>,
     /// Fair shares, in replicas.
     fair: Vec<i64>,
-    /// What the fair share was, in replicas.
+    /// Fair shares before the change, in replicas.
     fair_before: Vec<i64>,
     ties: Vec<u32>,
     /// Sites by replicas above the fair share.
     levels: BTreeSet<Level>,
 }
 
-/// Replicas above the fair share, then a number drawn from the id, then the site.
+/// Sort key: replicas above the fair share, a hash of the node id as tie-breaker, and the site.
 type Level = (i64, u32, u32);
 
 impl<'a> Shift<'a> {
@@ -135,7 +135,7 @@ impl<'a> Shift<'a> {
         }
     }
 
-    /// Step 1. Rows have `each` places afterwards, some of them perhaps empty.
+    /// Step 1. Afterwards each row has `each` slots, some possibly empty.
     fn drop_what_cannot_stay(&mut self) {
         let width = self.rows.len() / self.partitions;
         let mut loads = vec![0_i64; self.sites.len()];
@@ -147,7 +147,7 @@ impl<'a> Shift<'a> {
             let mut row: Vec<u32> = row.iter().copied().filter(|&s| s != NOBODY).collect();
             while row.len() > kept_most(row.len(), self.zones_of(&row), self.each, self.zones_each)
             {
-                // Somebody whose zone is met twice, if there is such a zone; of those who holds most.
+                // Drop the most loaded owner, from a zone with several owners if there is one.
                 let is_second = |site: u32| {
                     let zone = self.zone(site);
                     row.iter()
@@ -192,7 +192,7 @@ impl<'a> Shift<'a> {
                     .iter()
                     .map(|&(.., site)| site)
                     .find(|&site| self.admits(partition, NOBODY, site));
-                // A site outside the row, in a zone that is missing, is there as long as a place is empty.
+                // While a slot is empty, an eligible site exists: outside the row and, if needed, in a missing zone.
                 let Some(site) = lowest else { break };
                 self.put(partition, NOBODY, site);
             }
@@ -276,8 +276,8 @@ impl<'a> Shift<'a> {
         }
     }
 
-    /// Step 3, the nodes above their bound, highest first: each gives to the lowest node that can take, or by
-    /// way of others that pass one on, where zones allow it in no other way.
+    /// Step 3, the nodes above their bound, highest first. Each gives a replica to the least loaded node that
+    /// can take it, or through a chain of nodes if zones allow no direct move.
     fn relieve(&mut self) {
         let mut tries = TRIES_MAX;
         let highest: Vec<u32> = self.levels.iter().rev().map(|&(.., site)| site).collect();
@@ -293,7 +293,7 @@ impl<'a> Shift<'a> {
         }
     }
 
-    /// The shortest way from `giver` to a node with room: who passes which partition on to whom.
+    /// Finds the shortest chain of (partition, from, to) moves from `giver` to a node below its bound.
     fn way_down(&self, giver: u32, tries: &mut usize) -> Option<Vec<(usize, u32, u32)>> {
         let mut from: Vec<Option<(usize, u32)>> = vec![None; self.sites.len()];
         let mut queue = vec![giver];
@@ -318,14 +318,14 @@ impl<'a> Shift<'a> {
         None
     }
 
-    /// The most that a site may hold: 1.10 of its fair share, or that rounded up to a whole replica.
+    /// Maximum replicas of a site: 1.10 times its fair share, or the share rounded up if that is more.
     fn bound(&self, site: usize) -> i64 {
         let fair = self.fair[site];
         floor(fair + fair / 10).max(ceil(fair))
     }
 
-    /// A partition that `donor` can leave to `taker`. The search begins at a place drawn from both, so that
-    /// a newcomer does not meet the same neighbours everywhere.
+    /// Finds a partition that can move from `donor` to `taker`. The search starts at an offset derived from
+    /// both, so that a new node does not share all its partitions with the same peers.
     fn passes(&self, donor: u32, taker: u32) -> Option<usize> {
         let held = &self.held[donor as usize];
         let salt = self.ties[taker as usize] ^ self.ties[donor as usize].rotate_left(16);
@@ -337,8 +337,8 @@ impl<'a> Shift<'a> {
             .map(|&partition| partition as usize)
     }
 
-    /// Whether `new` may stand in the place of `old` (or in an empty one): it is no owner yet, and every
-    /// zone still gets its turn.
+    /// Whether `new` may replace `old` (or fill an empty slot): it is not an owner yet, and the required zones
+    /// can still be covered.
     fn admits(&self, partition: usize, old: u32, new: u32) -> bool {
         let row = self.row(partition);
         if row.contains(&new) {
@@ -386,7 +386,7 @@ impl<'a> Shift<'a> {
         self.levels.insert(self.level(new as usize));
     }
 
-    /// Step 4: the first owner of each zone goes before all second ones.
+    /// Step 4: moves the first owner of each zone ahead of all other owners.
     fn zones_first(&mut self) {
         for row in self.rows.chunks_mut(self.each.max(1)) {
             let zone = |site: u32| self.sites[site as usize].zone;
@@ -399,7 +399,7 @@ impl<'a> Shift<'a> {
         }
     }
 
-    /// Step 4: who is first too often changes places with a later owner.
+    /// Step 4: swaps a node that is first too often with a later owner.
     fn spread_firsts(&mut self) {
         let each = self.each.max(1);
         let firsts = |fair: &i64| -(fair / whole(each));
@@ -408,12 +408,12 @@ impl<'a> Shift<'a> {
             levels[row[0] as usize] += REPLICA;
         }
         let zones_each = self.zones_each.max(1);
-        // Each change brings two nodes nearer to each other; a few rounds are enough in practice.
+        // Each swap narrows the gap between two nodes; a few rounds are enough in practice.
         for _ in 0..ROUNDS_MAX {
             let mut settled = true;
             for row in self.rows.chunks_mut(each) {
                 let zone = |at: usize| self.sites[row[at] as usize].zone;
-                // Only the first owner of a zone may be first of all.
+                // The swap must keep distinct zones at the front of the row.
                 let may_lead = |at: &usize| *at < zones_each || zone(*at) == zone(0);
                 let lowest = (1..each)
                     .filter(may_lead)
@@ -460,8 +460,8 @@ impl<'a> Shift<'a> {
     }
 }
 
-/// The steps that end at `taker`; `None` if two of them are about the same partition, where the second might
-/// not be possible after the first.
+/// Returns the chain of moves that ends at `taker`. `None` if two moves involve the same partition, since the
+/// first might invalidate the second.
 fn way_to(taker: u32, giver: u32, from: &[Option<(usize, u32)>]) -> Option<Vec<(usize, u32, u32)>> {
     let mut steps: Vec<(usize, u32, u32)> = Vec::new();
     let mut at = taker;
@@ -480,12 +480,12 @@ fn whole(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// Whole replicas in that many, rounded down.
+/// Converts from fixed point to whole replicas, rounding down.
 fn floor(replicas: i64) -> i64 {
     (replicas + ROUNDING).div_euclid(REPLICA)
 }
 
-/// Whole replicas in that many, rounded up.
+/// Converts from fixed point to whole replicas, rounding up.
 fn ceil(replicas: i64) -> i64 {
     -(ROUNDING - replicas).div_euclid(REPLICA)
 }

@@ -76,7 +76,7 @@ impl Config {
     /// finalizes a pending upgrade.
     ///
     /// # Errors
-    /// When `keep` is empty, leaves nobody out, or names a node that is not a voter.
+    /// When `keep` is empty, excludes no voter, or names a node that is not a voter.
     pub fn force_recovery(
         &self,
         keep: &BTreeSet<NodeId>,

@@ -11,7 +11,7 @@ use crate::version::Feature;
 
 /// The highest revision floor. It leaves room below 2^52, the limit of a timestamp's microseconds.
 pub const REVISION_FLOOR_MAX: u64 = 4_000_000_000_000_000;
-/// The least that a forced recovery adds, to pass the revisions that the lost nodes may have issued.
+/// The minimum that a forced recovery adds, to exceed the revisions that the lost nodes may have issued.
 pub const RECOVERY_BUMP: u64 = 1_000_000_000;
 
 /// The revision floors of all buckets.
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn floors_only_rise_and_a_forced_recovery_raises_all_of_them() {
+    fn forced_recovery_raises_every_floor() {
         let (restored, other) = (BucketId(2), BucketId(3));
         let mut floors = RevisionFloors::default();
         floors.raise(restored, 900);

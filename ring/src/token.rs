@@ -17,9 +17,9 @@ pub struct Token(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionId(pub u16);
 
-/// Greatest allowed `partition_bits`: 65,536 partitions.
+/// Maximum `partition_bits`: 65,536 partitions.
 pub const PARTITION_BITS_MAX: u8 = 16;
-/// `partition_bits` of a cluster that says nothing else: 1,024 partitions.
+/// Default `partition_bits`: 1,024 partitions.
 pub const PARTITION_BITS_DEFAULT: u8 = 10;
 
 impl Token {
@@ -113,7 +113,7 @@ mod tests {
             Token::of(0, BucketId(1), b"a"),
             Token::of(1, BucketId(1), b"a")
         );
-        // Where the way of hashing changes, the token must not.
+        // The token must not depend on which buffer is used, so test lengths at the boundaries.
         for len in [0, 1, 43, 44, 45, 251, 252, 253, 1024] {
             let key: Vec<u8> = (0..len).map(|at| at as u8).collect();
             let whole = [&[0, 0, 0, 1], key.as_slice()].concat();

@@ -1,9 +1,9 @@
-//! The ring itself: where the virtual nodes lie, and whom a walk from a partition's point meets.
+//! Places the virtual nodes on the ring, and lists the members that a walk from each partition's point meets.
 //!
-//! Virtual node `j` of a member gets its token from the `hashring` crate; the token names a partition. A
-//! member never has two virtual nodes in one partition: where it has one already, the later one goes on
-//! clockwise to the next partition without. Within the partition, virtual node `j` lies at distance
-//! `(j + jitter) / pace` from the partition's point; the pace is the weight, but for limits (`fair.rs`).
+//! Virtual node `j` of a member gets its token from the `hashring` crate, and the token selects a partition. A
+//! member has at most one virtual node per partition: on a collision, the later one moves clockwise to the next
+//! free partition. Within the partition, virtual node `j` lies at distance `(j + jitter) / pace` from the
+//! partition's point. The pace is the weight, clamped as `fair.rs` describes.
 //!
 //! So the virtual nodes of a member are spread evenly over all distances, at a density proportional to its
 //! weight: its share has a third of the variance that plain random tokens would give it.
@@ -21,22 +21,22 @@ use crate::token::{PartitionId, Token};
 
 /// Bits of a virtual node's jitter.
 const JITTER_BITS: u32 = 32;
-/// What is added to them before a division by a pace, so that distances stay exact enough, and below 2^64
-/// for the slowest pace: weight 1 among 1,000 members of weight 10,000.
+/// Left shift applied before dividing by a pace. It keeps distances precise enough, yet below 2^64 for the
+/// slowest pace: weight 1 among 1,000 members of weight 10,000.
 const SCALE_BITS: u32 = 40;
 /// More virtual nodes than this are placed only when a partition cannot have its owners otherwise.
 const STOPS_MAX: usize = 8 << 20;
 
-/// A virtual node as a walk meets it.
+/// A virtual node on a walk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stop {
-    /// From the partition's point.
+    /// Distance from the partition's point.
     pub(crate) distance: u64,
     /// Position of the member in the list of sites.
     pub(crate) site: u32,
 }
 
-/// The walks from each partition's point, as far as they are known.
+/// The walks from each partition's point, computed up to a horizon.
 #[derive(Debug)]
 pub(crate) struct Walks {
     bits: u8,
@@ -73,7 +73,7 @@ impl Walks {
         walks
     }
 
-    /// Whom the walk from `partition`'s point meets, nearest first, each member at most once.
+    /// Returns the members on the walk from `partition`'s point, nearest first, each at most once.
     pub(crate) fn stops(&self, partition: usize) -> &[Stop] {
         &self.stops[partition]
     }
@@ -110,15 +110,15 @@ impl Walks {
                 site: vnode.site,
             });
         }
-        // What is new lies beyond the old horizon, hence after all that was known.
+        // New stops lie beyond the old horizon, so they sort after all existing ones.
         for (stops, known) in self.stops.iter_mut().zip(known) {
             stops[known..].sort_unstable();
         }
         self.horizon = horizon;
     }
 
-    /// The virtual nodes up to a new horizon, and for each member perhaps one beyond it, each member's in
-    /// order of index.
+    /// Returns the new virtual nodes up to `horizon`, plus at most one beyond it per member, ordered by member
+    /// and index.
     fn place(&self, horizon: u64) -> Vec<Placed> {
         let mut vnodes = Vec::new();
         for (site, taken) in self.taken.iter().enumerate() {
@@ -143,7 +143,7 @@ impl Walks {
 
     fn read_out(&self, vnode: VNode) -> Placed {
         let token = vnode.token();
-        // The token's last bits are independent of its first ones, which name the partition.
+        // The token's low bits are independent of its high bits, which select the partition.
         let jitter = token & ((1 << JITTER_BITS) - 1);
         let along = (vnode.index << JITTER_BITS) | jitter;
         Placed {
@@ -160,7 +160,7 @@ impl Walks {
     }
 }
 
-/// A number in 0..2^32 that depends on nothing but the node.
+/// Hashes a node id to a number in 0..2^32.
 pub(crate) fn die(id: NodeId) -> u64 {
     VNode {
         id,
@@ -186,7 +186,7 @@ impl VNode {
 
 impl Hash for VNode {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        // As bytes of a fixed order: integers and slices hash differently from machine to machine.
+        // Hash bytes in a fixed order: integers and slices hash differently across platforms.
         let mut bytes = [0_u8; 16];
         bytes[..8].copy_from_slice(&self.id.0.to_be_bytes());
         bytes[8..].copy_from_slice(&self.index.to_be_bytes());

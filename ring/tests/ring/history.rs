@@ -1,5 +1,5 @@
-//! Clusters that change for a long time: however a ring came about, every single change moves little more
-//! than it must, every node stays within its bound, and zones are spread as well as they can be.
+//! Long sequences of ring changes. Whatever the history, each change moves little more than the minimum, every
+//! node stays within its bound, and replicas span as many zones as possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +8,12 @@ use proptest::prelude::*;
 use torc_ring::plan::LayoutPlan;
 use torc_ring::{Config, Member, PartitionId, Ring, RingChange};
 
-/// What a node of that fair share may hold: 1.10 of it, or that rounded up to a whole replica.
+/// Maximum replicas for a fair share: 1.10 times the share, or the share rounded up if that is more.
 fn bound(fair: f64) -> f64 {
     (1.1_f64 * fair + 1e-6).floor().max((fair - 1e-3).ceil())
 }
 
-/// Checks what every ring must be, whatever came before it.
+/// Checks the invariants that every ring must satisfy, regardless of its history.
 fn assert_sound(config: &Config, plan: &LayoutPlan) {
     let ring = Ring::compute(config);
     let n = config.buckets[0].n;
@@ -23,10 +23,10 @@ fn assert_sound(config: &Config, plan: &LayoutPlan) {
         let owners = ring.owners(n, PartitionId(partition as u16));
         assert_eq!(owners.len(), usize::from(n).min(zones.len()));
         let distinct: BTreeSet<_> = owners.iter().collect();
-        assert_eq!(distinct.len(), owners.len(), "nobody owns it twice");
+        assert_eq!(distinct.len(), owners.len(), "owners are distinct");
         let spread = all.len().min(owners.len());
         let first: BTreeSet<_> = owners[..spread].iter().map(|node| zones[node]).collect();
-        assert_eq!(first.len(), spread, "as many zones as there are, first");
+        assert_eq!(first.len(), spread, "distinct zones come first");
     }
     for load in &plan.nodes {
         let most = bound(load.fair_after);
@@ -34,7 +34,7 @@ fn assert_sound(config: &Config, plan: &LayoutPlan) {
     }
 }
 
-/// What changes have cost, in multiples of the unavoidable.
+/// Data moved by changes, in multiples of the unavoidable minimum.
 #[derive(Default)]
 struct Cost {
     total: f64,
@@ -68,7 +68,7 @@ impl Dice {
 const EVEN: &[u32] = &[100];
 const UNEVEN: &[u32] = &[50, 100, 200, 400];
 
-/// Nodes come and go one by one, around a size; each time everything is checked.
+/// Adds and removes single nodes at random, and checks the invariants after each change.
 fn come_and_go((nodes, zones, weights): (usize, usize, &[u32]), n: u8, steps: usize) -> Cost {
     let seed = nodes as u64 * 31 + zones as u64;
     let mut dice = Dice(seed);
@@ -97,7 +97,7 @@ fn come_and_go((nodes, zones, weights): (usize, usize, &[u32]), n: u8, steps: us
 }
 
 #[test]
-fn a_single_join_or_leave_moves_at_most_a_quarter_more_than_it_must() {
+fn single_change_moves_at_most_25_percent_extra() {
     for (nodes, zones, weights, steps) in [
         (3, 1, EVEN, 40),
         (10, 1, EVEN, 60),
@@ -129,19 +129,19 @@ fn a_single_join_or_leave_moves_at_most_a_quarter_more_than_it_must() {
 }
 
 #[test]
-fn a_leaver_of_a_thousand_nodes_hands_over_what_it_holds_and_a_joiner_takes_its_share() {
+fn thousand_node_ring_moves_only_one_share() {
     let mut history = History::of(10, 3, even(1, 0..1000));
     let node = history.config.current[17].id;
     let plan = history.change(&[RingChange::Leave { node }], &[]);
     assert!((3..=4).contains(&plan.moved), "{} replicas", plan.moved);
     let plan = history.join(&even(1, 1000..1001));
-    assert_eq!(plan.moved, 3, "of a fair share of 3.07");
+    assert_eq!(plan.moved, 3, "the fair share is 3.07");
     let fullest = plan.nodes.iter().map(|node| node.after).max();
-    assert_eq!(fullest, Some(4), "the least possible");
+    assert_eq!(fullest, Some(4), "the minimum possible");
 }
 
 #[test]
-fn a_node_that_replaces_a_dead_one_gets_what_that_one_had() {
+fn replacement_inherits_dead_nodes_partitions() {
     let mut history = History::of(10, 3, even(1, 0..20));
     let dead = history.config.current[7].id;
     let newcomer = member(id(1, 99), 100, 0);
@@ -154,9 +154,9 @@ fn a_node_that_replaces_a_dead_one_gets_what_that_one_had() {
     }
 }
 
-/// From a configuration of an older version, whose owners are all computed.
+/// Starts from a config of an older version, whose owners are all computed.
 #[test]
-fn a_ring_without_tables_goes_on_from_what_it_has() {
+fn first_table_starts_from_computed_placement() {
     let before = config(10, 3, even(1, 0..100));
     assert!(before.tables.is_empty());
     let mut history = History {
@@ -177,7 +177,7 @@ fn a_ring_without_tables_goes_on_from_what_it_has() {
 }
 
 #[test]
-fn a_ring_without_keys_is_spread_evenly_from_the_start() {
+fn empty_cluster_is_spread_evenly() {
     let alone = config(10, 3, even(1, 0..1));
     let config = alone.regrouped(even(1, 0..100));
     config.validate().expect("valid");
@@ -210,7 +210,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4))]
 
     #[test]
-    fn hundreds_of_changes_leave_a_sound_ring_and_move_little(
+    fn long_history_keeps_ring_invariants(
         first in 1..24_u64,
         zones in 1..5_usize,
         steps in steps(),
@@ -248,7 +248,7 @@ proptest! {
     }
 }
 
-/// One number for the owners of a ring: the way that a history leads must never change.
+/// Hashes a ring's owners. The placement that a given history produces must never change.
 fn fingerprint(config: &Config) -> u64 {
     let mut hash = xxhash_rust::xxh3::Xxh3::new();
     for table in &config.tables {
@@ -259,7 +259,7 @@ fn fingerprint(config: &Config) -> u64 {
 }
 
 #[test]
-fn the_owners_that_histories_lead_to_are_pinned() {
+fn owners_after_changes_are_pinned() {
     let mut history = History::of(10, 3, even(5, 0..10));
     let mut found = vec![fingerprint(&history.config)];
     history.join(&even(5, 10..12));
@@ -288,18 +288,18 @@ const HISTORIES: [&str; 5] = [
 ];
 
 #[test]
-fn the_order_in_which_members_are_listed_does_not_matter() {
+fn member_order_does_not_affect_tables() {
     let history = History::of(10, 3, even(1, 0..30));
     let mut turned: Vec<Member> = even(1, 0..30);
     turned.reverse();
-    // The first one begins alone; so it is the same here.
+    // The first member bootstraps the cluster, so it must be the same in both.
     let first = turned.pop().expect("a member");
     turned.insert(0, first);
     assert_eq!(History::of(10, 3, turned).config, history.config);
 }
 
 #[test]
-fn buckets_with_another_n_have_tables_of_their_own() {
+fn each_replication_factor_has_its_own_table() {
     let mut start = config(10, 3, even(1, 0..1));
     let logs = torc_ring::Bucket {
         n: 2,
@@ -321,7 +321,7 @@ fn buckets_with_another_n_have_tables_of_their_own() {
     };
     assert_eq!(counts(&history.config), [2, 3]);
     let bucket = "logs".to_owned();
-    // The only bucket with n = 2 goes to an n that no other has: its owners stay owners.
+    // The only bucket with n = 2 changes to an unused n, and keeps its existing owners.
     let plan = history.change(&[RingChange::Replicas { bucket, n: 4 }], &[]);
     assert_eq!(counts(&history.config), [3, 4]);
     assert_eq!((plan.n_before, plan.n_after, plan.moved), (2, 4, 2048));
@@ -335,13 +335,13 @@ fn buckets_with_another_n_have_tables_of_their_own() {
 }
 
 #[test]
-fn where_a_table_would_be_too_large_owners_are_computed() {
+fn oversized_table_falls_back_to_computed() {
     let mut history = History::of(15, 3, even(1, 0..2));
     history.join(&even(1, 2..5));
     assert_eq!(
         history.config.tables.len(),
         1,
-        "3 owners of 32,768 partitions are written down"
+        "3 owners of 32,768 partitions are stored"
     );
     let mut history = History::of(15, 4, even(1, 0..2));
     history.join(&even(1, 2..6));

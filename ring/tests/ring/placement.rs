@@ -1,4 +1,4 @@
-//! The laws of placement, and the placement itself, pinned: a change here moves every user's data.
+//! Placement invariants, and pinned placements: changing these moves every user's data.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ fn partitions(ring: &Ring) -> impl Iterator<Item = PartitionId> {
     (0..ring.partitions()).map(|index| PartitionId(u16::try_from(index).expect("at most 65,536")))
 }
 
-/// One number for a whole table, owners and stand-ins.
+/// Hashes a whole table: owners and fallback replicas.
 fn fingerprint(ring: &Ring, n: u8) -> u64 {
     let mut hash = Xxh3::new();
     for partition in partitions(ring) {
@@ -40,7 +40,7 @@ fn a_small_table_is_pinned() {
         })
         .collect();
     let expected = SMALL_TABLE.map(|(owners, others)| (owners.to_vec(), others.to_vec()));
-    assert_eq!(table, expected, "owners and stand-ins of eight partitions");
+    assert_eq!(table, expected, "owners and fallbacks of 8 partitions");
 }
 
 // Node 3 is alone in its zone and hence an owner everywhere; node 5 has twice the weight of the others.
@@ -114,11 +114,11 @@ proptest! {
             prop_assert_eq!(owners.len(), members.len().min(usize::from(n)));
             let spread = zones.len().min(owners.len());
             let first: BTreeSet<&String> = owners[..spread].iter().map(zone).collect();
-            prop_assert_eq!(first.len(), spread, "the first owners stand in as many zones as there are");
+            prop_assert_eq!(first.len(), spread, "the first owners span as many zones as possible");
             let stand_ins = ring.stand_ins(n, partition);
             prop_assert_eq!(stand_ins.len(), (members.len() - owners.len()).min(usize::from(n)));
             let all: BTreeSet<&NodeId> = owners.iter().chain(stand_ins).collect();
-            prop_assert_eq!(all.len(), owners.len() + stand_ins.len(), "nobody stands there twice");
+            prop_assert_eq!(all.len(), owners.len() + stand_ins.len(), "no node appears twice");
         }
     }
 
@@ -153,7 +153,7 @@ proptest! {
 }
 
 #[test]
-fn a_number_of_replicas_without_a_bucket_has_no_owners() {
+fn unused_replication_factor_has_no_owners() {
     let mut config = config(4, 3, even(1, 0..5));
     let ring = Ring::compute(&config);
     assert_eq!(ring.replica_counts().collect::<Vec<_>>(), [3]);
@@ -175,7 +175,7 @@ fn a_number_of_replicas_without_a_bucket_has_no_owners() {
 }
 
 #[test]
-fn the_target_ring_is_there_only_while_a_change_is_joint() {
+fn target_ring_exists_only_in_joint_phase() {
     let before = config(6, 3, even(1, 0..5));
     let after = before.with_members(even(1, 0..6));
     let mut joint = before.clone();
@@ -197,7 +197,7 @@ fn the_target_ring_is_there_only_while_a_change_is_joint() {
 }
 
 #[test]
-fn a_key_finds_its_partition_by_the_seed_of_the_configuration() {
+fn key_token_uses_the_config_seed() {
     let config = config(10, 3, even(1, 0..3));
     let ring = Ring::compute(&config);
     let token = ring.token(BucketId(1), b"key");
@@ -227,7 +227,7 @@ fn extreme_clusters_have_owners_too() {
         ring.fullest(3)
             .is_some_and(|load| f64::from(load.replicas) <= (1.1 * load.fair).ceil())
     );
-    // More zones than replicas, one of them with nearly all nodes; and the greatest n.
+    // More zones than replicas, one of them with nearly all nodes, and the maximum n.
     let crowded: Vec<Member> = (0..500)
         .map(|i| member(id(5, i), 100, (i as usize).min(17)))
         .collect();

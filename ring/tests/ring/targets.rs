@@ -53,7 +53,7 @@ fn a_join_or_leave_moves_little_more_than_it_must() {
 }
 
 #[test]
-fn weights_and_zones_do_not_make_a_change_much_dearer() {
+fn weights_and_zones_add_little_movement() {
     let uneven = |seed, indexes: std::ops::Range<u64>| -> Vec<Member> {
         indexes
             .map(|i| member(id(seed, i), [50, 100, 200, 400][i as usize % 4], 0))
@@ -69,15 +69,15 @@ fn weights_and_zones_do_not_make_a_change_much_dearer() {
     assert!(movement(10, zoned, 99).0 <= 1.25);
 }
 
-/// `replicas` of a `fair` share as the documentation promises it: at most 1.10 of the fair share where that
-/// is 80 replicas or more, and 1.10 rounded up to a whole replica below.
+/// Checks the documented load bound: 1.10 times the `fair` share, rounded up to a whole replica if the share is
+/// below 80 replicas.
 fn is_within_bound(replicas: u32, fair: f64) -> bool {
     let bound = 1.1 * fair + 1e-9;
     f64::from(replicas) <= if fair >= 80.0 { bound } else { bound.ceil() }
 }
 
 #[test]
-fn the_fullest_node_is_within_a_tenth_of_its_fair_share() {
+fn fullest_node_is_within_10_percent_of_fair() {
     for (nodes, seeds) in [
         (3, 20),
         (10, 20),
@@ -98,9 +98,9 @@ fn the_fullest_node_is_within_a_tenth_of_its_fair_share() {
     }
 }
 
-/// A cluster whose nodes hold some 123 replicas each keeps both promises in every single change.
+/// With about 123 replicas per node, every change meets both the movement bound and the load bound.
 #[test]
-fn with_enough_partitions_a_hundred_nodes_keep_every_promise_in_every_change() {
+fn hundred_nodes_meet_both_bounds() {
     for seed in 0..2 {
         let all = config(12, 3, even(seed, 0..100));
         let before = all.with_members(even(seed, 0..99));
@@ -132,7 +132,7 @@ fn first_owners_are_spread_too() {
 }
 
 #[test]
-fn a_plan_says_what_moves() {
+fn plan_lists_the_moved_replicas() {
     let before = config(10, 3, even(1, 0..9));
     let after = before.with_members(even(1, 0..10));
     let joined = NodeId(id(1, 9));
@@ -181,7 +181,7 @@ fn a_plan_says_what_moves() {
     }
     let json = serde_json::to_string(&plan).expect("a plan is JSON");
     assert_eq!(
-        serde_json::from_str::<Plan>(&json).expect("its own JSON"),
+        serde_json::from_str::<Plan>(&json).expect("the JSON round-trips"),
         plan
     );
 }
@@ -205,7 +205,7 @@ fn the_running_plan_is_that_of_the_joint_phase() {
 }
 
 #[test]
-fn a_plan_counts_the_partitions_of_which_most_owners_are_given_up() {
+fn plan_counts_partitions_losing_a_majority() {
     let before = config(8, 3, even(1, 0..5));
     let node = |at: usize| before.current[at].id;
     let lost = |changes: &[RingChange]| {
@@ -215,7 +215,7 @@ fn a_plan_counts_the_partitions_of_which_most_owners_are_given_up() {
     let remove = |at| RingChange::Remove { node: node(at) };
     assert_eq!(lost(&[remove(0)]), 0);
     let leaves = RingChange::Leave { node: node(1) };
-    assert_eq!(lost(&[remove(0), leaves]), 0, "who leaves gives its data");
+    assert_eq!(lost(&[remove(0), leaves]), 0, "a leaver hands off its data");
     let ring = Ring::compute(&before);
     let both = |partition: &u16| {
         let owners = ring.owners(3, PartitionId(*partition));
@@ -227,7 +227,7 @@ fn a_plan_counts_the_partitions_of_which_most_owners_are_given_up() {
 }
 
 #[test]
-fn a_change_of_n_is_planned_for_its_buckets_alone() {
+fn changing_n_moves_only_that_bucket() {
     let mut before = config(10, 3, even(1, 0..10));
     before.buckets.push(Bucket {
         n: 2,

@@ -26,12 +26,12 @@ pub(crate) fn config(bits: u8, n: u8, members: Vec<Member>) -> Config {
     config.with_members(members)
 }
 
-/// The id that the `index`th node of cluster `seed` has drawn.
+/// The pseudo-random id of node `index` in cluster `seed`.
 pub(crate) fn id(seed: u64, index: u64) -> u64 {
     xxh3_64_with_seed(&index.to_be_bytes(), seed)
 }
 
-/// Members of weight 100 in one zone, with ids as if drawn at random.
+/// Members of weight 100 in one zone, with pseudo-random ids.
 pub(crate) fn even(seed: u64, indexes: std::ops::Range<u64>) -> Vec<Member> {
     indexes
         .map(|index| member(id(seed, index), 100, 0))
@@ -45,7 +45,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// One node, then all others in one change.
+    /// Bootstraps with the first member, then adds all others in one change.
     pub(crate) fn of(bits: u8, n: u8, members: Vec<Member>) -> Self {
         let mut members = members.into_iter();
         let first = members.next().expect("a member");
@@ -60,7 +60,7 @@ impl History {
         history
     }
 
-    /// Makes these changes in one go, and answers what they moved in the buckets of the least n.
+    /// Applies these changes as one ring change, and returns the plan for the buckets with the lowest n.
     pub(crate) fn change(&mut self, changes: &[RingChange], waiting: &[Member]) -> LayoutPlan {
         let waiting: BTreeMap<NodeId, Member> = waiting.iter().map(|m| (m.id, m.clone())).collect();
         let joint = stage(&self.config, changes, &waiting).expect("staged");

@@ -1,6 +1,6 @@
-//! Group commit and cached reads, side by side with RocksDB alone: 1 KiB values, 200,000 keys.
+//! Benchmarks group commit and cached reads against plain RocksDB: 1 KiB values, 200,000 keys.
 //!
-//! - `commit/store`: one-record batches through the committer, a fixed number of them waiting at any time.
+//! - `commit/store`: one-record batches through the committer, with a fixed number in flight.
 //! - `commit/rocksdb_threads`: the same number of threads that each put one value (RocksDB's own grouping).
 //! - `commit/rocksdb_batches`: one thread that puts batches of that many values: the limit of this design.
 
@@ -25,7 +25,7 @@ use torc_storage::{Committer, Durability, Options, Store};
 const KEYS: u64 = 200_000;
 const WAITING: [u64; 2] = [64, 256];
 
-/// Spreads numbers over the keys without a generator's cost.
+/// Scatters numbers over the keys, more cheaply than a random generator.
 fn key_number(n: u64) -> u64 {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % KEYS
 }
@@ -60,7 +60,7 @@ fn batch(n: u64) -> Batch {
     }
 }
 
-/// A store and what it answers.
+/// A store, its committer, and the counts of completed batches.
 struct Bed {
     _dir: tempfile::TempDir,
     store: Store,
@@ -116,7 +116,7 @@ impl Bed {
     }
 }
 
-/// On the disk that the checkout's build lies on: the temporary folder may be in memory.
+/// A directory on the build's disk, since the system's temporary directory may be in memory.
 fn folder() -> &'static Path {
     Path::new(env!("CARGO_TARGET_TMPDIR"))
 }
@@ -177,7 +177,7 @@ fn run_threads(db: &DB, write: &WriteOptions, total: u64, threads: u64) -> Durat
             });
         }
     });
-    // What was rounded up is not for free.
+    // Scale the time back, since the number of puts was rounded up.
     start
         .elapsed()
         .mul_f64(total as f64 / (each * threads) as f64)
@@ -199,10 +199,10 @@ fn run_batches(db: &DB, write: &WriteOptions, total: u64, size: u64) -> Duration
 
 fn gets(c: &mut Criterion) {
     let mut bed = Bed::new(Durability::Os);
-    // In the write buffer and the cache together; every key once more than once.
+    // Few enough keys to fit in the memtable and block cache.
     let keys = 20_000;
     bed.run(keys * 2, 256);
-    // Until flush and compaction have come to rest, blocks move.
+    // Flushes and compactions move blocks out of the cache until they settle.
     while (1..=keys).any(|n| bed.store.query_cached(&Query::Record(key(n))).is_none()) {
         for n in 1..=keys {
             bed.store.query(&Query::Record(key(n))).unwrap();
@@ -241,7 +241,7 @@ fn gets(c: &mut Criterion) {
     });
     group.finish();
 
-    // A key that is written all the time: what its operands cost a reader.
+    // A frequently written key, to measure the cost of its merge operands to a reader.
     let hot = key(0);
     for n in 0..100_000 {
         let writes = vec![Write::merge(hot.clone(), record(n))];

@@ -1,9 +1,9 @@
-//! RocksDB alone: one thread that puts batches of 1 KiB values, and what that costs. Prints one line of
-//! JSON. The limit that the committer is measured against, with batches as large as those that it made.
+//! Measures plain RocksDB: one thread writes batches of 1 KiB values, and prints one line of JSON. Run with the
+//! committer's batch size, it gives the baseline that the committer is compared with.
 //!
 //! `cargo run --release -p torc-storage --example alone -- FOLDER BATCH SECONDS os|fsync`
 
-// A measurement prints its result, and has nobody to report an error to but its caller.
+// A benchmark prints its result, and may panic on errors.
 #![allow(clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 use std::path::Path;
@@ -24,7 +24,7 @@ fn main() {
         panic!("usage: alone FOLDER BATCH SECONDS os|fsync");
     };
     let batch = batch.parse::<u64>().unwrap().max(1);
-    // As the store sets it up.
+    // The same options as the store's.
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_recycle_log_file_num(4);
@@ -58,7 +58,7 @@ fn main() {
     println!(r#"{{"per_second":{rate:.0},"cpu_us":{each:.2},"batch":{batch}}}"#);
 }
 
-/// Bytes that do not compress, as the load generator's.
+/// Incompressible bytes, like the load generator's.
 fn random(len: usize) -> Vec<u8> {
     let next = |state: &mut u64| {
         *state ^= *state << 13;

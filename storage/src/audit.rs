@@ -23,7 +23,7 @@ use crate::options::Options;
 use crate::place::Place;
 use crate::{blobs, mark, tune};
 
-/// Fails unless recovery will find every write that `prior`, the last run's mark, calls durable.
+/// Fails unless recovery will find every write that `prior`, the last run's mark, records as durable.
 pub(crate) fn check(
     place: &Place,
     options: &Options,

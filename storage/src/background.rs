@@ -1,11 +1,11 @@
-//! RocksDB's flushes and compactions give way to requests.
+//! Runs RocksDB's flushes and compactions at a lower CPU priority than requests.
 //!
-//! A compaction has time; a request has not. Where both want the same processors, the threads that write tables take a
-//! smaller share of them, and take it in short turns: a priority alone decides how often such a thread gets a processor,
-//! but then it keeps it until the kernel's next tick, up to 4 ms at 250 Hz (docs/adr/0048).
+//! A compaction can wait; a request cannot. When they compete for CPU, the background threads get a smaller
+//! share, and yield often. Priority alone only decides how often such a thread is scheduled; it then keeps the
+//! CPU until the kernel's next tick, up to 4 ms at 250 Hz (docs/adr/0048).
 //!
-//! RocksDB itself offers only the lowest priority of all (`LowerThreadPoolCPUPriority`, nice 19), with which
-//! compactions stand still on a busy machine until RocksDB stops the writes.
+//! RocksDB itself offers only the lowest priority (`LowerThreadPoolCPUPriority`, nice 19), which starves
+//! compactions on a busy machine until RocksDB stops writes.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -14,13 +14,12 @@ use rocksdb::SliceTransform;
 #[cfg(target_os = "linux")]
 use rustix::process::setpriority_process;
 
-/// RocksDB's threads by the begin of their names, and the priority that each kind gets: those that compact
-/// have about a tenth of the weight of a thread that serves requests, those that flush a third
-/// (`sched_prio_to_weight` of Linux). Writes wait for a flush when the next write buffer is full before it
-/// is done. Source: `BGThreadWrapper` and `StartBGThreads` in threadpool_imp.cc 11.8.
+/// Name prefixes of RocksDB's threads, and their nice values. Compaction threads get about a tenth of a request
+/// thread's weight, and flush threads a third (Linux's `sched_prio_to_weight`), because writes wait for a flush if the
+/// next memtable fills up first. Source: `BGThreadWrapper` and `StartBGThreads` in threadpool_imp.cc 11.8.
 #[cfg(target_os = "linux")]
 const THREADS: [(&str, i32); 2] = [("rocksdb:low", 10), ("rocksdb:high", 5)];
-/// For how long such a thread works before it lets others go first.
+/// How long a background thread runs before it yields.
 const TURN: Duration = Duration::from_micros(200);
 
 thread_local! {
@@ -28,9 +27,9 @@ thread_local! {
     static TURN_BEGAN: Cell<Option<Instant>> = Cell::new(step_back().then(Instant::now));
 }
 
-/// A prefix extractor by which no key has a prefix, so that filters and reads are the same as without it. It is the one
-/// callback of RocksDB's C interface that flushes and compactions both make for each key that they write, and they hold
-/// no lock then (`FullFilterBlockBuilder::Add` in full_filter_block.cc 11.8).
+/// A prefix extractor that gives no key a prefix, so filters and reads are unaffected. It is the only callback
+/// in RocksDB's C API that both flushes and compactions call for each key they write, and they hold no lock
+/// then (`FullFilterBlockBuilder::Add` in full_filter_block.cc 11.8).
 pub(crate) fn between_keys() -> SliceTransform {
     let has_prefix = |_: &[u8]| {
         take_turns();
@@ -46,7 +45,7 @@ fn take_turns() {
     }
 }
 
-/// Lowers the priority of the calling thread if it is one of RocksDB's; answers whether it is.
+/// Lowers the calling thread's priority if it is a RocksDB thread, and returns whether it is.
 #[cfg(target_os = "linux")]
 fn step_back() -> bool {
     let name = rustix::thread::name().unwrap_or_default();
@@ -80,7 +79,7 @@ mod tests {
     use crate::testing::Writer;
     use crate::{Options, Store};
 
-    /// Of this process's threads whose names begin so.
+    /// Returns the nice values of this process's threads whose names start with `kind`.
     fn priorities(kind: &str) -> Vec<i32> {
         let of = |task: fs::DirEntry| {
             let name = fs::read_to_string(task.path().join("comm")).ok()?;
@@ -94,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_flush_and_compact_give_way_and_no_others() {
+    fn only_background_threads_are_deprioritized() {
         let usual = getpriority_process(None).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let mut options = Options::new(folder.path().join("data"));
@@ -103,7 +102,7 @@ mod tests {
         let (db, records) = (&store.inner().db, store.inner().family(RECORDS));
         let mut writer = Writer::new(&store);
         writer.write(1).unwrap();
-        // The first one flushes, and may only move the table to the last level; the second one writes it anew.
+        // The first compaction flushes, and may only move the SST file to the last level; the second rewrites it.
         let mut anew = CompactOptions::default();
         anew.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         for _ in 0..2 {
@@ -116,15 +115,15 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_ends_when_its_time_is_over() {
+    fn background_thread_yields_after_its_turn() {
         let work = || {
-            let first = TURN_BEGAN.get().expect("it takes turns");
+            let first = TURN_BEGAN.get().expect("it is a background thread");
             while first.elapsed() < TURN {}
             take_turns();
             assert!(TURN_BEGAN.get() >= Some(first + TURN));
         };
         let named = thread::Builder::new().name("rocksdb:low".to_owned());
         named.spawn(work).unwrap().join().unwrap();
-        assert_eq!(TURN_BEGAN.get(), None, "other threads take none");
+        assert_eq!(TURN_BEGAN.get(), None, "other threads never yield");
     }
 }

@@ -1,8 +1,8 @@
-//! Tables that wait for a compaction which does not come.
+//! Detects a level 0 backlog that compaction cannot clear.
 //!
-//! A disk can have room for writes and not for the compaction of what they leave. RocksDB then compacts nothing, and
-//! from so many tables of level 0 on has every write wait: for ever, and with it votes, and the end of the process.
-//! So it is told not to (`tune`), and torc refuses the writes of clients instead.
+//! A disk can have space for writes but not for compacting them. RocksDB then stops compacting and, at its
+//! level 0 file limit, blocks every write forever, including votes and shutdown. So `tune` disables that limit,
+//! and torc refuses client writes instead.
 
 use std::time::{Duration, Instant};
 
@@ -11,25 +11,25 @@ use rocksdb::properties;
 use crate::rocks::Inner;
 use crate::schema::FAMILIES;
 
-/// Tables of level 0 in one family that are too many (where RocksDB stops writes by default).
+/// Number of level 0 SST files in one column family that counts as a backlog (RocksDB's default stop trigger).
 const TABLES_MAX: u64 = 36;
-/// For how long nothing may come of compactions before nothing is expected of them any more.
+/// How long a backlog may last without a working compaction before it counts as stuck.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// A compaction that failed is tried again and again, with a second between: one that runs so soon after a failure is
-/// no good sign.
+/// RocksDB retries a failed compaction every second, so one that runs this soon after a failure does not count
+/// as progress.
 const DOUBT: Duration = Duration::from_secs(3);
 
-/// Whether compactions have got stuck.
+/// Tracks whether compactions are stuck.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    /// Since when there are too many tables and nothing compacts them.
+    /// Start of the current period with a backlog and no working compaction.
     since: Option<Instant>,
-    /// What RocksDB had counted of failures in the background, and when that rose last.
+    /// RocksDB's background error count, and when it last rose.
     failures: u64,
     failed_at: Option<Instant>,
 }
 
-/// What a look finds.
+/// One sample of RocksDB's compaction state.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     tables: u64,
@@ -37,7 +37,7 @@ struct Seen {
     failures: u64,
 }
 
-/// The greatest number of tables that a family has in level 0.
+/// Returns the highest number of level 0 SST files in any column family.
 pub(crate) fn tables(inner: &Inner) -> u64 {
     let tables = FAMILIES.iter().filter_map(|name| {
         let count = properties::num_files_at_level(0);
@@ -48,7 +48,7 @@ pub(crate) fn tables(inner: &Inner) -> u64 {
 }
 
 impl Backlog {
-    /// Looks at the store; to be called about once a second.
+    /// Samples the store, and returns whether compactions are stuck. Call it about once a second.
     pub(crate) fn look(&mut self, inner: &Inner) -> bool {
         let number = |name| {
             inner
@@ -89,7 +89,7 @@ mod tests {
     use crate::{Options, Store};
 
     #[test]
-    fn many_tables_are_stuck_when_nothing_comes_of_compactions() {
+    fn backlog_is_stuck_when_compactions_fail() {
         let mut backlog = Backlog::default();
         let begin = Instant::now();
         let mut at = |seconds: u64, tables, is_compacting, failures| {
@@ -101,18 +101,18 @@ mod tests {
             backlog.is_stuck(seen, begin + Duration::from_secs(seconds))
         };
         assert!(!at(0, TABLES_MAX - 1, false, 0));
-        assert!(!at(10, TABLES_MAX, false, 0), "one may be about to begin");
-        assert!(!at(13, TABLES_MAX, true, 0), "it has begun");
-        assert!(!at(60, TABLES_MAX, true, 0), "it takes its time");
-        // It fails, and each attempt after it.
+        assert!(!at(10, TABLES_MAX, false, 0), "one may start soon");
+        assert!(!at(13, TABLES_MAX, true, 0), "it has started");
+        assert!(!at(60, TABLES_MAX, true, 0), "it is slow but running");
+        // It fails, and so does every retry.
         assert!(!at(61, TABLES_MAX, true, 1));
         assert!(!at(62, TABLES_MAX, true, 2));
         assert!(at(63, TABLES_MAX, true, 3));
         assert!(at(64, TABLES_MAX, true, 3));
-        assert!(!at(67, TABLES_MAX, true, 3), "there is room again");
+        assert!(!at(67, TABLES_MAX, true, 3), "space was freed");
     }
     #[test]
-    fn where_nothing_compacts_any_more_writes_are_refused_until_something_does() {
+    fn writes_are_refused_until_compaction_resumes() {
         let folder = tempfile::tempdir().unwrap();
         let mut options = Options::new(folder.path().join("data"));
         options.reserve = 0;
@@ -129,11 +129,11 @@ mod tests {
         }
         let deadline = Instant::now() + Duration::from_secs(30);
         while write() != Err(StoreError::Full) {
-            assert!(Instant::now() < deadline, "nothing is refused");
+            assert!(Instant::now() < deadline, "writes are never refused");
         }
         set(("disable_auto_compactions", "false"));
         while write() != Ok(()) {
-            assert!(Instant::now() < deadline, "nothing is taken any more");
+            assert!(Instant::now() < deadline, "writes never resume");
         }
     }
 }

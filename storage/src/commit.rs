@@ -1,16 +1,15 @@
-//! Group commit: one thread per node writes what waits, all of it at once.
+//! Group commit: one thread per node combines all queued batches into one write.
 //!
-//! While one group is being written and synced, the next one gathers in the queue; so one fsync serves
-//! every batch that waited for it, and a lone batch waits for nobody. (Gray and Reuter, "Transaction
-//! Processing", 1993, section 9.4.7: the log's group commit.)
+//! While one group is being written and synced, the next one gathers in the queue. So one fsync serves every batch that
+//! waited for it, and a lone batch is not delayed. (Gray and Reuter, "Transaction Processing", 1993, section 9.4.7.)
 //!
-//! Where no fsync is asked for, a write costs less than waking a thread: then a shard writes what it has
-//! gathered by itself ([`Committer::commit_here`]), unless the disk makes it wait.
+//! Without an fsync, a write costs less than waking a thread, so a shard writes the queued batches on its own
+//! thread ([`Committer::commit_here`]) unless the disk is slow.
 //!
-//! Where only some ask for an fsync, another thread makes it, and the others do not wait for it (`syncer.rs`).
+//! If only some batches need an fsync, a separate thread performs it, and the others do not wait (`syncer.rs`).
 //!
-//! Order: batches are written in the order of [`Committer::submit`], so those of one shard are too. Their outcomes come
-//! in that order, except that those which wait for an fsync of their own come later.
+//! Ordering: batches are written in the order of [`Committer::submit`], and so in order per shard. Outcomes
+//! arrive in that order too, except that batches waiting for a separate fsync complete later.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,25 +22,25 @@ use torc_protocol::store::{Batch, CommitId, StoreError, Sync as SyncPolicy, Writ
 use crate::pace;
 use crate::syncer::{SyncLog, Syncer};
 
-/// What became of a batch.
+/// The result of committing a batch.
 pub type Outcome = (CommitId, Result<(), StoreError>);
 
-/// Takes the outcomes of one shard's batches of one group, in the order of their submission. Called on a thread of the
-/// store, or on that of another shard: it must not block, nor hold the store.
+/// Callback for one shard's outcomes from one group, in submission order. It runs on a store thread or on
+/// another shard's thread, so it must not block or own a handle to the store.
 pub type Deliver = Arc<dyn Fn(usize, Vec<Outcome>) + Send + Sync>;
 
-/// Is told of each group after it was written: how many batches it had, and how long the write took.
+/// Callback for each written group, with its number of batches and the duration of the write.
 pub type Observe = Arc<dyn Fn(usize, Duration) + Send + Sync>;
 
-/// Greatest number of batches in one write.
+/// Maximum number of batches in one write.
 const GROUP_BATCHES_MAX: usize = 4096;
-/// A write on the caller's thread that takes longer, and has the thread wait, makes the disk count as slow.
+/// The disk counts as slow if a write on the caller's thread blocks and takes longer than this.
 const QUICK_MAX: Duration = Duration::from_millis(1);
-/// For how long it does: then one more write on a caller's thread finds out.
+/// How long the disk then counts as slow, before a write on a caller's thread is tried again.
 const SLOW_PAUSE: Duration = Duration::from_millis(100);
 
-/// The way to a store's committer. Clones share it; it ends when the store is closed or dropped, or when the
-/// last clone is dropped, and writes what waits before that.
+/// A handle to a store's committer, shared by its clones. The committer writes the queued batches and exits
+/// when the store is closed or dropped, or when the last clone is dropped.
 #[derive(Clone)]
 pub struct Committer {
     handle: Arc<Handle>,
@@ -55,8 +54,8 @@ pub(crate) struct Shared {
     queue: Mutex<Queue>,
     wake: Condvar,
     limits: Limits,
-    /// Held by whoever takes a group and writes it, so that groups are written in the order of the queue.
-    /// Gone when the thread has ended.
+    /// Held while a group is dequeued and written, so that groups are written in queue order. `None` once the
+    /// thread has exited.
     desk: Mutex<Option<Desk>>,
     syncs_apart: bool,
 }
@@ -74,7 +73,7 @@ struct Queue {
     waiting: VecDeque<Waiting>,
     bytes: usize,
     stopping: bool,
-    /// Whether the committer sleeps, and must be woken.
+    /// Whether the committer thread is asleep and must be woken.
     asleep: bool,
 }
 
@@ -85,18 +84,18 @@ pub(crate) struct Waiting {
     pub(crate) bytes: usize,
 }
 
-/// What a committer writes to.
+/// The storage that a committer writes to.
 pub(crate) trait Backend: Send + 'static {
-    /// Writes a group as one; pushes one outcome per batch, in order.
+    /// Writes a group atomically, and pushes one outcome per batch, in order.
     fn write(&mut self, group: &[Waiting], outcomes: &mut Vec<Result<(), StoreError>>);
 
-    /// How to sync what was written, where a batch that asks for it is not synced with its group.
+    /// Returns a function that syncs the WAL, unless batches that need an fsync already get it with their group.
     fn sync_log(&self) -> Option<SyncLog>;
 
-    /// Whether [`Backend::write_at_once`] is worth a try.
+    /// Whether [`Backend::write_at_once`] is likely to succeed.
     fn may_be_quick(&self) -> bool;
 
-    /// The same if it takes no waiting; otherwise answers false and has done nothing.
+    /// Like `write`, but returns false and writes nothing if it would have to wait.
     fn write_at_once(
         &mut self,
         group: &[Waiting],
@@ -146,10 +145,10 @@ impl Committer {
         &self.handle.shared
     }
 
-    /// Hands over a batch; never blocks. The outcome comes through [`Deliver`].
+    /// Queues a batch without blocking. The outcome arrives through [`Deliver`].
     ///
     /// # Errors
-    /// Gives the batch back when the queue is full or the store is being closed.
+    /// Returns the batch if the queue is full or the store is closing.
     pub fn submit(
         &self,
         shard: usize,
@@ -161,11 +160,11 @@ impl Committer {
         Ok(())
     }
 
-    /// As [`Committer::submit`], for a caller that calls [`Committer::commit_here`] or
-    /// [`Committer::commit_there`] soon: before that, nobody may look at it.
+    /// Like [`Committer::submit`], but does not wake the committer thread. The caller must call
+    /// [`Committer::commit_here`] or [`Committer::commit_there`] soon, or the batch may stay queued.
     ///
     /// # Errors
-    /// As there.
+    /// The same as [`Committer::submit`].
     pub fn submit_quietly(
         &self,
         shard: usize,
@@ -175,23 +174,23 @@ impl Committer {
         self.handle.shared.push(shard, commit, batch)
     }
 
-    /// Has the committer's thread write what waits.
+    /// Wakes the committer thread to write the queued batches.
     pub fn commit_there(&self) {
         self.handle.shared.rouse();
     }
 
-    /// Whether batches that ask for an fsync are answered later than others, out of order.
+    /// Whether batches that need an fsync complete later than others, out of order.
     pub fn syncs_apart(&self) -> bool {
         self.handle.shared.syncs_apart
     }
 
-    /// Writes what waits on the caller's thread, where that takes no waiting: a write that neither syncs
-    /// nor meets a stall is over sooner than another thread would be awake. Otherwise, and when somebody
-    /// else is writing, the committer's thread is woken. The outcomes of `shard` that are known then are
-    /// pushed to `outcomes` in the order of submission; all others go through [`Deliver`].
+    /// Writes the queued batches on the caller's thread if that will not block: a write without an fsync or a
+    /// stall finishes sooner than another thread would wake up. Otherwise, or if another thread is writing, it
+    /// wakes the committer thread. Outcomes for `shard` that are known on return are pushed to `outcomes` in
+    /// submission order; all others go through [`Deliver`].
     ///
-    /// They would overtake outcomes of that shard that are being delivered: a caller that keeps to the
-    /// order waits for those first, and calls [`Committer::commit_there`] meanwhile.
+    /// The pushed outcomes could overtake earlier ones that are still being delivered. A caller that needs them
+    /// in order must wait for those first, and use [`Committer::commit_there`] meanwhile.
     pub fn commit_here(&self, shard: usize, outcomes: &mut Vec<Outcome>) {
         let shared = &self.handle.shared;
         let done = shared.desk.try_lock().is_some_and(|mut desk| {
@@ -203,7 +202,7 @@ impl Committer {
         }
     }
 
-    /// Batches that wait to be written, for metrics.
+    /// Returns the number of queued batches, for metrics.
     pub fn waiting(&self) -> usize {
         self.handle.shared.queue.lock().waiting.len()
     }
@@ -216,7 +215,7 @@ impl Drop for Handle {
 }
 
 impl Shared {
-    /// Takes no more batches; the thread ends when those that wait are written.
+    /// Rejects further batches. The thread exits once the queued ones are written.
     pub(crate) fn stop(&self) {
         self.queue.lock().stopping = true;
         self.wake.notify_one();
@@ -241,7 +240,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Wakes the thread if there is something for it to do.
+    /// Wakes the committer thread if batches are queued.
     fn rouse(&self) {
         let mut queue = self.queue.lock();
         if !queue.waiting.is_empty() && std::mem::take(&mut queue.asleep) {
@@ -250,7 +249,7 @@ impl Shared {
         }
     }
 
-    /// Waits until there is something to write; false when there will be nothing any more.
+    /// Blocks until a batch is queued. Returns false once the queue is stopped and empty.
     fn wait(&self) -> bool {
         let mut queue = self.queue.lock();
         while queue.waiting.is_empty() {
@@ -264,7 +263,7 @@ impl Shared {
         true
     }
 
-    /// Takes the next group; empty when somebody else has taken all.
+    /// Dequeues the next group, which is empty if another thread took everything.
     fn take(&self, group: &mut Vec<Waiting>) {
         let mut queue = self.queue.lock();
         let mut bytes = 0;
@@ -280,7 +279,7 @@ impl Shared {
         queue.bytes -= bytes;
     }
 
-    /// Puts a group back to where it was taken from.
+    /// Returns a group to the front of the queue.
     fn give_back(&self, group: &mut Vec<Waiting>) {
         let mut queue = self.queue.lock();
         queue.bytes += group.iter().map(|waiting| waiting.bytes).sum::<usize>();
@@ -296,13 +295,13 @@ impl Shared {
                 desk.commit(self);
             }
         }
-        // Whatever the backend holds open is closed, also while clones of the committer live.
+        // Release the backend even if clones of the committer are still alive.
         drop(self.desk.lock().take());
     }
 }
 
-/// Ends the process when a commit panics: what became of its group is unknown, and shards that wait for
-/// ever would be worse than a restart.
+/// Aborts the process if a commit panics. The group's outcome is unknown, and a restart is better than shards
+/// that wait forever.
 pub(crate) struct EndOnPanic;
 
 impl Drop for EndOnPanic {
@@ -314,10 +313,10 @@ impl Drop for EndOnPanic {
     }
 }
 
-/// What writing takes.
+/// The state needed to write a group, used by one thread at a time.
 struct Desk {
     backend: Box<dyn Backend>,
-    /// Whoever waits for an fsync of its own.
+    /// Syncs and completes the batches that need a separate fsync.
     syncer: Option<Syncer>,
     unsynced: Vec<(usize, CommitId)>,
     deliver: Deliver,
@@ -325,7 +324,7 @@ struct Desk {
     group: Vec<Waiting>,
     outcomes: Vec<Result<(), StoreError>>,
     by_shard: Vec<Vec<Outcome>>,
-    /// Until then the disk counts as slow, and only the thread waits for it.
+    /// Until then the disk counts as slow, and only the committer thread writes.
     slow_until: Option<Instant>,
 }
 
@@ -341,7 +340,7 @@ impl Desk {
         self.tell(started.elapsed(), None);
     }
 
-    /// Writes one group on the thread of that shard; false when the thread has to see to what waits.
+    /// Writes one group on a shard's thread. Returns false if the committer thread must handle the queue.
     fn commit_at_once(&mut self, shared: &Shared, own: (usize, &mut Vec<Outcome>)) -> bool {
         let started = Instant::now();
         let waits = pace::waits();
@@ -358,11 +357,11 @@ impl Desk {
             return false;
         }
         let took = started.elapsed();
-        // Being pushed off the processor is not the disk's doing.
+        // Preemption does not mean that the disk is slow.
         let waited = took > QUICK_MAX && (waits.is_none() || waits != pace::waits());
         self.slow_until = waited.then(|| started + took + SLOW_PAUSE);
         self.tell(took, Some(own));
-        // What the group had no room for.
+        // Batches that did not fit in the group are left to the committer thread.
         shared.queue.lock().waiting.is_empty()
     }
 
@@ -397,14 +396,14 @@ impl Desk {
                 (self.deliver)(shard, std::mem::take(outcomes));
             }
         }
-        // After the others: whoever hears that a batch is synced has heard of all that came before it.
+        // Do this last, so that a synced batch completes only after all earlier batches have.
         if let Some(syncer) = self.syncer.as_ref().filter(|_| !self.unsynced.is_empty()) {
             syncer.add(std::mem::take(&mut self.unsynced));
         }
     }
 }
 
-/// About the bytes that a batch takes in memory and log.
+/// Approximate size of a batch in memory and in the WAL, in bytes.
 fn weight(batch: &Batch) -> usize {
     let each = |write: &Write| match write {
         Write::Merge { key, record, .. } => key.key.len() + record.len(),

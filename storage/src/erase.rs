@@ -24,8 +24,8 @@ impl Inner {
         // A reused WAL has a new name. A flush can return before its WAL is queued, so this allows extra rounds.
         for _ in 0..4 * RECYCLED_WALS {
             let all_reused = !old.iter().any(|path| path.exists());
-            // A flush switches to the next WAL only after a write. Syncing it keeps the mark true: the committer
-            // takes the latest sequence number after its own fsync for durable.
+            // A flush switches to the next WAL only after a write. Syncing it keeps the mark correct: the
+            // committer treats the latest sequence number after its own fsync as durable.
             let mut synced = WriteOptions::default();
             synced.set_sync(true);
             self.db

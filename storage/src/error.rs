@@ -1,19 +1,19 @@
-//! What can go wrong beyond what the core is told ([`torc_protocol::store::StoreError`]).
+//! Storage errors other than those reported to the core ([`torc_protocol::store::StoreError`]).
 
 use std::io;
 use std::path::PathBuf;
 
 use torc_protocol::store::StateKey;
 
-/// Why a store does not open, or does not do what the shell asked for.
+/// An error from opening a store, or from an operation that the shell requested.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// What an earlier life wrote down for this start could not be deleted.
+    /// The Merkle trees saved by the previous run could not be deleted.
     #[error(
         "cannot delete the stored Merkle trees at startup: check the free disk space and the log"
     )]
     TreesStay,
-    /// Another process has it open.
+    /// Another process has the data directory open.
     #[error(
         "data directory {path} is in use by another process; stop that node, or use a separate directory"
     )]
@@ -21,7 +21,7 @@ pub enum StorageError {
         /// The data directory.
         path: PathBuf,
     },
-    /// A directory that holds something else.
+    /// The directory is not empty and is not a torc data directory.
     #[error("{path} is not empty and not a torc data directory; use an empty or new directory")]
     Foreign {
         /// The directory.
@@ -35,12 +35,12 @@ pub enum StorageError {
     Format {
         /// The data directory.
         path: PathBuf,
-        /// What its `FORMAT` file says.
+        /// The format in its `FORMAT` file.
         found: u32,
-        /// What this version writes.
+        /// The newest format that this version supports.
         known: u32,
     },
-    /// A file of our own is missing or damaged.
+    /// A required file is missing or corrupt.
     #[error(
         "{path} is missing or corrupt; without it, data loss would go undetected: move the data \
          directory aside and join as a replacement"
@@ -49,7 +49,7 @@ pub enum StorageError {
         /// The file.
         path: PathBuf,
     },
-    /// The store came back with less than it had made durable.
+    /// Recovery found fewer writes than the store had made durable.
     #[error(
         "{path} is missing its latest writes or has a gap before them ({found} of {expected} \
          durable writes recovered): a disk or file lost data; move the directory aside and join \
@@ -63,48 +63,48 @@ pub enum StorageError {
         /// How many sequence numbers can be recovered.
         found: u64,
     },
-    /// RocksDB found a file that contradicts its checksum or its place.
+    /// RocksDB reported corruption, such as a checksum mismatch.
     #[error(
         "data in {path} is corrupt: {source}; move the directory aside and join as a replacement"
     )]
     Corrupt {
         /// The data directory.
         path: PathBuf,
-        /// What RocksDB says; it names the file.
+        /// RocksDB's error, which names the file.
         source: rocksdb::Error,
     },
-    /// A piece of node state does not match its checksum.
+    /// A node state entry does not match its checksum.
     #[error(
         "stored state {key:?} is corrupt; move the data directory aside and join as a replacement"
     )]
     CorruptState {
-        /// Which.
+        /// The entry's key.
         key: StateKey,
     },
     /// A key of the node state that this version does not know.
     #[error("stored state has an unknown key; it was written by a newer version or is corrupt")]
     UnknownState,
-    /// The operating system refused.
+    /// A system call failed.
     #[error("cannot {what} {path}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
-    /// RocksDB refused.
+    /// A RocksDB operation failed.
     #[error("cannot {what} in {path}: {source}")]
     Rocks {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
         /// The data directory.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: rocksdb::Error,
     },
-    /// The committer of this store runs already.
+    /// The store's committer is already running.
     #[error("the store's committer is already running")]
     CommitterRuns,
 }
@@ -118,7 +118,7 @@ impl StorageError {
         move |source| Self::Io { what, path, source }
     }
 
-    /// Sorts RocksDB's errors: what it calls corruption keeps that name.
+    /// Wraps a RocksDB error as `Corrupt` if it reports corruption, and as `Rocks` otherwise.
     pub(crate) fn rocks(
         what: &'static str,
         path: impl Into<PathBuf>,
@@ -131,14 +131,14 @@ impl StorageError {
     }
 }
 
-/// What was being made durable when it failed.
+/// The durability step that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FatalStep {
-    /// A group of batches was written to the log, and synced if it had to be.
+    /// Writing a group of batches to the WAL, and syncing it if required.
     Commit,
-    /// The log was synced by the timer of [`crate::Durability::Interval`], or on closing.
+    /// Syncing the WAL separately: on the timer of [`crate::Durability::Interval`], or for a batch's own fsync.
     SyncLog,
-    /// The mark of what was synced was written or synced.
+    /// Writing or syncing the `MARK` file.
     Mark,
 }
 
@@ -152,10 +152,10 @@ pub enum FatalStep {
      trusted. Check the disk, then restart the node"
 )]
 pub struct Fatal {
-    /// What was being done.
+    /// The step that failed.
     pub step: FatalStep,
     /// The data directory.
     pub path: PathBuf,
-    /// What failed.
+    /// The cause.
     pub reason: Box<dyn std::error::Error + Send + Sync>,
 }

@@ -67,7 +67,7 @@ impl Scope {
         }
     }
 
-    /// Estimates what the SST files hold of this scope, removed data included.
+    /// Estimates this scope's size in SST files, including removed data.
     pub(crate) fn size(self, inner: &Inner) -> Size {
         let [first, last] = self.bounds();
         let bytes = inner.sst_bytes(self.family(), &first, &last);
@@ -184,7 +184,7 @@ mod tests {
     use crate::testing::key;
 
     #[test]
-    fn a_few_deletes_cause_a_rewrite_only_on_a_full_disk() {
+    fn few_deletes_compact_only_on_a_full_disk() {
         let size = Size {
             bytes: 1 << 30,
             entries: 1_000,
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn deletes_are_assessed_when_they_pause_or_once_a_minute() {
+    fn deletes_are_assessed_on_pause_or_timeout() {
         let (mut garbage, start) = (Garbage::default(), Instant::now());
         let mut due = Vec::new();
         for second in 0..200 {

@@ -1,5 +1,5 @@
-//! The keeper: syncs the mark, and under [`Durability::Interval`] the log, beside the committer; probes the
-//! disk, and notices when there are no compactions any more.
+//! The store's maintenance thread. It syncs the mark and, under [`Durability::Interval`], the WAL. It also
+//! probes the disk and detects stuck compactions.
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -17,7 +17,7 @@ use crate::rocks::Inner;
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// How often the mark is rewritten, so that an idle store notices a hung disk too.
 const PROBE_EVERY: Duration = Duration::from_secs(2);
-/// How often compactions are looked after.
+/// How often the compaction backlog is checked.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Keeper {
@@ -41,7 +41,7 @@ impl Keeper {
         Ok(Self { stop, thread })
     }
 
-    /// Has the thread end, and hands it over to be waited for.
+    /// Tells the thread to exit, and returns its handle for joining.
     pub(crate) fn stop(self) -> JoinHandle<()> {
         *self.stop.now.lock() = true;
         self.stop.wake.notify_one();
@@ -76,14 +76,14 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
             && Instant::now() >= due
         {
             sync_log(&inner);
-            // From now, not from when it was due: a slow disk is not asked ever more often.
+            // Count from now, not from the due time, so that a slow disk is not synced back to back.
             log_due = Some(Instant::now() + every);
         }
         if Instant::now() >= mark_due {
             let synced = inner
                 .injected(FatalStep::Mark)
                 .and_then(|()| inner.mark.sync());
-            // Its failure is dealt with there.
+            // `judge_mark` handles a failure.
             let _ = inner.judge_mark(synced);
             mark_due = Instant::now() + TICK;
         }
@@ -100,9 +100,9 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
 }
 
 fn sync_log(inner: &Inner) {
-    // The mark itself may lag behind where the disk is full.
+    // On a full disk the mark may lag behind, which only causes an extra sync.
     if inner.db.latest_sequence_number() > inner.mark.state().synced {
-        // Its failure has been dealt with where it happened.
+        // `Inner::sync_log` handles a failure.
         let _ = inner.sync_log();
     }
 }

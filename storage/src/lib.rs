@@ -1,17 +1,17 @@
-//! Storage of a torc node: RocksDB behind group commit, and an in-memory twin of it.
+//! Storage of a torc node: RocksDB with group commit, and an equivalent in-memory store.
 //!
-//! The core asks in the words of [`torc_protocol::store`]; this crate answers. [`Store`] answers queries
-//! on the caller's thread, [`Committer`] gathers the batches of all shards into one write and one fsync.
+//! This crate serves the queries and batches of [`torc_protocol::store`]. [`Store`] runs queries on the
+//! caller's thread, and [`Committer`] combines the batches of all shards into one write and one fsync.
 //!
 //! Invariants:
-//! - A batch is answered only after it is durable to the standard of [`Durability`] or of its own
-//!   [`torc_protocol::store::Sync`], and nothing of it is readable before.
-//! - What fails its checksum is never served and never taken for "nothing there".
-//! - After a failed fsync nothing is written any more: the process ends.
-//! - A store that comes back with less than it had synced does not open: [`StorageError::Amnesia`].
+//! - A batch is acknowledged only once it is as durable as [`Durability`] and its own
+//!   [`torc_protocol::store::Sync`] require. None of it is readable before it meets [`Durability`].
+//! - Data that fails its checksum is never served, and never treated as absent.
+//! - After a failed fsync nothing more is written: the process exits.
+//! - A store that recovers less than it had synced does not open: [`StorageError::Amnesia`].
 //!
-//! Bytes on disk are drawn in `docs/format.md` and written by `schema.rs` and `mark.rs` alone. Not here:
-//! networking, protocol decisions, and any knowledge of what a state value means.
+//! `docs/format.md` describes the on-disk format, which only `schema.rs` and `mark.rs` encode. This crate does
+//! no networking, makes no protocol decisions, and treats state values as opaque.
 
 mod audit;
 mod background;

@@ -1,8 +1,8 @@
-//! A look at RocksDB's manifest before RocksDB reads it.
+//! Checks RocksDB's MANIFEST before RocksDB reads it.
 //!
-//! A manifest is a log that is never recycled. Where one bit makes a record's type that of a recycled log, RocksDB
-//! 11.8 reads that record again and again, and opening never ends. Source: `Reader::ReadPhysicalRecord` in
-//! db/log_reader.cc (`first_record_read_ && !recycled_` answers `kBadRecord` and stays where it is), and
+//! A MANIFEST is a log that is never recycled. If a flipped bit turns a record's type into a recycled-log type,
+//! RocksDB 11.8 rereads that record forever and never opens. Source: `Reader::ReadPhysicalRecord` in
+//! db/log_reader.cc (`first_record_read_ && !recycled_` returns `kBadRecord` without advancing), and
 //! db/log_format.h. Other damage is found by RocksDB's checksums, and lost edits by `audit.rs`.
 
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use std::path::Path;
 
 use crate::error::StorageError;
 
-/// Records do not cross these, in bytes.
+/// Block size in bytes. Records do not cross block boundaries.
 const BLOCK: usize = 32 << 10;
 /// Checksum, length and type of a record, in bytes.
 pub(crate) const HEADER: usize = 7;
@@ -19,8 +19,8 @@ pub(crate) const HEADER: usize = 7;
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
 /// # Errors
-/// When the manifest holds a record that RocksDB would not get past, or cannot be read. One that is not there is
-/// RocksDB's business.
+/// When the MANIFEST cannot be read, or holds a record that RocksDB would loop on. A missing MANIFEST is left
+/// for RocksDB to report.
 pub(crate) fn check(db: &Path) -> Result<(), StorageError> {
     let Ok(current) = fs::read_to_string(db.join("CURRENT")) else {
         return Ok(());
@@ -53,7 +53,7 @@ fn is_sound(mut manifest: impl Read) -> io::Result<bool> {
                 return Ok(false);
             }
             let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
-            // Zeros were allocated and never written; a record that is longer than its block is torn.
+            // Zeros are preallocated space; a record that overruns its block is torn.
             let Some(next) = after.get(length..).filter(|_| header[6] != 0) else {
                 break;
             };
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_a_log_that_is_not_recycled_are_sound() {
+    fn ordinary_records_pass_the_check() {
         for manifest in [
             Vec::new(),
             record(1, 20),
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_a_recycled_log_is_damage() {
+    fn recycled_record_types_fail_the_check() {
         for kind in RECYCLED {
             let manifest = [record(1, 20), record(kind, 20), record(1, 20)].concat();
             assert!(!is_sound(&manifest[..]).unwrap(), "{kind}");

@@ -1,18 +1,16 @@
-//! The mark: what was written and synced last, remembered outside RocksDB's log.
+//! The mark: a file outside RocksDB that records the last written and the last synced sequence number.
 //!
-//! A log that lost its end, or broke in the middle, looks to RocksDB like one whose last write was cut
-//! short by a crash: it opens and goes on from there. The mark tells the two apart. It holds two sequence
-//! numbers, `written` (the operating system has it) and `synced` (the disk has it), and the boot id of the
-//! machine:
+//! To RocksDB, a WAL that lost its tail or is corrupt in the middle looks like one whose last write was torn by
+//! a crash: it opens and continues from there. The mark tells the two apart. It holds two sequence numbers,
+//! `written` (in the page cache) and `synced` (on disk), and the machine's boot id:
 //!
-//! - The same boot: the page cache lived on, so everything up to `written` must be there.
-//! - Another boot: only what was synced must be; `written` says nothing.
+//! - Same boot: the page cache survived, so everything up to `written` must be present.
+//! - Different boot: only everything up to `synced` must be present.
 //!
-//! It costs a commit no fsync: after each group it is overwritten in place (64 bytes, page cache), which a
-//! killed process cannot undo; a keeper syncs it every [`crate::keeper::TICK`]. So after a killed process
-//! any loss is noticed, after a power cut any loss of what was synced more than that before the cut. What
-//! the mark cannot notice: a loss within that window; a disk put back to an older state as a whole (that
-//! is for the peers to notice, protocol section 4).
+//! The mark adds no fsync to a commit. After each group it is overwritten in place (64 bytes, in the page cache), which
+//! survives a killed process, and the keeper syncs it every [`crate::keeper::TICK`]. So any loss is detected after a
+//! kill, and after a power cut any loss of data synced more than one tick earlier. The mark cannot detect a loss within
+//! that window, or a rollback of the whole disk (peers detect that; protocol section 4).
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -29,32 +27,32 @@ pub(crate) const FILE_NAME: &str = "MARK";
 const MAGIC: [u8; 8] = *b"torcmark";
 const FORM: u8 = 1;
 const SLOT_LEN: usize = 64;
-/// Two slots, written in turn and far enough apart that no torn sector damages both.
+/// Distance between the two slots, which are written alternately. One torn sector cannot damage both.
 const SLOT_DISTANCE: u64 = 4096;
 const CLEAN: u8 = 1;
 const SUSPECT: u8 = 2;
 
-/// What a mark says.
+/// The contents of a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     /// Rises with each write of the mark.
     pub(crate) counter: u64,
-    /// Last sequence number that the operating system has.
+    /// Last sequence number written to the operating system.
     pub(crate) written: u64,
-    /// Last sequence number that the disk has.
+    /// Last sequence number synced to disk.
     pub(crate) synced: u64,
-    /// The machine's boot.
+    /// The machine's boot id.
     pub(crate) boot: [u8; 16],
-    /// Whether a group is answered only after an fsync.
+    /// Whether every group is fsynced before it is acknowledged.
     pub(crate) always_synced: bool,
-    /// Whether the store was closed in order.
+    /// Whether the store was closed cleanly.
     pub(crate) clean: bool,
-    /// Whether an earlier power cut may have cost acknowledged records, and nobody has dealt with it yet.
+    /// Whether an earlier power cut may have lost acknowledged records, and that is still unresolved.
     pub(crate) suspect: bool,
 }
 
 impl State {
-    /// Least sequence number that must be found now, when the machine's boot is `boot`.
+    /// The sequence number that recovery must reach, given the current boot id.
     pub(crate) fn expected(&self, boot: [u8; 16]) -> u64 {
         if self.clean || self.boot == boot {
             self.written
@@ -63,7 +61,7 @@ impl State {
         }
     }
 
-    /// Whether a power cut may have cost acknowledged records.
+    /// Whether a power cut may have lost acknowledged records.
     pub(crate) fn is_dirty(&self, boot: [u8; 16]) -> bool {
         self.suspect || (!self.clean && !self.always_synced && self.boot != boot)
     }
@@ -109,21 +107,21 @@ pub(crate) struct Mark {
 
 struct Inner {
     state: State,
-    /// `synced` as far as the disk is known to have it.
+    /// The highest `synced` value known to be durable in the mark file.
     on_disk: u64,
 }
 
-/// What is asked of a mark that is written.
+/// An update to the mark.
 #[derive(Clone, Copy)]
 pub(crate) enum Progress {
-    /// A group went to the operating system.
+    /// Everything up to this sequence number is written to the operating system.
     Written(u64),
-    /// Everything up to here is on disk.
+    /// Everything up to this sequence number is on disk.
     Synced(u64),
 }
 
 impl Mark {
-    /// What the last run left; `None` when there is no mark.
+    /// Reads the last run's mark; `None` if there is no mark file.
     pub(crate) fn read(directory: &Path) -> Result<Option<State>, StorageError> {
         let path = directory.join(FILE_NAME);
         let file = match File::open(&path) {
@@ -147,7 +145,7 @@ impl Mark {
         }
     }
 
-    /// Writes `state` into both slots and syncs them: the start of a run, and the birth of a directory.
+    /// Writes `state` to both slots and syncs them. Called at startup, and when a directory is created.
     pub(crate) fn begin(directory: &Path, mut state: State) -> Result<Self, StorageError> {
         let path = directory.join(FILE_NAME);
         let file = OpenOptions::new()
@@ -180,7 +178,7 @@ impl Mark {
         self.inner.lock().state
     }
 
-    /// Notes progress; what is older than what the mark says already is ignored. No fsync.
+    /// Records progress, without an fsync. The sequence numbers never decrease.
     pub(crate) fn advance(&self, progress: Progress) -> std::io::Result<()> {
         let mut inner = self.inner.lock();
         let (written, synced) = match progress {
@@ -196,7 +194,7 @@ impl Mark {
         self.put(&mut inner, state)
     }
 
-    /// Makes the mark itself durable, when what it says about the disk has changed since.
+    /// Syncs the mark file if `synced` has changed since the last sync.
     pub(crate) fn sync(&self) -> std::io::Result<()> {
         let synced = {
             let inner = self.inner.lock();
@@ -205,7 +203,7 @@ impl Mark {
             }
             inner.state.synced
         };
-        // Not under the lock: commits go on meanwhile.
+        // Sync outside the lock, so that commits continue.
         self.file.sync_data()?;
         let mut inner = self.inner.lock();
         inner.on_disk = inner.on_disk.max(synced);
@@ -221,7 +219,7 @@ impl Mark {
         self.file.sync_data()
     }
 
-    /// The last thing that is written on an orderly close: everything is synced.
+    /// Records a clean close. This is the last write, after everything is synced.
     pub(crate) fn finish(&self) -> std::io::Result<()> {
         let mut inner = self.inner.lock();
         let mut state = inner.state;
@@ -231,7 +229,7 @@ impl Mark {
         self.file.sync_all()
     }
 
-    /// Forgets that records may have been lost.
+    /// Durably clears the `suspect` flag.
     pub(crate) fn settle(&self) -> std::io::Result<()> {
         let mut inner = self.inner.lock();
         let state = State {
@@ -254,8 +252,8 @@ fn write_slot(file: &File, state: &State) -> std::io::Result<()> {
     file.write_all_at(&state.encode(), (state.counter % 2) * SLOT_DISTANCE)
 }
 
-/// Identity of the machine's present boot. Where the kernel does not tell, each call has another one: a
-/// power cut is then assumed rather than overlooked.
+/// Returns the machine's boot id. If the kernel provides none, each call returns a different value, so that a
+/// power cut is assumed rather than missed.
 pub(crate) fn boot_id() -> [u8; 16] {
     let path = "/proc/sys/kernel/random/boot_id";
     match std::fs::read(path) {
@@ -287,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_survives_and_only_rises() {
+    fn mark_persists_and_never_decreases() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Mark::read(dir.path()).unwrap(), None);
         let mark = Mark::begin(dir.path(), sample()).unwrap();
@@ -303,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_slot_serves_when_one_is_torn_and_both_torn_is_damage() {
+    fn mark_tolerates_one_torn_slot_but_not_two() {
         let dir = tempfile::tempdir().unwrap();
         let mark = Mark::begin(dir.path(), sample()).unwrap();
         mark.advance(Progress::Written(12)).unwrap();
@@ -322,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_be_there_depends_on_the_boot() {
+    fn expected_sequence_depends_on_boot_id() {
         let state = sample();
         assert_eq!(
             (state.expected([1; 16]), state.is_dirty([1; 16])),

@@ -1,4 +1,4 @@
-//! The in-memory twin of [`crate::Store`]: the same answers, no disk, and failures on demand.
+//! An in-memory equivalent of [`crate::Store`], with fault injection.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use crate::schema::States;
 use crate::space::{self, Room};
 use crate::syncer::SyncLog;
 
-/// A store in memory, for tests of what stands on a store. Clones share it; what was committed stays as
-/// long as one of them lives, so that dropping the committer and asking for another one is a restart.
+/// An in-memory store for testing code that needs a store. Clones share the data, which lasts as long as any of
+/// them does, so dropping the committer and starting another simulates a restart.
 #[derive(Clone, Default)]
 pub struct MemStore {
     limits: PageLimits,
@@ -65,7 +65,7 @@ impl MemStore {
         }
     }
 
-    /// What a restart would find.
+    /// Returns the state that a restart would find.
     pub fn opened(&self) -> Opened {
         let data = self.shared.data.lock();
         Opened {
@@ -79,7 +79,7 @@ impl MemStore {
     /// As [`crate::Store::committer`], except that each committer is independent.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// When a thread cannot be spawned.
     pub fn committer(&self, deliver: Deliver) -> Result<Committer, StorageError> {
         let defaults = Options::new("memory");
         let limits = Limits {
@@ -95,17 +95,17 @@ impl MemStore {
         Ok(committer)
     }
 
-    /// From now on commits are answered as on a full disk, or no more.
+    /// Sets whether commits behave as on a full disk.
     pub fn set_full(&self, full: bool) {
         self.shared.data.lock().room = if full { Room::Deletes } else { Room::All };
     }
 
-    /// From now on every commit fails, or none.
+    /// Sets whether every commit fails.
     pub fn set_failing(&self, fails: bool) {
         self.shared.data.lock().fails = fails;
     }
 
-    /// From now on commits wait until they are released.
+    /// Sets whether commits block until they are released.
     pub fn set_held(&self, held: bool) {
         self.shared.data.lock().held = held;
         self.shared.released.notify_all();
@@ -207,7 +207,7 @@ impl MemStore {
     /// As [`crate::Store::query`].
     ///
     /// # Errors
-    /// What the core is told.
+    /// The error to report to the core.
     pub fn query(&self, query: &Query) -> Result<Found, StoreError> {
         self.shared.data.lock().tables.query(query, self.limits)
     }
@@ -252,7 +252,7 @@ impl Backend for MemWriter {
         group: &[Waiting],
         outcomes: &mut Vec<Result<(), StoreError>>,
     ) -> bool {
-        // Held since: then it waits as the thread would.
+        // If commits were held after `may_be_quick`, this blocks as the committer thread would.
         self.write(group, outcomes);
         true
     }

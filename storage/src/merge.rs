@@ -1,28 +1,27 @@
 //! The merge operator of the records' column family: the semilattice of [`Record::merge`], applied by
 //! RocksDB while it reads, flushes and compacts, so that a replicated write reads nothing first.
 //!
-//! An operand that is no record (a bug, another version's work, a broken memory) is neither dropped nor
-//! allowed to fail the merge: RocksDB answers a failed merge by refusing every further write of the whole
-//! database, because the flush that hit it cannot finish. It is *set aside* instead:
+//! An operand that is not a valid record (from a bug, another version or bad RAM) is neither dropped nor
+//! allowed to fail the merge: after a failed merge the flush cannot finish, and RocksDB refuses all further
+//! writes to the database. The operand is *quarantined* instead:
 //!
 //! ```text
-//! 0x00 ‖ { length u32 ‖ bytes }*        the merged good operands first (if any), then each odd one
+//! 0x00 ‖ { length u32 ‖ bytes }*        the merged valid operands first (if any), then each invalid one
 //! ```
 //!
-//! No record begins with 0x00, so that such a value fails [`Record::parse`] and is answered with `Corrupt`.
-//! Whether the content of an operand matches its checksum is asked when it is read, not here: between the
-//! two it is covered by the checksums of log and tables.
+//! No record begins with 0x00, so such a value fails [`Record::parse`] and reads as `Corrupt`. An operand's
+//! content checksum is verified on read, not here; until then the WAL and SST checksums cover it.
 
 use bytes::{BufMut, Bytes};
 use rocksdb::MergeOperands;
 use torc_protocol::record::{Record, merge_picks_first};
 
-/// Stands in the database; another name would make RocksDB refuse to open it.
+/// The merge operator's name. RocksDB records it in the database, so it must not change.
 pub(crate) const NAME: &str = "torc.record.1";
 
 const SET_ASIDE: u8 = 0;
 
-// RocksDB's callback asks for an `Option`; `None` would be the failure described above.
+// RocksDB's callback must return an `Option`; `None` would be the failure described above.
 #[allow(clippy::unnecessary_wraps)]
 pub(crate) fn full_merge(
     key: &[u8],
@@ -40,7 +39,7 @@ fn merge_all<'a>(key: &[u8], operands: impl Iterator<Item = &'a [u8]>) -> Vec<u8
     sum.into_bytes()
 }
 
-/// What has been merged so far. `Plain` borrows: values are copied once, when the merge is done.
+/// The merge result so far. `plain` borrows, so a value is copied only once, at the end.
 #[derive(Default)]
 struct Sum<'a> {
     plain: Option<&'a [u8]>,
@@ -81,7 +80,7 @@ impl<'a> Sum<'a> {
         }
     }
 
-    /// Whether the operand was merged; it is set aside when not.
+    /// Merges the operand and returns true, or quarantines it and returns false.
     fn add_quietly(&mut self, operand: &'a [u8]) -> bool {
         let so_far = self
             .plain
@@ -89,7 +88,7 @@ impl<'a> Sum<'a> {
         let so_far = match (so_far, self.other.take()) {
             (None, other) => other,
             (Some(Ok(plain)), _) => Some(plain),
-            // It was taken unseen for its header; it is no record after all.
+            // The fast path accepted it by its header alone, but it is not a valid record.
             (Some(Err(_)), _) => {
                 self.odd.extend(self.plain);
                 None
@@ -198,7 +197,7 @@ mod tests {
                     let expected = records.into_iter().reduce(|a, b| a.merge(b).expect("compatible")).expect("one");
                     prop_assert_eq!(record, expected);
                 }
-                Ok(_) => prop_assert!(false, "an odd operand vanished"),
+                Ok(_) => prop_assert!(false, "an invalid operand vanished"),
                 Err(_) => {
                     prop_assert!(!all_good);
                     for odd in operands.iter().filter(|o| Record::parse(Bytes::from((*o).clone())).is_err()) {

@@ -1,4 +1,4 @@
-//! How a store is opened.
+//! Options for opening a store.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -10,54 +10,53 @@ use crate::error::{Fatal, FatalStep};
 /// When a batch counts as committed (protocol, section 3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// After an fsync of the log; one fsync serves all that wait.
+    /// After an fsync of the WAL, shared by all waiting batches.
     Fsync,
-    /// When the operating system has it; the log is fsynced this often. A power cut may lose that much.
+    /// Once written to the operating system. The WAL is fsynced at this interval, which a power cut may lose.
     Interval(Duration),
-    /// When the operating system has it. Survives the death of the process, not of the machine.
+    /// Once written to the operating system. Survives a process crash, but not a power cut.
     Os,
 }
 
-/// How a store is opened. Start from [`Options::new`].
+/// Options for opening a store. Start from [`Options::new`].
 #[derive(Clone)]
 pub struct Options {
-    /// The data directory; made when it is missing.
+    /// The data directory; created if missing.
     pub path: PathBuf,
     /// When a batch counts as committed.
     pub durability: Durability,
-    /// Bytes of blocks, indexes and filters that are kept in memory.
+    /// Size of the block cache in bytes, including indexes and filters.
     pub block_cache: usize,
-    /// Bytes of records that are kept in memory on top, ready to be answered; 0 for none.
+    /// Size of the record cache in bytes, in addition to the block cache; 0 disables it.
     pub record_cache: usize,
-    /// Bytes of writes that are gathered in memory before a table is written from them, or up to a quarter
-    /// less, by chance, so that replicas do not all flush at once; twice that and a little may be in use. At
-    /// least 1 MiB.
+    /// Memtable size in bytes, at least 1 MiB. It is reduced at random by up to a quarter, so that replicas do
+    /// not all flush at once. A little more than twice this much memory may be in use.
     pub write_buffer: usize,
-    /// Free bytes on the disk below which client writes are refused. Deletes go on down to a quarter of it,
-    /// node state to the end. Should be several times [`Options::write_buffer`].
+    /// Free disk space in bytes below which client writes are refused. Deletes are accepted down to a quarter
+    /// of it, and node state until the disk is full. Should be several times [`Options::write_buffer`].
     pub reserve: u64,
-    /// Greatest number of tables that are open at a time, each of which takes a file; the others are opened
-    /// when they are asked. At least 64.
+    /// Maximum number of open SST files, each of which takes a file descriptor; others are opened on demand. At
+    /// least 64.
     pub open_tables: usize,
-    /// Greatest number of batches that may wait for the committer.
+    /// Maximum number of batches queued for the committer.
     pub queue_batches: usize,
-    /// Greatest sum of their bytes; a batch that is larger by itself is taken when nothing else waits.
+    /// Maximum total bytes of queued batches. A larger batch is accepted if the queue is empty.
     pub queue_bytes: usize,
-    /// Greatest number of bytes that one write gathers, unless a single batch has more.
+    /// Maximum bytes in one group commit, unless a single batch is larger.
     pub group_bytes: usize,
-    /// Called once when a write or fsync has failed for another reason than a full disk. The default logs
-    /// one line and aborts the process. When it returns, which is for tests, every further commit fails.
+    /// Called once when a write or fsync fails, except for a full disk or corrupt data. The default logs one
+    /// line and aborts the process. If it returns, as in tests, every later commit fails.
     pub on_fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
-    /// For tests: asked before each step whether it is to fail, and how.
+    /// Fault injection, for tests.
     pub inject: Option<Inject>,
 }
 
-/// Asked before each step that makes something durable; an error is taken as that step's outcome.
+/// A hook called before each durability step. If it returns an error, the step fails with that error.
 pub type Inject = Arc<dyn Fn(FatalStep) -> Option<std::io::Error> + Send + Sync>;
 
 impl Options {
-    /// The defaults: fsync, 64 MiB of blocks and as much of records in memory, 32 MiB of write buffer,
-    /// 512 MiB of reserve, 512 open tables.
+    /// Returns the defaults: fsync, 64 MiB each of block cache and record cache, a 32 MiB memtable, a 512 MiB
+    /// reserve and 512 open SST files.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),

@@ -1,11 +1,9 @@
-//! Whether a read that the block cache cannot answer is made on the caller's thread.
+//! Decides whether a read that misses the block cache runs on the caller's thread.
 //!
-//! Most of what the block cache lacks the system still has in memory, and gives it in microseconds: less than
-//! it costs to hand a read to another thread and its answer back. Only the attempt shows where a block is.
-//! So the attempt is made, and the kernel tells whether the thread had to wait: it counts the times that a
-//! thread gave up its processor (`getrusage(2)`, `ru_nvcsw`); being pushed off it by others does not count.
-//! A read that waited keeps further ones off the thread for [`REST`] times as long; one that still waits keeps off
-//! those of other threads.
+//! Most such reads hit the page cache and take microseconds, less than a round trip to another thread. The only way to
+//! find out is to try. So the read runs inline, and the kernel's count of voluntary context switches (`getrusage(2)`,
+//! `ru_nvcsw`) shows whether it blocked; preemption does not count. A read that blocked suspends inline reads for
+//! [`REST`] times its duration, and one that is still blocked keeps other threads from starting any.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,22 +11,22 @@ use std::time::{Duration, Instant};
 #[cfg(target_os = "linux")]
 use nix::sys::resource::{UsageWho, getrusage};
 
-/// With the disk always slow, a thread waits for it in one part of the time of so many (and one).
+/// Backoff factor. On a disk that is always slow, a thread blocks for 1 / (`REST` + 1) of the time.
 const REST: u64 = 50;
-/// Longest time without an attempt, in microseconds: what is read meanwhile may have come into memory.
+/// Maximum backoff in microseconds, since the data may have entered the page cache meanwhile.
 const REST_MAX: u64 = 30_000_000;
-/// A read that takes longer than this, in microseconds, waits.
+/// A read in progress for longer than this, in microseconds, counts as blocked.
 const QUICK: u64 = 2_000;
-/// One that takes less, in microseconds, has not waited for any disk, and the kernel need not be asked.
+/// A read faster than this, in microseconds, did not wait for a disk, so the second `getrusage` is skipped.
 const INSTANT: u64 = 20;
 
 /// Shared by the threads that read from one store.
 #[derive(Debug)]
 pub(crate) struct Pace {
     start: Instant,
-    /// Microseconds after `start`.
+    /// End of the backoff, in microseconds after `start`.
     rests_until: AtomicU64,
-    /// When a read began that is not over, in microseconds after `start`; 0 while none is looked at.
+    /// Start of the watched read in progress, in microseconds after `start`; 0 if there is none.
     reading_since: AtomicU64,
 }
 
@@ -41,7 +39,7 @@ impl Pace {
         }
     }
 
-    /// Makes the read here, or not at all while the disk makes its readers wait.
+    /// Runs the read inline, or returns `None` while the disk is slow.
     pub(crate) fn read<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
         let begin = self.now();
         let other = self.reading_since.load(Ordering::Relaxed);
@@ -56,7 +54,7 @@ impl Pace {
         if is_watched {
             self.reading_since.store(0, Ordering::Relaxed);
         }
-        // Without the count every read is taken for one that waited.
+        // Without the count, assume that the read blocked.
         if end - begin >= INSTANT && (before.is_none() || before != waits()) {
             let rest = (end - begin).saturating_mul(REST).min(REST_MAX);
             self.rests_until.fetch_max(end + rest, Ordering::Relaxed);
@@ -64,7 +62,7 @@ impl Pace {
         Some(result)
     }
 
-    /// Has others see how long a read takes; false when they look at another one.
+    /// Publishes this read's start time to other threads. Returns false if another read is being watched.
     fn watch(&self, begin: u64) -> bool {
         self.reading_since
             .compare_exchange(0, begin.max(1), Ordering::Relaxed, Ordering::Relaxed)
@@ -77,7 +75,7 @@ impl Pace {
     }
 }
 
-/// How often this thread has waited so far.
+/// Returns this thread's number of voluntary context switches.
 #[cfg(target_os = "linux")]
 pub(crate) fn waits() -> Option<i64> {
     let usage = getrusage(UsageWho::RUSAGE_THREAD).ok()?;
@@ -94,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn while_a_read_waits_no_other_thread_begins_one() {
+    fn blocked_read_stops_other_inline_reads() {
         let pace = &Pace::new();
         let (stop, stopped) = std::sync::mpsc::channel::<()>();
         std::thread::scope(|threads| {
@@ -104,7 +102,7 @@ mod tests {
             }
             let deadline = Instant::now() + Duration::from_secs(30);
             while pace.read(|| ()).is_some() {
-                assert!(Instant::now() < deadline, "others go on reading");
+                assert!(Instant::now() < deadline, "others keep reading");
             }
             drop(stop);
             assert!(slow.join().is_ok_and(|read| read.is_some()));
@@ -112,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_waited_keeps_others_off_for_a_multiple_of_its_time() {
+    fn backoff_is_a_multiple_of_blocked_time() {
         let pace = Pace::new();
         let wait = Duration::from_millis(2);
         assert_eq!(pace.read(|| std::thread::sleep(wait)), Some(()));
@@ -121,14 +119,14 @@ mod tests {
         while pace.read(|| ()).is_none() {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // A part of the rest may have passed before `begin` was read.
+        // Part of the backoff may have passed before `begin` was read.
         assert!(begin.elapsed() >= wait * 25, "{:?}", begin.elapsed());
     }
 
     #[test]
-    fn a_read_that_only_took_long_keeps_nobody_off() {
+    fn cpu_bound_read_causes_no_backoff() {
         let pace = Pace::new();
-        // Others may push the thread off its processor meanwhile: that is no wait.
+        // The thread may be preempted meanwhile, which does not count as blocking.
         let spin = || {
             let begin = Instant::now();
             while begin.elapsed() < Duration::from_millis(20) {
@@ -140,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn no_wait_keeps_others_off_for_long() {
+    fn backoff_stays_within_its_maximum() {
         let pace = Pace::new();
         pace.read(|| std::thread::sleep(Duration::from_millis(40)));
         let until = pace.rests_until.load(Ordering::Relaxed);

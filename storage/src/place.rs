@@ -1,8 +1,8 @@
-//! The data directory: who may use it, and whether it is ours.
+//! The data directory: its lock, and the check that it belongs to torc.
 //!
 //! ```text
 //! LOCK      held with flock(2) as long as the store is open
-//! FORMAT    "torc data, format 1\n"; written last when a directory is made, raised with the cluster version
+//! FORMAT    "torc data, format 1\n"; written last when a directory is created, raised with the cluster version
 //! MARK      see mark.rs
 //! db/       RocksDB
 //! ```
@@ -26,23 +26,23 @@ const PREFIX: &str = "torc data, format ";
 /// A locked data directory.
 pub(crate) struct Place {
     path: PathBuf,
-    /// Whether it was made by an earlier run.
+    /// Whether an earlier run created it.
     pub(crate) used: bool,
     format: Mutex<ClusterVersion>,
-    // Dropped last among the store's parts: only then may another process begin.
+    // Dropped last of the store's fields, so that no other process opens the directory earlier.
     _lock: File,
 }
 
 impl Place {
-    /// Locks the directory, making it when it is missing, and checks that it is empty or ours.
+    /// Locks the directory, creating it if missing, and checks that it is empty or belongs to torc.
     pub(crate) fn enter(path: &Path) -> Result<Self, StorageError> {
-        // It holds all values and the cluster's secret: nobody else's business.
+        // Owner only: it holds all values and the cluster's secret.
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(path)
             .map_err(StorageError::io("create", path))?;
-        // Looked at before our own LOCK is in it.
+        // Check this before creating the LOCK file.
         let foreign = !path.join(LOCK).exists() && holds_anything(path)?;
         if foreign {
             return Err(StorageError::Foreign { path: path.into() });
@@ -69,7 +69,7 @@ impl Place {
         self.path.join(DB)
     }
 
-    /// Whether RocksDB has been here, also when making the directory was cut short.
+    /// Whether a RocksDB database exists, even if creating the data directory was interrupted.
     pub(crate) fn has_db(&self) -> bool {
         self.db().join("CURRENT").exists()
     }
@@ -100,7 +100,7 @@ impl Place {
             file.sync_all()?;
             fs::rename(&draft, &path)?;
             File::open(&self.path)?.sync_all()?;
-            // The directory's own entry, when it was made just now.
+            // Sync the parent too, in case the directory was just created.
             match self.path.parent() {
                 Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
                 _ => Ok(()),
@@ -134,7 +134,7 @@ fn lock(path: &Path) -> Result<File, StorageError> {
 
 fn holds_anything(path: &Path) -> Result<bool, StorageError> {
     let entries = fs::read_dir(path).map_err(StorageError::io("list", path))?;
-    // A disk of its own comes with this one.
+    // The root of a dedicated file system contains `lost+found`.
     Ok(entries
         .flatten()
         .any(|entry| entry.file_name() != "lost+found"))

@@ -1,4 +1,4 @@
-//! What a store reports for metrics.
+//! Store statistics for metrics.
 
 use std::sync::atomic::Ordering;
 
@@ -8,10 +8,10 @@ use rocksdb::statistics::Ticker;
 use crate::rocks::Inner;
 use crate::schema::{FAMILIES, RECORDS};
 
-/// A store's figures at one moment. Counters count from the opening of the store.
+/// A snapshot of a store's statistics. Counters start when the store is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Properties {
-    /// Bytes of write buffers, those that are being flushed included.
+    /// Bytes in memtables, including those being flushed.
     pub memtable_bytes: u64,
     /// Bytes that compaction is estimated to have to rewrite.
     pub compaction_debt_bytes: u64,
@@ -25,21 +25,21 @@ pub struct Properties {
     pub block_cache_misses: u64,
     /// Bytes in the block cache.
     pub block_cache_bytes: u64,
-    /// Reads that found their record in memory, without asking RocksDB; counter.
+    /// Reads served from the record cache; counter.
     pub record_cache_hits: u64,
-    /// Reads that did not; counter.
+    /// Reads that missed the record cache; counter.
     pub record_cache_misses: u64,
-    /// Bytes of records that are kept so.
+    /// Bytes in the record cache.
     pub record_cache_bytes: u64,
     /// Bytes of SST and blob files, without the WAL.
     pub disk_bytes: u64,
     /// Free bytes of the file system, at most 100 ms old.
     pub free_bytes: u64,
-    /// Whether client writes are refused for want of room.
+    /// Whether client writes are refused for lack of disk space.
     pub disk_full: bool,
     /// Estimated number of records, tombstones included.
     pub records: u64,
-    /// Whether RocksDB refuses writes because it met corrupt data.
+    /// Whether RocksDB refuses writes because it found corrupt data.
     pub corrupt: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Reads. Whatever fails its checksum is an error, never "nothing there".
+//! Reads. Data that fails its checksum is an error, and is never treated as absent.
 
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
@@ -17,7 +17,7 @@ use crate::recent::Look;
 use crate::rocks::{ChangeTotal, Inner};
 use crate::schema::{self, CHANGES, Copies, HINTS, RECORDS, States};
 
-/// Allocations that keys, and records with their keys, are copied into.
+/// Sizes of the shared buffers that keys, and records with their keys, are copied into.
 pub(crate) const KEYS_PIECE: usize = 4 << 10;
 const RECORDS_PIECE: usize = 64 << 10;
 
@@ -42,7 +42,7 @@ struct Scan<'a> {
     limit: usize,
 }
 
-/// What a scan for digests has come to.
+/// The results of a digest scan so far.
 #[derive(Default)]
 struct Digests {
     entries: Vec<DigestEntry>,
@@ -54,7 +54,7 @@ impl Digests {
         self.entries.len() < limit.clamp(1, QUERY_KEYS_MAX) && self.bytes < QUERY_BYTES_MAX as u64
     }
 
-    /// Takes a record's digest and when it is dead.
+    /// Adds a record's digest and expiry times.
     fn look_at(&mut self, key: RecordKey, value: &[u8], digest: Digest) {
         self.bytes += (key.key.len() + value.len()) as u64;
         self.entries.push(DigestEntry {
@@ -79,7 +79,7 @@ impl Digests {
     }
 }
 
-/// Reads keys one by one until they are that many bytes.
+/// Reads keys one by one until their records reach `bytes`.
 fn keys(
     keys: &[RecordKey],
     bytes: usize,
@@ -100,10 +100,10 @@ fn keys(
     Ok(Found::Records { entries, reached })
 }
 
-/// Entries, and where the disk stopped; `None` at the end of the range.
+/// Entries, and the position where the read stopped; `None` at the end of the range.
 type Paged<T> = (Vec<(RecordKey, T)>, Option<(Token, Bytes)>);
 
-/// What a listing has come to: of each key what is asked of its record.
+/// The results of a listing so far: each key with the requested part of its record.
 struct Page<T> {
     entries: Vec<(RecordKey, T)>,
     reached: Option<(Token, Bytes)>,
@@ -123,7 +123,7 @@ impl<T> Default for Page<T> {
 }
 
 impl<T> Page<T> {
-    /// Whether another key may be looked at.
+    /// Whether the limits allow reading another key.
     fn goes_on(&self, listing: &Listing<'_>) -> bool {
         self.entries.len() < listing.limit.max(1)
             && self.looked_at < QUERY_KEYS_MAX
@@ -246,7 +246,7 @@ impl Inner {
         self.record(key, &self.anywhere)
     }
 
-    /// `None` when the disk would have to be asked.
+    /// Reads a record from memory only. Returns `None` if that would need disk I/O.
     pub(crate) fn record_in_memory(&self, key: &RecordKey) -> Option<Result<Found, StoreError>> {
         match self.recent_or(key, &self.from_memory) {
             Err(Miss::Rocks(error)) if error.kind() == ErrorKind::Incomplete => None,
@@ -254,7 +254,7 @@ impl Inner {
         }
     }
 
-    /// What is known of the key, or else what RocksDB says, which is known from then on.
+    /// Reads from the record cache, or on a miss from RocksDB, and caches the result.
     fn recent_or(&self, key: &RecordKey, options: &ReadOptions) -> Result<Option<Record>, Miss> {
         let ticket = match self.recent.look(key) {
             Look::Hit(record) => return Ok(Some(record)),
@@ -286,7 +286,7 @@ impl Inner {
         let mut start = schema::record_key(bucket, first, &[]);
         if let Some((token, key)) = after {
             let mut behind = schema::record_key(bucket, *token, key);
-            // The least key that is greater.
+            // The smallest key after `after`.
             behind.push(0);
             start = start.max(behind);
         }
@@ -300,7 +300,7 @@ impl Inner {
         Some(records)
     }
 
-    /// Reads from disk what is there, whether or not it is cached, and leaves the cache to the foreground.
+    /// Scans digests from RocksDB, bypassing the record cache and leaving the block cache to client reads.
     fn digests(&self, scan: &Scan<'_>) -> Result<Found, StoreError> {
         let mut options = past_the_cache();
         options.set_verify_checksums(true);
@@ -326,7 +326,7 @@ impl Inner {
         Ok(found.finish(false))
     }
 
-    /// `take` makes of each value what is asked for.
+    /// Reads one page of a listing. `take` converts each value to the requested type.
     fn page<T>(
         &self,
         listing: &Listing<'_>,
@@ -414,7 +414,7 @@ impl Inner {
                     .map_err(|error| Miss::Rocks(error).judge(self))?;
                 break;
             };
-            // Whoever asked has a corrupt hint dropped; one whose key is none was named at the start.
+            // A corrupt hint is returned as `None`, so the caller deletes it. Malformed keys were logged at startup.
             if let Some(at) = schema::parse_hint_key(key) {
                 let hint = schema::parse_hint_value(at, value).ok();
                 if hint.is_none() {
@@ -531,7 +531,7 @@ impl Inner {
     }
 }
 
-/// What is read once must not push out of the cache what clients ask for.
+/// Read options that do not fill the block cache, so that one-off reads do not evict clients' data.
 pub(crate) fn past_the_cache() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -559,8 +559,7 @@ impl Miss {
     }
 }
 
-/// Goes from one partition that has records to the next; `first_from` finds the first record at or after a
-/// place.
+/// Seeks from one non-empty partition to the next. `first_from` finds the first record at or after a position.
 pub(crate) fn leftovers(
     bits: u8,
     limit: usize,

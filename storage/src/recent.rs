@@ -1,17 +1,16 @@
-//! Records in memory above RocksDB: what was read of late, as it is now.
+//! The record cache in front of RocksDB: the current state of recently read records.
 //!
-//! A read through RocksDB searches the write buffer's skip list and each level that may hold an operand of the
-//! key, because every write is one; here it is one look into a hash table. What is kept goes by how often and
-//! how lately it was asked for (S3-FIFO, Yang et al. 2023, as `quick_cache` does it), so that a scan of rare
-//! keys does not push out the hot ones.
+//! Writes are merge operands, so a RocksDB read searches the memtable and every level that may hold one for the
+//! key. A cache hit is one hash table lookup. Eviction considers frequency and recency (S3-FIFO, Yang et al.
+//! 2023, as implemented by `quick_cache`), so a scan of cold keys does not evict hot ones.
 //!
-//! Invariant: once a write has been reported, no look finds the state from before it. Whoever writes tells
-//! [`Recent::written`] after RocksDB shows the write and before anybody hears of it; and a reader that began
-//! before that keeps nothing, because the slot has counted a write since its [`Ticket`].
+//! Invariant: once a write is acknowledged, no lookup returns an older state. The writer calls
+//! [`Recent::written`] after the write is visible in RocksDB and before it is acknowledged. A reader that
+//! started earlier caches nothing, because the slot's write count has changed since its [`Ticket`].
 //!
-//! In between, some readers have seen the write and others have not. So what one of them keeps is merged with what
-//! another has kept, and kept anew only by the first of those who looked at the same time, whatever became of what the
-//! others saw: once the newer state has been shown, the older one does not come back.
+//! Between those two moments, some readers see the write and others do not. So a reader's result is merged into
+//! an existing entry, and only the first of several concurrent readers may insert a new one, whether or not its
+//! result stays cached. Once the newer state has been returned, the older one cannot reappear.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,18 +21,18 @@ use torc_protocol::message::RecordKey;
 use torc_protocol::record::Record;
 use torc_protocol::store::Write;
 
-/// Parts with a lock each, so that threads seldom meet.
+/// Number of separately locked slots, to reduce contention.
 const SLOTS: usize = 16;
-/// Records above are left to RocksDB: one of them would push out many.
+/// Larger records are not cached, since one would evict many others.
 const RECORD_BYTES_MAX: usize = 64 << 10;
-/// Readers are counted for so many groups of a slot's keys.
+/// Number of key groups per slot, each with its own count of completed reads.
 const GROUPS: usize = 256;
-/// What an entry takes besides key and record: entries of the table, their allocations.
+/// Overhead of an entry besides its key and record: hash table entries and their allocations.
 const ENTRY_BYTES: u64 = 160;
-/// Size of records by which the cache guesses how many keys it should remember after they were pushed out.
+/// Assumed record size, from which the cache estimates how many evicted keys to remember.
 const RECORD_BYTES_TYPICAL: usize = 1 << 10;
 
-/// A bounded part of the store's records. Without capacity nothing is kept.
+/// A bounded cache of records. With zero capacity it caches nothing.
 pub(crate) struct Recent {
     slots: Box<[Mutex<Slot>]>,
     hits: AtomicU64,
@@ -41,22 +40,22 @@ pub(crate) struct Recent {
 }
 
 struct Slot {
-    /// Writes so far, of whatever key.
+    /// Number of writes to any key of this slot.
     writes: u64,
-    /// Answers of RocksDB so far to readers, by group of keys; they wrap around.
+    /// Number of completed RocksDB reads per key group; wraps around.
     shown: Box<[u32; GROUPS]>,
     records: Cache<RecordKey, Record, Weight>,
 }
 
-/// What a look finds.
+/// The result of a cache lookup.
 pub(crate) enum Look {
-    /// The record, as the last reported write has left it.
+    /// The record, including the last acknowledged write.
     Hit(Record),
-    /// Nothing: ask RocksDB, and [`Recent::keep`] what it says.
+    /// Not cached: read from RocksDB, and pass the result to [`Recent::keep`].
     Miss(Ticket),
 }
 
-/// Says up to which write a reader has seen the slot of its key, and how many others had been answered there.
+/// The slot's write count and the key group's read count at the time of a miss.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Ticket {
     writes: u64,
@@ -64,7 +63,7 @@ pub(crate) struct Ticket {
 }
 
 fn group(key: &RecordKey) -> usize {
-    // Above the bits that name the slot.
+    // Use the bits above those that select the slot.
     key.token.0 as usize / SLOTS % GROUPS
 }
 
@@ -78,7 +77,7 @@ impl Weighter<RecordKey, Record> for Weight {
 }
 
 impl Recent {
-    /// With room for that many bytes.
+    /// Creates a cache with a capacity of `bytes`.
     pub(crate) fn new(bytes: usize) -> Self {
         let each = bytes / SLOTS;
         let slots = if bytes == 0 { 0 } else { SLOTS };
@@ -97,7 +96,7 @@ impl Recent {
     }
 
     fn slot(&self, key: &RecordKey) -> Option<&Mutex<Slot>> {
-        // The upper bits name the partition, and so the shard: the lower ones spread those of each over all slots.
+        // The high bits select the partition, and so the shard. The low bits spread each shard over all slots.
         self.slots.get(key.token.0 as usize % SLOTS)
     }
 
@@ -116,15 +115,15 @@ impl Recent {
         Look::Miss(Ticket { writes, shown })
     }
 
-    /// Counts the miss, and keeps what RocksDB answered after the look that gave the ticket, unless something was
-    /// written since, or somebody else was answered: that may have been a newer record.
+    /// Counts the miss and caches RocksDB's result, unless the slot was written since `ticket`. If another read
+    /// completed since then, it may have seen a newer record, so the result is only merged into an existing entry.
     pub(crate) fn keep(&self, key: &RecordKey, found: Option<&Record>, ticket: Ticket) {
         let Some(slot) = self.slot(key) else { return };
         self.misses.fetch_add(1, Ordering::Relaxed);
         let mut slot = slot.lock();
         let shown = &mut slot.shown[group(key)];
         let is_first = *shown == ticket.shown;
-        // Also when nothing is kept: it is shown all the same.
+        // Count the read even if nothing is cached, because its result is still returned.
         *shown = shown.wrapping_add(1);
         let Some(record) = found.filter(|_| slot.writes == ticket.writes) else {
             return;
@@ -136,13 +135,13 @@ impl Recent {
         }
     }
 
-    /// Follows a write that RocksDB has taken; of one that failed (`taken` is false) nobody knows how much of it
-    /// is there.
+    /// Applies a RocksDB write to the cache. A failed write (`taken` is false) may or may not be stored, so its
+    /// key is evicted.
     pub(crate) fn written(&self, write: &Write, taken: bool) {
         match write {
             Write::Merge { key, record, .. } => self.change(key, taken.then_some(record)),
             Write::Remove { key } => self.change(key, None),
-            // Of partitions that the node does not own any more: too seldom to look for their records.
+            // Range drops are too rare to search for their records, so clear the whole cache.
             Write::Drop(_) => {
                 for slot in &self.slots {
                     let mut slot = slot.lock();
@@ -162,7 +161,7 @@ impl Recent {
         }
     }
 
-    /// Counts a write of the key, and merges `news` into what is known of it, or forgets it.
+    /// Counts a write of the key, and merges `news` into its entry, or evicts it if `news` is `None`.
     fn change(&self, key: &RecordKey, news: Option<&Record>) {
         let Some(slot) = self.slot(key) else { return };
         let mut slot = slot.lock();
@@ -170,7 +169,7 @@ impl Recent {
         slot.merge(key, news);
     }
 
-    /// Looks that found a record, and those after which RocksDB was asked.
+    /// Returns the numbers of hits and misses.
     pub(crate) fn looks(&self) -> (u64, u64) {
         let count = |of: &AtomicU64| of.load(Ordering::Relaxed);
         (count(&self.hits), count(&self.misses))
@@ -184,8 +183,8 @@ impl Recent {
 }
 
 impl Slot {
-    /// Merges `news` into what is known of the key, if anything is; without news, or when it has grown too large, it
-    /// is forgotten.
+    /// Merges `news` into the key's entry, if there is one. Evicts the entry if `news` is `None`, or the merge
+    /// fails or is too large.
     fn merge(&mut self, key: &RecordKey, news: Option<&Record>) {
         let Some(mut known) = self.records.peek_mut(key) else {
             return;
@@ -250,13 +249,13 @@ mod tests {
 
     fn keep(recent: &Recent, key: &RecordKey, record: &Record) {
         let Look::Miss(ticket) = recent.look(key) else {
-            panic!("it is there");
+            panic!("expected a miss");
         };
         recent.keep(key, Some(record), ticket);
     }
 
     #[test]
-    fn a_record_that_was_read_is_found_as_writes_leave_it() {
+    fn cached_record_follows_writes() {
         let recent = Recent::new(1 << 20);
         let (old, new) = (record(1, 10), record(2, 20));
         keep(&recent, &key(5), &old);
@@ -268,19 +267,19 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_was_overtaken_by_a_write_keeps_nothing() {
+    fn read_racing_a_write_is_not_cached() {
         let recent = Recent::new(1 << 20);
         let Look::Miss(ticket) = recent.look(&key(5)) else {
-            panic!("nothing is there");
+            panic!("expected a miss");
         };
         recent.written(&merge(&key(5), &record(2, 10)), true);
         recent.keep(&key(5), Some(&record(1, 10)), ticket);
         assert_eq!(known(&recent, &key(5)), None);
     }
 
-    /// RocksDB shows a write a moment before it is reported; then some readers have seen it and others have not.
+    /// A write is visible in RocksDB just before it is acknowledged, so concurrent readers may disagree.
     #[test]
-    fn what_a_reader_has_shown_is_not_undone_by_a_slower_one() {
+    fn slow_reader_cannot_cache_an_older_record() {
         let old = record(1, 10);
         for (new, is_old_first) in [(10, false), (10, true), (RECORD_BYTES_MAX, false)] {
             let new = record(2, new);
@@ -292,15 +291,15 @@ mod tests {
             let recent = Recent::new(1 << 20);
             let look = || match recent.look(&key(5)) {
                 Look::Miss(ticket) => ticket,
-                Look::Hit(_) => panic!("nothing is there"),
+                Look::Hit(_) => panic!("expected a miss"),
             };
             let (one, other, late) = (look(), look(), look());
             recent.keep(&key(5), Some(first), one);
             recent.keep(&key(5), Some(second), other);
             let newest = Some(new).filter(is_small);
             assert_eq!(known(&recent, &key(5)), newest);
-            // Pushed out by others meanwhile.
-            let slot = recent.slot(&key(5)).expect("it has room");
+            // Simulate an eviction.
+            let slot = recent.slot(&key(5)).expect("the cache is enabled");
             slot.lock().records.clear();
             recent.keep(&key(5), Some(&old), late);
             assert_eq!(known(&recent, &key(5)), None);
@@ -308,14 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_shown_and_not_kept_is_not_undone_either() {
+    fn uncached_read_still_blocks_older_record() {
         let recent = Recent::new(1 << 20);
         let look = || match recent.look(&key(5)) {
             Look::Miss(ticket) => ticket,
-            Look::Hit(_) => panic!("nothing is there"),
+            Look::Hit(_) => panic!("expected a miss"),
         };
         let overtaken = look();
-        // Of another key in the same slot.
+        // A write to another key in the same slot.
         recent.written(&merge(&key(5 + SLOTS as u64), &record(1, 10)), true);
         let slower = look();
         recent.keep(&key(5), Some(&record(2, 10)), overtaken);
@@ -324,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_removed_or_failed_is_forgotten() {
+    fn removals_and_failed_writes_evict() {
         let forgets = [
             (Write::Remove { key: key(5) }, true),
             (merge(&key(5), &record(2, 10)), false),
@@ -347,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_its_bound_and_nothing_at_all_without_room() {
+    fn cache_stays_within_its_capacity() {
         let recent = Recent::new(1 << 20);
         for token in 0..10_000 {
             keep(&recent, &key(token), &record(1, 1_000));

@@ -204,7 +204,7 @@ impl Reclaimer {
     }
 
     /// Rewrites blob files if more than one in `start` bytes is garbage, until at most one in `stop` is. A full disk
-    /// lowers both. It gives way to drops and requests, which free space faster.
+    /// lowers both. It yields to range drops and requested compactions, which free space faster.
     fn limit_blob_garbage(&self, inner: &Inner, start: u64, stop: u64) -> Result<(), CompactError> {
         let exceeds = |blobs: BlobBytes, parts| {
             let is_full = inner.space.free_and_full().1;

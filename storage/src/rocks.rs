@@ -38,39 +38,39 @@ use crate::tune::{self, TABLES_SLOW};
 use crate::usage::Usage;
 use crate::writer::Writer;
 
-/// A node's store. Clones share it. When the last of them goes, what waits is written and the directory is free.
+/// A node's store, shared by its clones. Dropping the last one writes queued batches and unlocks the directory.
 #[derive(Clone)]
 pub struct Store {
-    // Dropped first: the threads end before the database does.
+    // Dropped first, so that the threads exit before the database closes.
     threads: Arc<Threads>,
     inner: Arc<Inner>,
 }
 
-/// What was found when a store was opened.
+/// The state found when a store was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Opened {
-    /// Hints that wait, by target and slot.
+    /// Pending hints, by target and slot.
     pub hints: Vec<HintTotal>,
-    /// Whether acknowledged records may be missing, because the machine was switched off while they were
-    /// not synced (`interval`, `os`). Stays set over restarts until [`Store::settle_dirty_boot`].
+    /// Whether acknowledged records may be missing, because the machine lost power before they were synced
+    /// (`interval`, `os`). Stays set across restarts until [`Store::settle_dirty_boot`].
     pub dirty_boot: bool,
     /// Whether the directory is new.
     pub created: bool,
-    /// Whether the last run closed the store in order.
+    /// Whether the last run closed the store cleanly.
     pub clean: bool,
 }
 
-/// Notes of changes in a lane.
+/// Totals of the change feed entries in a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChangeTotal {
-    /// How many there are.
+    /// The number of entries.
     pub count: u64,
-    /// The greatest number of one; 0 when there is none.
+    /// The highest entry number; 0 if there are none.
     pub last: u64,
 }
 
 pub(crate) struct Inner {
-    // In the order in which they are dropped: the database before the directory's lock.
+    // Fields are in drop order: the database before the directory's lock.
     pub(crate) db: DB,
     pub(crate) rocks: rocksdb::Options,
     pub(crate) cache: Cache,
@@ -85,14 +85,14 @@ pub(crate) struct Inner {
     pub(crate) stall: Stall,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) options: Options,
-    /// Set by a [`Fatal`] that did not end the process: nothing is written any more.
+    /// Set by a [`Fatal`] that did not exit the process. All further writes fail.
     pub(crate) broken: AtomicBool,
     pub(crate) corrupt: AtomicBool,
     pub(crate) place: Place,
 }
 
-/// The threads that work for a store. None may outlive it: a process that ends meanwhile takes down what
-/// RocksDB keeps for all databases, and one that is still being closed then aborts it.
+/// A store's background threads. None may outlive it: process exit destroys RocksDB's global state, and a
+/// database that is still closing then aborts the process.
 #[derive(Default)]
 struct Threads {
     committer: Mutex<Option<Running>>,
@@ -106,10 +106,10 @@ struct Running {
 }
 
 impl Store {
-    /// Opens the data directory, making it when it is missing, and checks that nothing durable is lost.
+    /// Opens the data directory, creating it if missing, and checks that no durable write was lost.
     ///
     /// # Errors
-    /// Says what is in the way and what to do. [`StorageError::Amnesia`] and [`StorageError::Corrupt`]
+    /// The error names the problem and its remedy. [`StorageError::Amnesia`] and [`StorageError::Corrupt`]
     /// mean that this data directory must not serve again: the node joins as a replacement.
     pub fn open(options: Options) -> Result<(Self, Opened), StorageError> {
         let place = Place::enter(&options.path)?;
@@ -148,7 +148,7 @@ impl Store {
         let db = DB::open_cf_with_opts(&rocks, place.db(), families)
             .map_err(StorageError::rocks("open the database", place.path()))?;
         let found = db.latest_sequence_number();
-        // Opening has written what it replayed from the log into tables, and synced those.
+        // Opening has flushed the replayed WAL to SST files, and synced them.
         (start.written, start.synced) = (found, found);
         let mark = Mark::begin(place.path(), start)?;
         if !place.used {
@@ -201,15 +201,15 @@ impl Store {
     /// Starts the node's committer; `deliver` is called once per shard and group.
     ///
     /// # Errors
-    /// When it runs already, or the system gives no thread.
+    /// When it is already running, or a thread cannot be spawned.
     pub fn committer(&self, deliver: Deliver) -> Result<Committer, StorageError> {
         self.committer_observed(deliver, None)
     }
 
-    /// [`Store::committer`], with somebody who is told of each group.
+    /// Like [`Store::committer`], with a callback for each written group.
     ///
     /// # Errors
-    /// As there.
+    /// The same as [`Store::committer`].
     pub fn committer_observed(
         &self,
         deliver: Deliver,
@@ -235,7 +235,7 @@ impl Store {
         Ok(committer)
     }
 
-    /// A piece of node state. For the start of the node: may block.
+    /// Reads one node state entry. May block; meant for startup.
     ///
     /// # Errors
     /// When it is corrupt or cannot be read.
@@ -243,7 +243,7 @@ impl Store {
         self.inner.state(key)
     }
 
-    /// A group of pieces of node state, in order. For the start of the node: may block.
+    /// Reads a group of node state entries, in order. May block; meant for startup.
     ///
     /// # Errors
     /// When one is corrupt or cannot be read.
@@ -251,7 +251,7 @@ impl Store {
         self.inner.states(which)
     }
 
-    /// Notes of changes in a lane that come after that number, in order, at most `limit`. May block.
+    /// Reads up to `limit` of a lane's change feed entries numbered above `after`, in order. May block.
     ///
     /// # Errors
     /// When one is corrupt or cannot be read.
@@ -264,7 +264,7 @@ impl Store {
         self.inner.changes(lane, after, limit)
     }
 
-    /// How many notes of changes a lane has. Reads all of their keys: for the start of the node.
+    /// Counts a lane's change feed entries. Reads all their keys; meant for startup.
     ///
     /// # Errors
     /// When that cannot be read.
@@ -280,9 +280,9 @@ impl Store {
         self.inner.is_empty()
     }
 
-    /// The first ranges of tokens, in order, that records lie in though `keeps` says of their bucket and
-    /// partition that they should not; `bits` as in the config. Looks once at each such partition, not at
-    /// each record. May block.
+    /// Returns the first `limit` token ranges, in order, that hold records although `keeps` rejects their
+    /// bucket and partition. `bits` is the config's `partition_bits`. Seeks once per non-empty partition, not
+    /// per record. May block.
     ///
     /// # Errors
     /// When the disk cannot be read.
@@ -295,7 +295,7 @@ impl Store {
         self.inner.leftovers(bits, limit, keeps)
     }
 
-    /// The answer to a query when it can be given from memory alone; only [`Query::Record`] ever can.
+    /// Runs a query if memory alone can serve it, which is only ever the case for [`Query::Record`].
     pub fn query_cached(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         match query {
             Query::Record(key) => self.inner.record_in_memory(key),
@@ -310,8 +310,8 @@ impl Store {
         }
     }
 
-    /// The answer to a query for a thread that must not wait: from memory, or from a disk that has not made
-    /// its readers wait of late. Only [`Query::Record`] is ever answered. A single read may block.
+    /// Runs a query for a thread that should not block: from memory, or from the disk if no recent read has
+    /// blocked. Serves only [`Query::Record`]. An occasional read may still block.
     pub fn query_here(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         let cached = self.query_cached(query);
         if cached.is_some() || !matches!(query, Query::Record(_)) {
@@ -320,15 +320,15 @@ impl Store {
         self.inner.pace.read(|| self.inner.query(query))
     }
 
-    /// The answer to a query. May block on the disk.
+    /// Runs a query. May block on the disk.
     ///
     /// # Errors
-    /// What the core is told; the log has the details.
+    /// The error to report to the core; the details are logged.
     pub fn query(&self, query: &Query) -> Result<Found, StoreError> {
         self.inner.query(query)
     }
 
-    /// Whether the disk is full, as far as clients' writes are concerned.
+    /// Whether client writes are refused for lack of disk space.
     pub fn is_disk_full(&self) -> bool {
         self.inner.space.free_and_full().1
     }
@@ -339,7 +339,7 @@ impl Store {
         self.inner.pending.oldest()
     }
 
-    /// Whether corrupt data was met: then no writes are taken any more.
+    /// Whether a write found corrupt data, after which all writes are refused.
     pub fn is_corrupt(&self) -> bool {
         self.inner.corrupt.load(Ordering::Acquire)
     }
@@ -369,13 +369,13 @@ impl Store {
         self.inner.usage(bucket, now_micros, budget, share_up_to)
     }
 
-    /// Figures for metrics; cheap enough for once a second.
+    /// Returns statistics for metrics; cheap enough to call once a second.
     pub fn properties(&self) -> Properties {
         Properties::of(&self.inner)
     }
 
-    /// Notes durably that a possible loss of records ([`Opened::dirty_boot`]) has been dealt with: the
-    /// node has covered what it may lack from its peers.
+    /// Durably clears [`Opened::dirty_boot`], once the node has dealt with the possible loss of records by
+    /// recovering from its peers.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -385,11 +385,11 @@ impl Store {
             .map_err(StorageError::io("write", mark.path()))
     }
 
-    /// Writes what waits, syncs, notes that the store was closed in order, and flushes. Other clones may go on
-    /// reading; the directory is free when the last of them is gone.
+    /// Writes queued batches, syncs, records a clean close, and flushes. Other clones can still read; the
+    /// directory is unlocked when the last one is dropped.
     ///
     /// # Errors
-    /// When the last writes could not be synced. (A full disk alone is no error: the log has them.)
+    /// When the last writes could not be synced. (A full disk alone is not an error: they are in the WAL.)
     pub fn close(self) -> Result<(), StorageError> {
         self.threads.end();
         if self.inner.broken.load(Ordering::Acquire) {
@@ -403,14 +403,14 @@ impl Store {
         let mark = &self.inner.mark;
         mark.finish()
             .map_err(StorageError::io("write", mark.path()))?;
-        // Only so that the next start has nothing to replay.
+        // Only an optimization: the next start has no WAL to replay.
         self.inner.flush();
         Ok(())
     }
 }
 
 impl Threads {
-    /// Ends them, and waits until the committer has written what it was given.
+    /// Stops and joins the threads. The committer first writes its queued batches.
     fn end(&self) {
         if let Some(Running { shared, thread }) = self.committer.lock().take() {
             shared.stop();
@@ -434,9 +434,9 @@ impl Drop for Threads {
     }
 }
 
-/// Waits until a thread of the store has ended.
+/// Waits for a store thread to exit.
 pub(crate) fn join(thread: JoinHandle<()>) {
-    // A callback held the last clone: the thread ends when it returns.
+    // A callback on this thread dropped the last clone. The thread exits once it returns.
     if thread.thread().id() == thread::current().id() {
         return;
     }
@@ -459,17 +459,17 @@ impl Inner {
     }
 
     fn flush(&self) {
-        // RocksDB would wait until compactions leave room for one more table.
+        // RocksDB would block until compactions make room for another level 0 file.
         if backlog::tables(self) >= TABLES_SLOW - 1 {
             return;
         }
         if let Err(error) = self.flush_all() {
-            // Nothing is lost: the next start replays the log instead.
+            // Nothing is lost: the next start replays the WAL instead.
             tracing::warn!(path = %self.options.path.display(), %error, "failed to flush the memtables on close");
         }
     }
 
-    /// Ends the process, or (in tests) breaks the store.
+    /// Exits the process, or (in tests) marks the store as broken.
     pub(crate) fn fatal(
         &self,
         step: FatalStep,
@@ -493,10 +493,10 @@ impl Inner {
             .map_or(Ok(()), Err)
     }
 
-    /// Syncs the log as far as it is written now. A failure is fatal unless the disk is full.
+    /// Syncs everything written to the WAL so far. A failure is fatal unless the disk is full.
     pub(crate) fn sync_log(&self) -> Result<(), StoreError> {
         if self.space.has_refused() {
-            // RocksDB would call it an error of another kind, until it has written again.
+            // Until its next successful write, RocksDB would report this as a different kind of error.
             return Err(StoreError::Failed);
         }
         let written = self.db.latest_sequence_number();
@@ -517,8 +517,8 @@ impl Inner {
         self.judge_mark(advanced)
     }
 
-    /// Decides what a failed write of the mark means. A file system that never overwrites needs room for it, and a
-    /// mark that lags behind on a full disk is no reason to end: it only notices less.
+    /// Handles the result of writing the mark. A copy-on-write file system needs free space for it. A mark that
+    /// lags on a full disk is not fatal: it only detects fewer losses.
     pub(crate) fn judge_mark(&self, written: io::Result<()>) -> Result<(), StoreError> {
         match written {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => self.space.note_refused(),
@@ -531,11 +531,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Decides what a failed write means.
+    /// Classifies a failed write, and exits if the failure is fatal.
     fn judge(&self, step: FatalStep, failure: Failure) -> StoreError {
         match failure {
-            // Some of the group may have reached the log, and come back with it after a restart: nobody may
-            // be told that nothing was written, as a refusal beforehand tells them.
+            // Part of the group may have reached the WAL and reappear after a restart. So do not return `Full`,
+            // which promises that nothing was written.
             failure if failure.is_no_space() => {
                 self.space.note_refused();
                 StoreError::Failed
@@ -560,8 +560,8 @@ impl Inner {
         }
     }
 
-    /// What may be written now; `None` when RocksDB would let a write wait until compaction has made room,
-    /// which on a full disk it cannot.
+    /// Returns which writes the free space allows. `None` if RocksDB would block writes until a compaction
+    /// finishes, which on a full disk it cannot.
     pub(crate) fn room(&self) -> Option<Room> {
         let room = self.space.room();
         if room == Room::All {
@@ -577,7 +577,7 @@ impl Inner {
         Some(room)
     }
 
-    /// Writes one group and notes how far the log reaches.
+    /// Writes one group and advances the mark.
     pub(crate) fn write(
         &self,
         batch: WriteBatch,
@@ -585,7 +585,7 @@ impl Inner {
         sync: bool,
     ) -> Result<(), StoreError> {
         if batch.is_empty() {
-            // Nothing to write: what was written before may still have to reach the disk.
+            // Nothing to write, but earlier writes may still need syncing.
             return if sync { self.sync_log() } else { Ok(()) };
         }
         let bytes = batch.size_in_bytes() as u64;
@@ -593,7 +593,7 @@ impl Inner {
         self.settle(written, bytes, sync)
     }
 
-    /// Writes one group without syncing it; `None`, and nothing is written, where RocksDB would wait.
+    /// Writes one group without syncing. Returns `None` and writes nothing if RocksDB would stall.
     pub(crate) fn write_unless_stalled(
         &self,
         batch: WriteBatch,
@@ -624,7 +624,7 @@ impl Inner {
         written.map_err(|failure| self.judge(FatalStep::Commit, failure))?;
         self.space.note_written(bytes);
         self.stall.unchecked.fetch_add(bytes, Ordering::Relaxed);
-        // Whoever writes holds the committer's desk: nothing has been written since.
+        // The caller holds the committer's `desk` lock, so no other group has been written since.
         let sequence = self.db.latest_sequence_number();
         self.advance(if sync {
             Progress::Synced(sequence)
@@ -642,7 +642,7 @@ enum Failure {
 impl Failure {
     fn is_no_space(&self) -> bool {
         match self {
-            // The binding hands on RocksDB's words only; these are of its sub-code `kNoSpace`.
+            // The binding exposes only RocksDB's message. This is the text of its sub-code `kNoSpace`.
             Self::Rocks(error) => error.as_ref().contains("No space left on device"),
             Self::Injected(error) => error.kind() == io::ErrorKind::StorageFull,
         }

@@ -1,5 +1,5 @@
-//! Bytes on disk: keys and values of every column family. Drawn in `docs/format.md`; a change here is a
-//! new [`torc_ring::Feature`].
+//! The on-disk encoding of every column family's keys and values, documented in `docs/format.md`. A change here
+//! requires a new [`torc_ring::Feature`].
 //!
 //! All numbers are big endian, so that RocksDB's byte order is the order of the numbers.
 
@@ -22,7 +22,7 @@ pub(crate) const FAMILIES: [&str; 6] = [RECORDS, HINTS, AGREEMENT, STATE, CHANGE
 
 const RECORD_KEY_HEAD: usize = 12;
 const HINT_KEY_LEN: usize = 17;
-/// Bytes of a hint's value before the key: form, flags, checksum, bucket, token, length of the key.
+/// Size of a hint's header: format, flags, checksum, bucket, token and key length.
 const HINT_HEAD: usize = 24;
 const HINT_FORM: u8 = 1;
 const HINT_COUNTED: u8 = 1;
@@ -99,7 +99,7 @@ pub(crate) fn record_key(bucket: BucketId, token: Token, key: &[u8]) -> Vec<u8> 
     out
 }
 
-/// First key after every record of that bucket and token; `None` behind the last of all.
+/// First key after every record of that bucket and token; `None` for the last token of the last bucket.
 pub(crate) fn record_key_after(bucket: BucketId, token: Token) -> Option<Vec<u8>> {
     let next = match token.0.checked_add(1) {
         Some(token) => (bucket.0, token),
@@ -147,11 +147,11 @@ pub(crate) fn parse_index_entry(
     })
 }
 
-/// Copies of many small things in few allocations. Each keeps the memory of its neighbours, so they are for things that
-/// are used and dropped together.
+/// An arena that copies many small slices into few allocations. Each copy keeps its whole allocation alive, so
+/// use it for data that is dropped together.
 pub(crate) struct Copies {
     room: BytesMut,
-    /// Bytes of an allocation, unless one thing needs more.
+    /// Size of each allocation in bytes, unless one slice needs more.
     piece: usize,
 }
 
@@ -199,8 +199,8 @@ pub(crate) fn parse_hint_key(bytes: &[u8]) -> Option<HintKey> {
     })
 }
 
-/// form u8 ‖ flags u8 ‖ checksum u64 ‖ bucket u32 ‖ token u64 ‖ key length u16 ‖ key ‖ record. The checksum
-/// covers what the record's own does not: place, flags and key.
+/// format u8 ‖ flags u8 ‖ checksum u64 ‖ bucket u32 ‖ token u64 ‖ key length u16 ‖ key ‖ record. The checksum
+/// covers what the record's own does not: the hint's key, the flags and the record's key.
 pub(crate) fn hint_value(at: HintKey, hint: &Hint) -> Vec<u8> {
     let mut out = Vec::with_capacity(HINT_HEAD + hint.key.key.len() + hint.record.len());
     out.put_u8(HINT_FORM);
@@ -253,7 +253,7 @@ fn hint_checksum(at: HintKey, flags: u8, covered: &[u8]) -> u64 {
     xxh3_64_with_seed(covered, place)
 }
 
-/// Column family and key of a piece of state.
+/// Column family and key of a node state entry.
 pub(crate) fn state_key(key: StateKey) -> (&'static str, Vec<u8>) {
     let with_u64 = |tag: u8, number: u64| {
         let mut out = vec![tag];
@@ -283,7 +283,7 @@ fn of_partition(tag: u8, bucket: BucketId, partition: PartitionId) -> Vec<u8> {
     out
 }
 
-/// First byte of the keys of a lane's notes.
+/// First key byte of a lane's change feed entries.
 pub(crate) fn lane_tag(lane: Lane) -> u8 {
     match lane {
         Lane::First => CHANGE_FIRST,
@@ -317,7 +317,7 @@ pub(crate) fn parse_state_key(family: &str, bytes: &[u8]) -> Option<StateKey> {
     }
 }
 
-/// checksum u64 ‖ bytes. The checksum covers the key too, so that a value cannot stand in a wrong place.
+/// checksum u64 ‖ bytes. The checksum covers the key too, which detects a value stored under the wrong key.
 pub(crate) fn state_value(encoded_key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(CHECKSUM_LEN + value.len());
     out.put_u64(state_checksum(encoded_key, value));
@@ -404,7 +404,7 @@ mod tests {
         }
 
         #[test]
-        fn state_keys_come_back(key in state_keys()) {
+        fn state_keys_round_trip(key in state_keys()) {
             let (family, bytes) = state_key(key);
             prop_assert_eq!(parse_state_key(family, &bytes), Some(key));
         }

@@ -1,7 +1,7 @@
-//! Room on the disk: what may still be written.
+//! Tracks free disk space, and decides which writes are still allowed.
 //!
-//! The reserve is the main defence against a full disk: RocksDB that really runs out of room stops all
-//! writes, votes and deletes too, until it has flushed again. So client writes are refused early.
+//! The reserve is the main defence against a full disk. If RocksDB itself runs out of space, it stops all
+//! writes, including votes and deletes, until it can flush again. So client writes are refused early.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,13 +10,13 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use torc_protocol::store::{Batch, Write};
 
-/// How long a measurement counts; bytes written meanwhile are subtracted from it.
+/// How long a measurement stays valid. Bytes written meanwhile are subtracted from it.
 const FRESH: Duration = Duration::from_millis(100);
 
-/// What may be written.
+/// The kinds of writes that the free space allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Room {
-    /// Node state and deleted hints: what the protocol must not forget, and what frees room.
+    /// Only node state, which the protocol must not lose, and removals, which free space.
     State,
     /// Tombstones too.
     Deletes,
@@ -24,7 +24,7 @@ pub(crate) enum Room {
     All,
 }
 
-/// The least room that a batch needs; a batch is refused as a whole.
+/// Returns the lowest level that allows every write of a batch. A batch is refused as a whole.
 pub(crate) fn needs(batch: &Batch) -> Room {
     let has_record = batch
         .writes
@@ -59,11 +59,11 @@ struct Sample {
     at: Instant,
     free: u64,
     written_since: u64,
-    /// Whether RocksDB itself ran out of room, and has not written since.
+    /// Whether RocksDB itself ran out of space, and has not written since.
     refused: bool,
-    /// Whether compactions have too little room to go on.
+    /// Whether compactions are stuck for lack of space.
     stuck: bool,
-    /// What was logged last.
+    /// Whether the disk was last logged as full.
     full: bool,
 }
 
@@ -87,14 +87,14 @@ impl Space {
         space
     }
 
-    /// What may be written now.
+    /// Returns the kinds of writes that are allowed now.
     pub(crate) fn room(&self) -> Room {
         let mut sample = self.sample.lock();
         if sample.at.elapsed() >= FRESH {
             self.refresh(&mut sample);
         }
         let free = sample.free.saturating_sub(sample.written_since);
-        // Once full, only with some room to spare is it taken for free again: no flapping at the edge.
+        // Hysteresis: once full, require some extra space, so that the state does not flap.
         let needed = if sample.full {
             self.reserve + self.reserve / 8
         } else {
@@ -110,19 +110,19 @@ impl Space {
         room
     }
 
-    /// Notes a group that was written.
+    /// Records a successful write of `bytes`.
     pub(crate) fn note_written(&self, bytes: u64) {
         let mut sample = self.sample.lock();
         sample.written_since += bytes;
         sample.refused = false;
     }
 
-    /// Whether the system refused a write for want of room, and none has gone well since.
+    /// Whether a write failed for lack of space, and none has succeeded since.
     pub(crate) fn has_refused(&self) -> bool {
         self.sample.lock().refused
     }
 
-    /// Notes that RocksDB had no room for a group.
+    /// Records that a write failed for lack of space.
     pub(crate) fn note_refused(&self) {
         let mut sample = self.sample.lock();
         sample.refused = true;
@@ -131,12 +131,12 @@ impl Space {
         self.log(&mut sample, free, Room::State);
     }
 
-    /// Notes whether compactions have too little room to go on.
+    /// Records whether compactions are stuck for lack of space.
     pub(crate) fn note_stuck(&self, stuck: bool) {
         self.sample.lock().stuck = stuck;
     }
 
-    /// Free bytes, and whether client writes are refused for want of them.
+    /// Returns the free bytes, and whether client writes are refused for lack of space.
     pub(crate) fn free_and_full(&self) -> (u64, bool) {
         let room = self.room();
         let sample = self.sample.lock();
@@ -153,7 +153,7 @@ impl Space {
 
     fn measure(&self) -> Option<u64> {
         match statvfs(&self.path) {
-            // What ordinary users may use: the file system's own reserve is not ours.
+            // Count only space available to unprivileged users, not the file system's reserved blocks.
             #[allow(clippy::useless_conversion, reason = "32 bits on macOS")]
             Ok(stat) => Some(u64::from(stat.blocks_available()) * stat.fragment_size()),
             Err(error) => {

@@ -1,8 +1,7 @@
-//! Syncs the log for those who ask for an fsync where others do without: beside the committer, so that writes which
-//! need no fsync wait for none. While one fsync is under way the next batches gather, and share the next one.
+//! Syncs the WAL for batches that need an fsync when the durability mode does not. It runs on its own thread,
+//! so other writes never wait for an fsync. Batches that arrive during one fsync share the next.
 //!
-//! Order: those that wait for an fsync are answered in the order in which they were written; those that do not may be
-//! answered before them.
+//! Ordering: batches that need an fsync complete in the order in which they were written; others may overtake them.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -16,12 +15,12 @@ use crate::rocks::join;
 /// Syncs everything that was written before the call.
 pub(crate) type SyncLog = Box<dyn Fn() -> Result<(), StoreError> + Send>;
 
-/// Batches that are written, by shard.
+/// Written batches with their shards.
 type Written = Vec<(usize, CommitId)>;
 
-/// A thread that ends when this is dropped, after it has answered everybody who waits.
+/// The sync thread. When this is dropped, it completes all pending batches and exits.
 pub(crate) struct Syncer {
-    /// Gone when the thread is to end.
+    /// Dropped to make the thread exit.
     queue: Option<Sender<Written>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -38,10 +37,10 @@ impl Syncer {
         })
     }
 
-    /// These batches are written, and count when they are synced.
+    /// Queues written batches, to be completed after the next fsync.
     pub(crate) fn add(&self, written: Written) {
         if let Some(queue) = &self.queue {
-            // The thread ends only after this, or with the process.
+            // The send cannot fail: the thread exits only when the sender is dropped, or with the process.
             let _ = queue.send(written);
         }
     }

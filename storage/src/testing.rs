@@ -1,4 +1,4 @@
-//! What tests inside the crate write.
+//! Helpers for the crate's unit tests.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -36,7 +36,7 @@ pub(crate) fn record(version: u64) -> Record {
     })
 }
 
-/// Writes one version after the other, and waits for each.
+/// Commits writes one at a time, and waits for each outcome.
 pub(crate) struct Writer {
     committer: Committer,
     outcomes: Receiver<Vec<Outcome>>,

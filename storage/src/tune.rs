@@ -13,25 +13,25 @@ use crate::merge;
 use crate::options::Options;
 use crate::schema::{CHANGES, HINTS, INDEX, RECORDS};
 
-/// Successive merge operands of a key in the write buffer, from which on they are folded into one value:
-/// bounds what a read of a hot key has to merge.
+/// Number of successive merge operands of a key in the memtable at which they are folded into one value. Bounds
+/// the merge work of reading a hot key.
 const SUCCESSIVE_MERGES_MAX: usize = 16;
-/// Has them folded also when the value before them must be read from a table first. Otherwise each further write of
-/// such a key would go through all of its operands, find that value missing, and add one more.
+/// Folds them even if the base value must first be read from an SST file. Otherwise each further write of the
+/// key would traverse all its operands, miss the base value, and add one more.
 const ALWAYS_FOLD: &str = "strict_max_successive_merges=true";
-/// Has iterators go through all keys in order, as they do where there is no prefix extractor.
+/// Makes iterators use total key order, as they do without a prefix extractor.
 const TOTAL_ORDER: &str = "prefix_seek_opt_in_only=true";
-/// Write buffer of the families that see few bytes.
+/// Memtable size of the column families with little traffic.
 const SMALL_BUFFER: usize = 1 << 20;
-/// Tables of level 0 that start a compaction (RocksDB's default, named because sizes follow from it).
+/// Number of level 0 files that triggers a compaction (RocksDB's default, named because sizes derive from it).
 const LEVEL0_TABLES: u64 = 4;
-/// Tables of level 0 from which on writes are slowed down (RocksDB's default, which closing goes by).
+/// Number of level 0 files at which writes slow down (RocksDB's default, which the flush on close checks).
 pub(crate) const TABLES_SLOW: u64 = 20;
 /// Flushed WALs that are kept for reuse.
 pub(crate) const RECYCLED_WALS: usize = 4;
 const LOG_FILE_BYTES: usize = 4 << 20;
 
-/// Without locks, so that readers of many threads do not meet in it (measured: 10 % of a cached read).
+/// A lock-free block cache, so that reader threads do not contend (measured: 10 % of a cached read).
 pub(crate) fn cache(options: &Options) -> Cache {
     Cache::new_hyper_clock_cache(options.block_cache, 0)
 }
@@ -40,30 +40,30 @@ pub(crate) fn database(options: &Options) -> Rocks {
     let mut rocks = Rocks::default();
     rocks.create_if_missing(true);
     rocks.create_missing_column_families(true);
-    // Any error while writing tables or log stops writes instead of being overlooked.
+    // Any error in writing an SST file or the WAL stops writes instead of being ignored.
     rocks.set_paranoid_checks(true);
     // Overwriting blocks that exist already makes an fsync about twice as fast as appending.
     rocks.set_recycle_log_file_num(RECYCLED_WALS);
-    // The only strict mode that recycled logs allow: replay ends at the first record that is torn or does
-    // not follow its predecessor. Whether it ended too early is for the mark to say.
+    // The only strict mode that recycled WALs allow: replay stops at the first torn or out-of-sequence record.
+    // The mark detects whether it stopped too early.
     rocks.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    // Not pipelined and not unordered (the defaults, pinned because a promise rests on them): a write
-    // becomes readable only after it is in the log, and synced if it asked for it. Source: WriteImpl in
-    // db_impl_write.cc 11.8, WriteGroupToWAL, then InsertInto, then SetLastSequence, by which readers go.
+    // Neither pipelined nor unordered (the defaults, pinned because a guarantee depends on them): a write becomes
+    // readable only after it is in the WAL, and synced if requested. Source: WriteImpl in db_impl_write.cc 11.8 calls
+    // WriteGroupToWAL, InsertInto, then SetLastSequence, which publishes it to readers.
     rocks.set_enable_pipelined_write(false);
     rocks.set_unordered_write(false);
-    // There is one writer; folding of successive merges does not go together with concurrent ones.
+    // There is only one writer, and folding successive merges is incompatible with concurrent memtable writes.
     rocks.set_allow_concurrent_memtable_write(false);
     rocks.set_enable_write_thread_adaptive_yield(false);
-    // All families together: wherever a crash hits, none of them is ahead of the others; and after a flush
-    // no family keeps an old log alive.
+    // Flush all column families together, so that none is ahead of the others after a crash, and none keeps an
+    // old WAL alive after a flush.
     rocks.set_atomic_flush(true);
     rocks.set_max_background_jobs(2);
-    // RocksDB keeps a few files for itself, and takes a table that it cannot open for a damaged one.
+    // RocksDB reserves a few descriptors for itself, and treats an SST file that it cannot open as corrupt.
     let files = options.open_tables.max(64) + 10;
     rocks.set_max_open_files(i32::try_from(files).unwrap_or(i32::MAX));
     rocks.set_bytes_per_sync(1 << 20);
-    // A system call that writes RocksDB's usual megabyte keeps a processor from requests for milliseconds.
+    // Writing RocksDB's default 1 MiB in one system call keeps a CPU from requests for milliseconds.
     rocks.set_writable_file_max_buffer_size(128 << 10);
     rocks.set_max_log_file_size(LOG_FILE_BYTES);
     rocks.set_keep_log_file_num(4);
@@ -72,7 +72,7 @@ pub(crate) fn database(options: &Options) -> Rocks {
     rocks.set_stats_dump_period_sec(0);
     rocks.set_stats_persist_period_sec(0);
     rocks.enable_statistics();
-    // Counters without timers: the clock is what makes statistics dear.
+    // Counters without timers: reading the clock is what makes statistics expensive.
     rocks.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
     rocks
         .get_options_from_string(TOTAL_ORDER)
@@ -85,7 +85,7 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks.set_block_based_table_factory(&tables(name, cache));
     rocks.set_compression_type(DBCompressionType::Lz4);
     rocks.set_prefix_extractor(background::between_keys());
-    // Writes are slowed down, and never stopped for good: see `backlog`.
+    // Writes are throttled, but never stopped indefinitely: see `backlog`.
     rocks.set_level_zero_slowdown_writes_trigger(TABLES_SLOW as i32);
     rocks.set_level_zero_stop_writes_trigger(i32::MAX);
     rocks.set_hard_pending_compaction_bytes_limit(0);
@@ -98,11 +98,11 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
             rocks = rocks
                 .get_options_from_string(ALWAYS_FOLD)
                 .expect("RocksDB knows the option");
-            // A read of a key that is in a table does not search the write buffer first.
+            // A memtable Bloom filter lets reads of keys that are only in SST files skip the memtable search.
             rocks.set_memtable_whole_key_filtering(true);
             rocks.set_memtable_prefix_bloom_ratio(0.05);
-            // Level 1 as large as a full level 0: a compaction rewrites no more than needed, and needs no
-            // more room than a few write buffers.
+            // Make level 1 as large as a full level 0, so that a compaction rewrites no more than necessary and
+            // needs only a few memtables' worth of disk space.
             let buffer = options.write_buffer.max(SMALL_BUFFER) as u64;
             rocks.set_target_file_size_base(buffer);
             rocks.set_max_bytes_for_level_base(LEVEL0_TABLES * buffer);
@@ -123,7 +123,7 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
         }
         HINTS => {
             rocks.set_write_buffer_size((options.write_buffer / 4).max(SMALL_BUFFER));
-            // A queue: replay starts where everything is deleted. Tables full of deletions go first.
+            // A queue: replay seeks past the deleted hints, so compact files full of deletions first.
             rocks.add_compact_on_deletion_collector_factory(1024, 256, 0.25);
         }
         CHANGES => {
@@ -141,10 +141,10 @@ pub(crate) fn compaction_bytes_max(options: &Options) -> u64 {
     25 * options.write_buffer.max(SMALL_BUFFER) as u64
 }
 
-/// That many bytes or up to a quarter less, by chance. Replicas take the same writes: with buffers of one
-/// size they would all flush, and compact, in the same moment, and no quorum could do without the slow ones.
+/// Reduces a memtable size at random by up to a quarter. Replicas take the same writes, so with equal sizes
+/// they would all flush and compact at once, and every quorum would include a slow replica.
 fn staggered(buffer: usize) -> usize {
-    // Differs from process to process; nothing else is asked of it.
+    // It only has to differ between processes.
     let chance = RandomState::new().hash_one(0) % 256;
     buffer - buffer / 1024 * chance as usize
 }
@@ -155,13 +155,13 @@ fn tables(family: &str, cache: &Cache) -> BlockBasedOptions {
     // A read that misses the cache copies and checksums a whole block.
     tables.set_block_size(4 << 10);
     tables.set_format_version(6);
-    // A key that is not there costs no read.
+    // Bloom filters avoid disk reads for absent keys.
     if family != INDEX {
         tables.set_bloom_filter(10.0, false);
     }
     tables.set_whole_key_filtering(true);
     tables.set_optimize_filters_for_memory(true);
-    // Index and filters count against the cache: memory has a bound, however large the data are.
+    // Indexes and filters count against the block cache, so memory is bounded regardless of data size.
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_cache_index_and_filter_blocks_with_high_priority(true);
     tables.set_pin_l0_filter_and_index_blocks_in_cache(true);
@@ -177,7 +177,7 @@ mod tests {
     use crate::testing::{Writer, key, record};
 
     #[test]
-    fn writes_of_a_key_are_folded_though_its_first_value_is_in_a_table() {
+    fn merges_fold_when_base_value_is_in_sst() {
         let folder = tempfile::tempdir().unwrap();
         let mut options = Options::new(folder.path().join("data"));
         (options.reserve, options.record_cache) = (1 << 20, 0);
@@ -190,7 +190,7 @@ mod tests {
         for version in 2..=last {
             writer.write(version).unwrap();
         }
-        // The table's block is in no cache, so this is an answer only if nothing of it is needed any more.
+        // The SST block is not cached, so this succeeds only if the operands were folded.
         assert_eq!(
             store.query_cached(&Query::Record(key())),
             Some(Ok(Found::Record(Some(record(last)))))

@@ -9,9 +9,9 @@ use crate::error::StorageError;
 use crate::rocks::Inner;
 use crate::schema::{self, Copies, RECORDS};
 
-/// Each record costs at least this much of the budget, which so bounds the number of records too.
+/// Minimum budget that each record costs, so that the budget bounds the number of records too.
 const RECORD_COST_MIN: usize = 4 << 10;
-/// Sizes of SST ranges are rounded to blocks, so smaller ones say too little.
+/// Sizes of SST ranges are rounded to blocks, so smaller samples are too imprecise.
 const SST_SAMPLE_MIN: u64 = 128 << 10;
 
 /// One store's part of a bucket. Exact if it fits the sample.
@@ -62,7 +62,7 @@ impl Inner {
             .status()
             .map_err(StorageError::rocks("sample a bucket", &self.options.path))?;
         if let Some(next) = records.key() {
-            // File sizes also hold for unevenly filled partitions; tokens also hold for data in memtables.
+            // File sizes stay accurate for unevenly filled partitions; tokens also work for data in memtables.
             let share = match self.sst_bytes(RECORDS, &first, next) {
                 sampled @ SST_SAMPLE_MIN.. => sampled as f64 / usage.disk_bytes as f64,
                 _ => schema::parse_record_key(next, &mut Copies::in_pieces_of(0))

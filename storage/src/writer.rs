@@ -1,4 +1,4 @@
-//! The committer's side of the store: turns groups into RocksDB's batches, and has the records in memory follow.
+//! The committer's RocksDB backend: encodes groups as write batches, and keeps the record cache current.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,9 +21,9 @@ pub(crate) struct Writer {
     inner: Arc<Inner>,
     synced: WriteOptions,
     unsynced: WriteOptions,
-    /// Not synced, and refused where RocksDB would have it wait.
+    /// Unsynced, and fails instead of stalling.
     unwaiting: WriteOptions,
-    /// The log is being synced: the file system may have those wait who write to it meanwhile.
+    /// Whether the WAL is being synced, during which the file system may block writes to it.
     syncing: Arc<AtomicBool>,
 }
 

@@ -1,6 +1,6 @@
-//! What every store promises, run on RocksDB and on its twin.
+//! The contract of every store, run against RocksDB and the in-memory store.
 
-// Helpers of tests panic and print like tests.
+// Test helpers may panic and print, as tests do.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod common;
@@ -100,7 +100,7 @@ fn the_newest_record_takes_the_place_of_older_ones(place: &impl Place) {
     commits.write(vec![merge(&at, &value(2, b"two"))]).unwrap();
     commits.write(vec![newest(5, b"five")]).unwrap();
     assert_eq!(read(&disk, &at), Ok(Some(value(5, b"five"))));
-    // Late ones are merged with it as with any other.
+    // A late, older write is merged with it as with any other record.
     commits.write(vec![merge(&at, &value(3, b"late"))]).unwrap();
     assert_eq!(read(&disk, &at), Ok(Some(value(5, b"five"))));
     commits
@@ -214,7 +214,7 @@ fn list(
                 .collect(),
             reached,
         ),
-        other => panic!("records were asked for, {other:?} came"),
+        other => panic!("expected a listing, got {other:?}"),
     }
 }
 
@@ -723,7 +723,7 @@ fn what_a_node_does_not_own_is_found_and_dropped_and_nothing_else(place: &impl P
     let everything = |_, _| true;
     assert_eq!(disk.leftovers(10, &everything), Ok(vec![]));
     let found = disk.leftovers(100, &keeps).unwrap();
-    assert_eq!(found.len(), 4 + 2, "a range for each stretch without a gap");
+    assert_eq!(found.len(), 4 + 2, "one range per contiguous run");
     assert_eq!(disk.leftovers(3, &keeps), Ok(found[..3].to_vec()));
     commits
         .write(found.into_iter().map(Write::Drop).collect())
@@ -740,7 +740,7 @@ fn what_a_node_does_not_own_is_found_and_dropped_and_nothing_else(place: &impl P
     Commits::of(&disk)
         .write(vec![merge(at, &value(1, b"again"))])
         .unwrap();
-    assert_eq!(read(&disk, at), Ok(Some(value(1, b"again"))), "gained anew");
+    assert_eq!(read(&disk, at), Ok(Some(value(1, b"again"))), "rewritten");
 }
 
 fn an_empty_store_says_so(place: &impl Place) {
@@ -908,7 +908,7 @@ fn a_caller_commits_what_it_submitted(place: &impl Place) {
     for number in 1..=3 {
         assert_eq!(read(&disk, &at(number)), Ok(Some(value(1, b"v"))));
     }
-    // With nothing to do, nothing is done.
+    // An empty queue yields no outcomes.
     outcomes.clear();
     commits.committer.commit_here(0, &mut outcomes);
     assert_eq!(outcomes, []);

@@ -1,8 +1,8 @@
-//! Damage on disk: noticed, named, never served and never taken for a clean end.
+//! On-disk corruption is detected and reported, never served, and never mistaken for the end of the WAL.
 //!
-//! A copy of the directory of a store that is open and at rest is what a killed process leaves behind.
+//! Copying the directory of an open, idle store gives the same files as killing the process.
 
-// Helpers of tests panic and print like tests.
+// Test helpers may panic and print, as tests do.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod common;
@@ -42,7 +42,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What a process leaves behind that was killed after `WRITES` acknowledged writes in batches of one.
+/// The data directory of a process killed after `WRITES` acknowledged single-write batches.
 struct Image {
     folder: tempfile::TempDir,
     durability: Durability,
@@ -91,13 +91,13 @@ impl Image {
     }
 }
 
-/// Checks that each key reads as written or as corrupt; answers how many are corrupt.
+/// Checks that each key reads as written or as corrupt, and returns how many are corrupt.
 fn count_corrupt(store: &Store) -> usize {
     let mut corrupt = 0;
     for number in 0..WRITES {
         match read(store, &key(1, number, b"k")) {
             Ok(Some(found)) => assert_eq!(found, value(1, &[number as u8; 200])),
-            Ok(None) => panic!("write {number} is gone, and nobody noticed"),
+            Ok(None) => panic!("write {number} was lost silently"),
             Err(error) => {
                 assert_eq!(error, StoreError::Corrupt);
                 corrupt += 1;
@@ -118,7 +118,7 @@ fn files(path: &Path, suffix: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The log that the writes went to.
+/// The WAL that holds the writes.
 fn log(path: &Path) -> PathBuf {
     files(path, ".log")
         .into_iter()
@@ -160,7 +160,7 @@ fn an_undamaged_image_opens_with_everything() {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_in_the_log_is_noticed() {
+fn flipped_wal_bit_is_detected() {
     let mut image = Image::new(Durability::Fsync);
     let mut rng = Rng::new(seed());
     let template = image.copy();
@@ -186,14 +186,14 @@ fn a_flipped_bit_anywhere_in_the_log_is_noticed() {
                 count_corrupt(&store)
             ),
         }
-        // A second try finds no more than the first.
+        // A second attempt to open fails too.
         assert!(image.open(&path).is_err());
         fs::remove_dir_all(path).unwrap();
     }
 }
 
 #[test]
-fn a_log_that_ends_early_or_is_gone_is_amnesia() {
+fn truncated_or_missing_wal_is_detected() {
     for durability in [Durability::Fsync, Durability::Os] {
         let mut image = Image::new(durability);
         let path = image.copy();
@@ -228,7 +228,7 @@ fn a_log_that_ends_early_or_is_gone_is_amnesia() {
 }
 
 #[test]
-fn a_torn_last_write_that_nobody_was_told_of_is_no_damage() {
+fn torn_unacknowledged_write_is_harmless() {
     let mut image = Image::new(Durability::Fsync);
     let mut rng = Rng::new(seed());
     for _ in 0..5 {
@@ -248,9 +248,9 @@ fn a_torn_last_write_that_nobody_was_told_of_is_no_damage() {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_in_a_table_is_noticed_or_harmless() {
+fn flipped_sst_bit_is_detected_or_harmless() {
     let mut image = Image::new(Durability::Fsync);
-    // Opening writes the log's content into tables.
+    // Opening flushes the WAL to SST files.
     let flushed = image.copy();
     image.open(&flushed).unwrap().close().unwrap();
     let mut rng = Rng::new(seed());
@@ -268,14 +268,14 @@ fn a_flipped_bit_anywhere_in_a_table_is_noticed_or_harmless() {
             Ok(store) => noticed += usize::from(count_corrupt(&store) > 0),
             Err(StorageError::Corrupt { source, .. }) => {
                 noticed += 1;
-                // It names a file: the table, or the manifest that leads to it.
+                // The error names a file: the SST file, or the MANIFEST that refers to it.
                 assert!(source.to_string().contains("/db/"), "{source}");
             }
             Err(other) => panic!("byte {at}: {other}"),
         }
         fs::remove_dir_all(path).unwrap();
     }
-    // Nearly all of a table is data; some bytes of it nobody needs to read.
+    // Nearly all of an SST file is data, but some of its bytes are never read.
     assert!(noticed >= 18, "{noticed} of 30");
 }
 
@@ -316,7 +316,7 @@ fn a_damaged_or_missing_blob_file_is_noticed() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_manifest_is_noticed_or_harmless() {
+fn flipped_manifest_bit_is_detected_or_harmless() {
     let mut image = Image::new(Durability::Fsync);
     let mut rng = Rng::new(seed());
     for _ in 0..20 {
@@ -340,8 +340,7 @@ fn a_flipped_bit_in_the_manifest_is_noticed_or_harmless() {
 }
 
 #[test]
-fn a_record_in_the_manifest_that_looks_like_one_of_a_recycled_log_does_not_hold_the_start_for_ever()
-{
+fn recycled_manifest_record_does_not_hang_open() {
     let mut image = Image::new(Durability::Fsync);
     let manifest = |path: &Path| {
         let current = fs::read_to_string(path.join("db/CURRENT")).unwrap();
@@ -385,7 +384,7 @@ fn a_mark_that_is_missing_or_damaged_is_noticed() {
 }
 
 #[test]
-fn a_directory_of_another_format_or_another_program_is_refused_and_left_alone() {
+fn foreign_or_newer_directory_is_refused() {
     let mut image = Image::new(Durability::Fsync);
     let path = image.copy();
     fs::write(path.join("FORMAT"), "torc data, format 99\n").unwrap();
@@ -413,7 +412,7 @@ fn a_directory_of_another_format_or_another_program_is_refused_and_left_alone() 
 }
 
 #[test]
-fn two_stores_cannot_have_one_directory() {
+fn data_directory_is_locked_while_open() {
     let place = OnDisk::new();
     let (store, _) = place.open();
     let error = Store::open(place.options()).err().expect("refused");
@@ -424,7 +423,7 @@ fn two_stores_cannot_have_one_directory() {
     place.close(store);
 }
 
-/// Rewrites the mark as if the machine had been switched off and on since.
+/// Rewrites the mark's boot id, as if the machine had rebooted.
 fn pretend_reboot(path: &Path) {
     let file = fs::File::options()
         .read(true)
@@ -442,9 +441,9 @@ fn pretend_reboot(path: &Path) {
 }
 
 #[test]
-fn after_a_power_cut_what_was_synced_must_be_there_and_the_rest_is_doubtful() {
+fn power_cut_without_fsync_sets_dirty_boot() {
     let mut image = Image::new(Durability::Os);
-    // Everything up to the state's fsync was synced, whatever the durability: losing it is amnesia.
+    // Everything up to the state's fsync was synced under any durability, so losing it is `Amnesia`.
     let path = image.copy();
     pretend_reboot(&path);
     fs::File::options()
@@ -462,7 +461,7 @@ fn after_a_power_cut_what_was_synced_must_be_there_and_the_rest_is_doubtful() {
     pretend_reboot(&path);
     let (store, opened) = Store::open(options(path.clone(), Durability::Os)).unwrap();
     assert!(opened.dirty_boot);
-    // It stays so over restarts until it is dealt with.
+    // The flag persists across restarts until it is cleared.
     drop(store);
     let (store, opened) = Store::open(options(path.clone(), Durability::Os)).unwrap();
     assert!(opened.dirty_boot);
@@ -473,7 +472,7 @@ fn after_a_power_cut_what_was_synced_must_be_there_and_the_rest_is_doubtful() {
 }
 
 #[test]
-fn after_a_power_cut_with_fsync_nothing_is_doubtful_and_nothing_may_be_missing() {
+fn power_cut_with_fsync_tolerates_no_loss() {
     let mut image = Image::new(Durability::Fsync);
     let path = image.copy();
     pretend_reboot(&path);
@@ -496,7 +495,7 @@ fn after_a_power_cut_with_fsync_nothing_is_doubtful_and_nothing_may_be_missing()
 }
 
 #[test]
-fn unsynced_writes_that_a_power_cut_took_are_doubt_and_not_amnesia() {
+fn lost_unsynced_writes_only_set_dirty_boot() {
     let folder = tempfile::tempdir().unwrap();
     let live = folder.path().join("live");
     let (store, _) = Store::open(options(live.clone(), Durability::Os)).unwrap();
@@ -540,9 +539,9 @@ fn unsynced_writes_that_a_power_cut_took_are_doubt_and_not_amnesia() {
     }
 }
 
-/// One hint among others whose bytes have turned: the others are found, and it is named as what it is.
+/// A corrupt hint is reported as corrupt, and the hints after it are still returned.
 #[test]
-fn a_corrupt_hint_is_told_apart_from_those_behind_it() {
+fn corrupt_hint_does_not_hide_later_hints() {
     let folder = tempfile::tempdir().unwrap();
     let (live, path) = (folder.path().join("live"), folder.path().join("image"));
     let at = key(1, 1, b"k");
@@ -579,7 +578,7 @@ fn a_corrupt_hint_is_told_apart_from_those_behind_it() {
         limit: 10,
     };
     let Ok(Found::Hints(found)) = store.query(&query) else {
-        panic!("hints were asked for");
+        panic!("expected hints");
     };
     let whole: Vec<(u64, bool)> = found
         .iter()

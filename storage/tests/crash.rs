@@ -1,8 +1,8 @@
-//! Processes that die: killed at any moment, and ended by themselves when the disk cannot be trusted.
+//! Crash tests: processes that are killed at any moment, or that abort when the disk cannot be trusted.
 //!
-//! The dying process is this test binary, started again for one test with a task in its environment.
+//! The crashing process is this test binary, rerun for one test with a task in its environment.
 
-// Helpers of tests panic and print like tests.
+// Test helpers may panic and print, as tests do.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod common;
@@ -61,7 +61,7 @@ fn write_until_killed(options: Options, mut next: u64) -> ! {
     loop {
         while waiting < WAITING {
             let mut writes = vec![merge(&key(1, next, b"k"), &value(1, &next.to_be_bytes()))];
-            // Every third writes a hot key too: its batch must be there as a whole.
+            // Every third batch also writes a hot key, to check that batches are atomic.
             if next.is_multiple_of(3) {
                 writes.push(merge(&key(2, 0, b"hot"), &value(next, &next.to_be_bytes())));
             }
@@ -116,14 +116,13 @@ fn acknowledged(line: &str) -> Option<u64> {
     number.parse().ok()
 }
 
-/// Lets a child write until it has acknowledged `enough`, kills it, and answers with all that it
-/// acknowledged.
+/// Lets a child write until it has acknowledged `enough` writes, kills it, and returns all acknowledged writes.
 fn run_and_kill(task: &str, folder: &Path, first: u64, enough: usize) -> Vec<u64> {
     let mut child = start(task, folder, first, None);
     let (sender, lines) = channel();
     let stdout = BufReader::new(child.stdout.take().unwrap());
     let reader = std::thread::spawn(move || {
-        // A line that the kill has cut off is no acknowledgement that anybody has seen; it has no end.
+        // A line that the kill cut off has no newline, and does not count as an acknowledgement.
         let mut stdout = stdout;
         let mut line = String::new();
         while stdout.read_line(&mut line).is_ok_and(|len| len > 0) {
@@ -188,7 +187,7 @@ fn kill_often(task: &str, times: u64) {
         let hot = hot.map_or(0, |record| record.version().hlc.0);
         let acked = all.iter().filter(|number| number.is_multiple_of(3)).max();
         assert!(hot >= acked.copied().unwrap_or(0));
-        // Whole batches: what the hot key has from one is not alone.
+        // Atomicity: the batch that last wrote the hot key also wrote its other key.
         assert!(hot == 0 || read(&store, &key(1, hot, b"k")).unwrap().is_some());
         drop(store);
     }
@@ -206,11 +205,11 @@ fn an_acknowledged_write_survives_kills_without_fsync() {
 }
 
 #[test]
-fn an_acknowledged_write_survives_kills_with_fsync_in_intervals() {
+fn acked_write_survives_kills_with_interval() {
     kill_often("interval", 3);
 }
 
-/// Waits for the end of a child that ends itself.
+/// Waits for a child to abort.
 fn wait_for_abort(mut child: Child) -> (Vec<u64>, String) {
     let (stdout, mut stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
     let (done, ended) = channel();
@@ -247,11 +246,11 @@ fn a_failed_fsync_ends_the_process() {
     assert!(lines[0].contains("page cache"), "{text}");
 }
 
-/// A real failure of a real write: the process may not make files longer than a limit.
+/// A real write failure, caused by a limit on the process's file size.
 #[test]
-fn a_log_that_cannot_be_written_ends_the_process_and_nothing_acknowledged_is_lost() {
+fn wal_write_failure_aborts_without_loss() {
     let folder = tempfile::tempdir().unwrap();
-    // In units of 512 or 1024 bytes, as the shell likes; the signal would hide the error.
+    // The unit is 512 or 1024 bytes, depending on the shell. The signal would hide the error.
     let limits = "trap '' XFSZ; ulimit -f 400";
     let (acked, text) = wait_for_abort(start("fsync", folder.path(), 1, Some(limits)));
     assert!(

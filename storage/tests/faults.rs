@@ -1,6 +1,6 @@
-//! Failures of single steps, put in from outside; and what a group is.
+//! Injected failures of single steps, and the behaviour of group commit.
 
-// Helpers of tests panic and print like tests.
+// Test helpers may panic and print, as tests do.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod common;
@@ -67,7 +67,7 @@ fn wait_until(what: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn after_a_failed_commit_nothing_of_it_is_read_and_nothing_is_written_any_more() {
+fn failed_commit_is_invisible_and_stops_writes() {
     let folder = tempfile::tempdir().unwrap();
     let saboteur = Saboteur::default();
     let store = saboteur.open(&folder, Durability::Fsync);
@@ -84,7 +84,7 @@ fn after_a_failed_commit_nothing_of_it_is_read_and_nothing_is_written_any_more()
 }
 
 #[test]
-fn a_disk_that_fills_up_under_a_write_leaves_its_outcome_open_and_goes_on_by_itself() {
+fn disk_full_during_write_fails_then_recovers() {
     let folder = tempfile::tempdir().unwrap();
     let saboteur = Saboteur::default();
     let store = saboteur.open(&folder, Durability::Fsync);
@@ -101,7 +101,7 @@ fn a_disk_that_fills_up_under_a_write_leaves_its_outcome_open_and_goes_on_by_its
 }
 
 #[test]
-fn the_log_is_synced_in_intervals_and_only_when_something_was_written() {
+fn interval_mode_syncs_wal_after_writes() {
     let folder = tempfile::tempdir().unwrap();
     let saboteur = Saboteur::default();
     let store = saboteur.open(&folder, Durability::Interval(Duration::from_millis(2)));
@@ -131,9 +131,9 @@ fn a_mark_that_cannot_be_synced_is_fatal() {
     assert_eq!(Commits::of(&store).commit(put(1)), Err(StoreError::Failed));
 }
 
-/// What waits while one group is written becomes one group, with one fsync.
+/// Batches queued during one group's write form the next group, with one fsync.
 #[test]
-fn what_waits_is_written_as_one_group() {
+fn queued_batches_form_one_group() {
     let folder = tempfile::tempdir().unwrap();
     let gate = Arc::new((Mutex::new(false), Condvar::new()));
     let commits = Arc::new(AtomicUsize::new(0));
@@ -166,7 +166,7 @@ fn what_waits_is_written_as_one_group() {
 }
 
 #[test]
-fn a_write_that_needs_no_fsync_waits_for_none() {
+fn unsynced_write_does_not_wait_for_fsync() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Arc::new(Mutex::new(()));
     let mut options = Options::new(folder.path().join("data"));
@@ -228,7 +228,7 @@ fn a_full_queue_gives_the_batch_back() {
 }
 
 #[test]
-fn the_twin_fails_and_is_full_on_demand() {
+fn mem_store_injects_failure_and_full_disk() {
     let store = MemStore::new();
     let mut commits = Commits::of(&store);
     store.set_full(true);
@@ -246,7 +246,7 @@ fn the_twin_fails_and_is_full_on_demand() {
 }
 
 #[test]
-fn a_store_has_one_committer_and_takes_nothing_after_its_close() {
+fn second_committer_and_late_batch_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let store = Saboteur::default().open(&folder, Durability::Os);
     let mut commits = Commits::of(&store);
@@ -257,9 +257,9 @@ fn a_store_has_one_committer_and_takes_nothing_after_its_close() {
     assert_eq!(refused, Err((CommitId(9), put(9))));
 }
 
-/// A process that ends while a thread still closes its database is aborted by RocksDB.
+/// RocksDB aborts a process that exits while a thread is still closing its database.
 #[test]
-fn a_store_that_is_dropped_has_written_what_waited_and_leaves_its_directory_free() {
+fn drop_writes_queue_and_unlocks_directory() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("data");
     let mut options = Options::new(&path);

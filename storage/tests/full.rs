@@ -1,9 +1,9 @@
-//! A full disk, for real: a small file system in memory, mounted for the test alone.
+//! Tests with a real full disk: a small tmpfs, mounted for each test.
 //!
-//! Mounting takes a mount namespace of one's own, and so root or user namespaces; where neither is to be
-//! had, these tests fail and say so.
+//! Mounting needs a private mount namespace, and so root or user namespaces. Without either, these tests fail
+//! in CI and are skipped with a message elsewhere.
 
-// Helpers of tests panic and print like tests.
+// Test helpers may panic and print, as tests do.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod common;
@@ -22,8 +22,8 @@ use common::*;
 
 const INSIDE: &str = "TORC_TEST_INSIDE";
 
-/// Runs the test again inside a mount namespace with `mebibytes` of file system; answers with its place
-/// there, and `None` outside, when it is done.
+/// Reruns the test in a mount namespace with a file system of `mebibytes`. Inside, returns the mount point;
+/// outside, returns `None` once the rerun has finished.
 fn small_disk(test: &str, mebibytes: u32) -> Option<PathBuf> {
     if let Some(place) = std::env::var_os(INSIDE) {
         let place = PathBuf::from(place);
@@ -99,12 +99,12 @@ fn fill(place: &Path, leave: u64, name: &str) -> PathBuf {
     ballast
 }
 
-/// Writes until the store is full; answers how many were acknowledged.
+/// Writes until the store is full, and returns the number of the first write that failed.
 fn write_until_full(commits: &mut Commits, first: u64) -> u64 {
     for number in first..first + 100_000 {
         match commits.commit(put(number)) {
             Ok(()) => {}
-            // Refused beforehand, or the room ended under the write.
+            // Refused up front, or the disk filled up during the write.
             Err(StoreError::Full | StoreError::Failed) => return number,
             Err(error) => panic!("write {number}: {error}"),
         }
@@ -163,7 +163,7 @@ fn at_the_reserve_writes_are_refused_and_reads_deletes_and_state_go_on() {
         "{properties:?}"
     );
     check(&store, 0..acked);
-    // Below the reserve for certain: flushes and compactions give back some room now and then.
+    // Go well below the reserve, since flushes and compactions occasionally free some space.
     let more = fill(&place, 24 << 20, "more");
     let at = key(1, 1, b"k");
     let hint_put = Write::HintPut {
@@ -196,7 +196,7 @@ fn at_the_reserve_writes_are_refused_and_reads_deletes_and_state_go_on() {
     );
 }
 
-/// Without a reserve RocksDB itself meets the end of the disk, in the log and in its flushes.
+/// Without a reserve, RocksDB itself runs out of space, in the WAL and in its flushes.
 #[test]
 fn a_disk_without_a_free_byte_refuses_writes_serves_reads_and_recovers() {
     let test = "a_disk_without_a_free_byte_refuses_writes_serves_reads_and_recovers";
@@ -221,7 +221,7 @@ fn a_disk_without_a_free_byte_refuses_writes_serves_reads_and_recovers() {
         next += 1;
         check(&store, 0..next);
     }
-    // Full once more, and the process dies: what was acknowledged is there when there is room again.
+    // Fill the disk again and simulate a crash. Acknowledged writes must be there once space is freed.
     let ballast = fill(&place, 1 << 20, "ballast");
     next = write_until_full(&mut commits, next);
     drop(commits);

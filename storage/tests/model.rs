@@ -2,7 +2,7 @@
 //!
 //! 10^6 operations by default, 10^7 with `TORC_LONG=1`. A failure prints its seed.
 
-// Helpers of tests panic and print like tests.
+// Test helpers may panic and print, as tests do.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod common;
@@ -79,7 +79,7 @@ impl Model {
     }
 }
 
-/// Few places, so that writes meet.
+/// Draws from a small key space, so that writes collide.
 fn some_key(rng: &mut Rng) -> RecordKey {
     let token = [0, 1, 2, 1 << 40, u64::MAX][rng.below(5) as usize];
     let len = rng.below(3);
@@ -102,7 +102,7 @@ fn some_record(rng: &mut Rng) -> Record {
     if rng.below(5) == 0 {
         return Record::tombstone(version);
     }
-    // Mostly small; now and then so large that a record spans blocks of log and table.
+    // Mostly small, but sometimes large enough to span WAL and SST blocks.
     let len = if rng.below(200) == 0 {
         rng.below(60_000)
     } else {
@@ -167,7 +167,7 @@ fn some_state(rng: &mut Rng) -> StateKey {
     }
 }
 
-/// One query, its answer compared with the model's.
+/// Runs one random query and compares the result with the model's.
 fn check_one(rng: &mut Rng, disk: &impl Disk, model: &Model) {
     match rng.below(10) {
         0..6 => {
@@ -218,7 +218,7 @@ fn check_listing(rng: &mut Rng, disk: &impl Disk, model: &Model) {
     let Ok(Found::List { entries, reached }) = disk.query(&query) else {
         panic!("a page")
     };
-    // From behind `after` to where the store stopped, or to the end.
+    // From just after `after` to where the store stopped, or to the end.
     let from = match after.clone().filter(|(token, _)| token.0 >= first) {
         Some((token, key)) => Bound::Excluded(RecordKey { bucket, token, key }),
         None => Bound::Included(key(bucket.0, first, b"")),
@@ -287,7 +287,7 @@ fn sequence(place: &impl Place, seed: u64, operations: u64) {
     let mut commits = Commits::of(&disk);
     let mut done = 0;
     while done < operations {
-        // Several batches wait at once, so that groups form.
+        // Queue several batches at once, so that groups form.
         let count = 1 + rng.below(12);
         for _ in 0..count {
             let writes: Vec<Write> = (0..=rng.below(12)).map(|_| some_write(&mut rng)).collect();
@@ -328,7 +328,7 @@ fn sequence(place: &impl Place, seed: u64, operations: u64) {
     place.close(disk);
 }
 
-/// Small buffers, so that tables are written and compacted all the time.
+/// Small memtables, so that flushes and compactions run all the time.
 fn small(options: &mut Options) {
     options.write_buffer = 1 << 20;
     options.block_cache = 1 << 20;
@@ -358,7 +358,7 @@ mod aside {
     use super::*;
 
     #[test]
-    fn a_store_is_its_model() {
+    fn rocksdb_store_matches_the_model() {
         let first = seed();
         let next = AtomicU64::new(0);
         let work = || {
@@ -383,7 +383,7 @@ mod aside {
     }
 
     #[test]
-    fn the_twin_is_its_model() {
+    fn mem_store_matches_the_model() {
         let first = seed();
         for number in 0..scale() * 4 {
             sequence(

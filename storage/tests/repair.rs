@@ -1,6 +1,6 @@
-//! What anti-entropy and transfer ask of every store, run on RocksDB and on its twin.
+//! The queries that anti-entropy and transfer need, run against RocksDB and the in-memory store.
 
-// Helpers of tests panic and print like tests.
+// Test helpers may panic and print, as tests do.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod common;
@@ -56,7 +56,7 @@ fn digests(
             reached,
             bytes,
         }) => {
-            assert_eq!(entries.is_empty(), bytes == 0, "what is read is counted");
+            assert_eq!(entries.is_empty(), bytes == 0, "bytes read are counted");
             let entries = entries
                 .into_iter()
                 .map(|e| (e.token, e.key, e.digest))
@@ -181,5 +181,5 @@ fn trees_are_found_until_they_are_deleted(place: &impl Place) {
         .collect();
     commits.write(deletes).unwrap();
     assert_eq!(disk.states(States::Tree).unwrap(), Vec::new());
-    assert!(disk.is_empty().unwrap(), "trees are no records");
+    assert!(disk.is_empty().unwrap(), "trees do not count as records");
 }

@@ -130,7 +130,7 @@ impl Image {
 }
 
 #[test]
-fn a_truncation_at_any_record_boundary_is_refused_or_harmless() {
+fn truncated_manifest_never_loses_writes() {
     for history in HISTORIES {
         let mut image = Image::after(history);
         assert!(image.opens("undamaged"), "{history:?}");
@@ -171,7 +171,7 @@ mod aside {
     use super::*;
 
     #[test]
-    fn a_flip_of_any_header_bit_is_refused_or_harmless() {
+    fn flipped_header_bit_never_loses_writes() {
         for history in HISTORIES {
             let mut image = Image::after(history);
             for at in image.record_offsets() {

@@ -224,7 +224,7 @@ proptest! {
 
 mod aside {
     #[test]
-    fn ten_keys_cost_the_same_among_a_million_as_among_a_thousand() {
+    fn scan_cost_is_independent_of_bucket_size() {
         let (few, many) = (
             super::cost_of_ten_keys(1_000),
             super::cost_of_ten_keys(1_000_000),

@@ -159,7 +159,7 @@ fn a_requested_compaction_frees_overwritten_values() {
 }
 
 #[test]
-fn blob_files_are_written_only_once_the_format_allows_them() {
+fn blob_files_require_the_raised_format() {
     let directory = tempfile::tempdir().unwrap();
     // The last run finds the format already raised.
     let (old, new) = (ClusterVersion::BASE, ClusterVersion::LATEST);
@@ -172,7 +172,7 @@ fn blob_files_are_written_only_once_the_format_allows_them() {
 }
 
 #[test]
-fn overwritten_large_values_are_collected_without_a_request() {
+fn overwritten_blobs_are_collected() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(&directory, ClusterVersion::LATEST);
     let mut writer = Writer::new(&store);
@@ -195,7 +195,7 @@ fn overwritten_large_values_are_collected_without_a_request() {
 }
 
 #[test]
-fn blob_files_are_rewritten_after_their_sst_files_were_deleted() {
+fn blobs_are_rewritten_after_sst_deletion() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(&directory, ClusterVersion::LATEST);
     let (inner, mut writer) = (store.inner(), Writer::new(&store));
@@ -290,7 +290,7 @@ fn a_requested_compaction_erases_removed_values_from_every_file() {
 }
 
 #[test]
-fn a_collected_key_is_in_no_file_after_a_compaction_and_a_restart() {
+fn collected_key_is_erased_after_restart() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(&directory, ClusterVersion::LATEST);
     let mut writer = Writer::new(&store);

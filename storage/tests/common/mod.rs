@@ -1,5 +1,5 @@
-//! What the tests of the store share.
-// Each test uses its part of it.
+//! Shared helpers for the storage tests.
+// Each test binary uses only some of them.
 #![allow(dead_code, unreachable_pub)]
 
 pub mod rng;
@@ -28,7 +28,7 @@ pub const PATIENCE: Duration = Duration::from_secs(30);
 
 type Outcome = (CommitId, Result<(), StoreError>);
 
-/// What the contract asks of a store; both kinds have it as plain methods.
+/// The methods that the contract tests need. Both stores have them as inherent methods.
 pub trait Disk: Clone + 'static {
     fn committer(&self, deliver: Deliver) -> Result<Committer, StorageError>;
     fn state(&self, key: StateKey) -> Result<Option<Bytes>, StorageError>;
@@ -102,7 +102,7 @@ pub trait Place {
     fn close(&self, disk: Self::Disk);
 }
 
-/// RocksDB in a temporary folder.
+/// RocksDB in a temporary directory.
 pub struct OnDisk {
     pub dir: tempfile::TempDir,
     pub adjust: fn(&mut Options),
@@ -120,7 +120,7 @@ impl OnDisk {
         }
     }
 
-    /// In a file system in memory where there is one: for tests of what is done, not of what lasts.
+    /// Uses an in-memory file system if there is one. For tests of behaviour, not of durability.
     pub fn in_memory(adjust: fn(&mut Options)) -> Self {
         let dir = tempfile::tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir())
@@ -149,7 +149,7 @@ impl Place for OnDisk {
     }
 }
 
-/// The twin.
+/// The in-memory store.
 #[derive(Default)]
 pub struct InMemory(MemStore);
 
@@ -172,7 +172,7 @@ impl Place for InMemory {
     }
 }
 
-/// A committer whose outcomes are waited for, for one shard.
+/// A committer for one shard, with helpers that wait for outcomes.
 pub struct Commits {
     pub committer: Committer,
     pub outcomes: Receiver<Vec<(usize, Outcome)>>,
@@ -293,7 +293,7 @@ pub fn hint(key: &RecordKey, record: &Record) -> Hint {
 pub fn read(disk: &impl Disk, key: &RecordKey) -> Result<Option<Record>, StoreError> {
     match disk.query(&Query::Record(key.clone()))? {
         Found::Record(found) => Ok(found),
-        other => panic!("a record was asked for, {other:?} came"),
+        other => panic!("expected a record, got {other:?}"),
     }
 }
 
@@ -312,8 +312,8 @@ pub fn hints(
     }) {
         Ok(Found::Hints(found)) => found
             .into_iter()
-            .map(|(at, hint)| (at, hint.expect("whole")))
+            .map(|(at, hint)| (at, hint.expect("the hint is intact")))
             .collect(),
-        other => panic!("hints were asked for, {other:?} came"),
+        other => panic!("expected hints, got {other:?}"),
     }
 }

@@ -1,4 +1,4 @@
-//! A small generator of numbers, the same everywhere for a seed. Source: Steele et al., SplitMix64 (2014).
+//! A small, portable, seeded random number generator. Source: Steele et al., SplitMix64 (2014).
 
 pub struct Rng(u64);
 

@@ -1,8 +1,7 @@
 //! One shard: the single owner of a slice of a node's partitions, as coordinator and as replica.
 //!
-//! A partition belongs to one shard, so that a key's read-merge-write needs no lock. Everything that
-//! happens comes in through [`Shard::handle`], everything wanted comes out of [`Shard::next_output`];
-//! the same inputs give the same outputs.
+//! Each partition belongs to one shard, so a key's read-merge-write needs no lock. All inputs go through
+//! [`Shard::handle`] and all effects come out of [`Shard::next_output`]; the same inputs give the same outputs.
 
 use std::sync::Arc;
 
@@ -107,7 +106,7 @@ pub struct Shard {
     indexer: Indexer,
     coordinator: Coordinator,
     proposer: Proposer,
-    /// Ring version for which [`Output::Drained`] is still owed.
+    /// Ring version for which [`Output::Drained`] has yet to be emitted.
     drain: Option<RingVersion>,
 }
 
@@ -140,22 +139,21 @@ impl Shard {
         }
     }
 
-    /// Takes over a hash tree that an earlier life wrote down when it stopped ([`crate::io::store::StateKey::Tree`]); the
-    /// caller has deleted it durably by now. To be called before anything happens.
+    /// Restores a Merkle tree saved at the last graceful shutdown ([`crate::io::store::StateKey::Tree`]).
+    /// The caller must have durably deleted the saved tree, and must call this before the first input.
     pub fn restore_tree(&mut self, bucket: BucketId, partition: PartitionId, bytes: Bytes) {
         if self.topo.is_in_shard(partition) {
             self.trees.restore((bucket, partition), bytes);
         }
     }
 
-    /// The hash trees as they would be written down now, by bucket and partition, in that order; for checkers. They do
-    /// not know of writes that are on their way to disk.
+    /// Returns the encoded Merkle trees, sorted by bucket and partition, for test checkers. They do not
+    /// reflect commits in flight.
     pub fn trees(&self) -> impl Iterator<Item = ((BucketId, PartitionId), Bytes)> {
         self.trees.encode()
     }
 
-    /// Takes over what an earlier life has stored under [`crate::io::store::StateKey::Floor`]. To be called before
-    /// anything happens.
+    /// Restores the state persisted under [`crate::io::store::StateKey::Floor`]. Call this before the first input.
     pub fn restore_floor(&mut self, bucket: BucketId, partition: PartitionId, bytes: &[u8]) {
         if self.topo.is_in_shard(partition)
             && let Some(mark) = Mark::decode(bytes)
@@ -165,7 +163,7 @@ impl Shard {
         }
     }
 
-    /// Takes what happened.
+    /// Handles one input.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.set_time(now);
         match input {
@@ -228,7 +226,7 @@ impl Shard {
         self.now = self.clock.observe(physical, &mut self.topo, &mut self.fx);
     }
 
-    /// What follows from what happened.
+    /// Processes the notices, due timers and loopback messages that follow an input.
     fn finish(&mut self) {
         self.route_notices();
         while let Some(timer) = self.fx.next_due(self.now.mono) {
@@ -244,18 +242,18 @@ impl Shard {
         }
     }
 
-    /// What is wanted next; to be asked until it is `None`.
+    /// Returns the next output. Call it until it returns `None`.
     pub fn next_output(&mut self) -> Option<Output> {
         self.fx.next_output()
     }
 
-    /// When [`Input::Tick`] is due, if nothing else happens before.
+    /// Returns when [`Input::Tick`] is due, unless another input arrives first.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Mono> {
         self.fx.next_deadline()
     }
 
-    /// Whether nobody waits for this shard: no client for an answer, no hint for the disk.
+    /// Whether no client request is pending, and no hint write, GC write or tree save is in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.open_requests() == 0
@@ -264,13 +262,13 @@ impl Shard {
             && !self.repair.is_saving()
     }
 
-    /// Clients that have no answer yet; for bounds and metrics.
+    /// Returns the number of pending client requests, for limits and metrics.
     #[must_use]
     pub fn open_requests(&self) -> usize {
         self.coordinator.open_requests()
     }
 
-    /// What waits to be collected in this shard now, and why; [`crate::io::shard::Event::Floors`] says it too.
+    /// Returns this shard's pending tombstone collection and its causes, as in [`crate::io::shard::Event::Floors`].
     #[must_use]
     pub fn floor_status(&self) -> FloorStatus {
         self.gc.status(&self.floors, &self.topo, self.now)
@@ -394,9 +392,9 @@ impl Shard {
         }
     }
 
-    /// Operations start again under the new ring, with no answers of the old one.
+    /// Applies a config. A new ring version restarts all operations and discards their responses.
     fn on_config(&mut self, now: Now, view: Arc<View>) {
-        // Versions are applied in order; an old one that comes late must not take the ring back.
+        // Configs apply in order; a late, older one must not roll the ring back.
         if self
             .topo
             .view
@@ -425,7 +423,7 @@ impl Shard {
         self.take_early();
     }
 
-    /// Says what has come to be true.
+    /// Emits [`Output::Drained`] once it holds, and lets GC and repair steps that wait for commits proceed.
     fn announce(&mut self) {
         if let Some(ring) = self.drain
             && (!self.replica.has_commits_below(ring) || self.topo.has(Mutant::DrainSkipped))

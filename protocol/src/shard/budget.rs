@@ -1,36 +1,36 @@
-//! A token bucket in virtual time: how fast background work may go.
+//! A token bucket in virtual time that throttles background work.
 //!
-//! Work is cut into pieces that take a few milliseconds each at the present rate, and one piece begins when the one
-//! before is paid: whoever does something else meanwhile waits for one piece, not for all that had been waiting for the
-//! budget. What a piece will cost is reckoned as it begins, and corrected as it ends.
+//! Work is split into chunks of a few milliseconds at the current rate, and a chunk starts only when the
+//! previous one is paid for. Other work therefore waits behind one chunk, not behind the whole backlog. A
+//! chunk's cost is estimated when it starts and corrected when it ends.
 
 use crate::shard::foreground::WHOLE;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::sync::SYNC_BYTES_MAX;
 
-/// The bucket holds what may be used in so long a time, in microseconds.
+/// Bucket capacity, in microseconds at the current rate.
 const BURST: u64 = SECOND / 20;
-/// A piece is what may be used in so long a time, in microseconds, and has at least so many bytes.
+/// Chunk size, in microseconds at the current rate. `PIECE_LEAST` is its minimum in bytes.
 const PIECE: u64 = 5 * MS;
 const PIECE_LEAST: u64 = 16 << 10;
-/// Nobody is told to come later than that, in microseconds, but for what is not paid yet: who was told so before may
-/// have gone away.
+/// Maximum retry delay in microseconds, unless the unpaid debt is longer: callers that were given earlier
+/// slots may never return.
 const APPOINT_MAX: u64 = 5 * SECOND;
-/// Of most budgets so much may be used however small the share, in bytes per second, if the rate is not less.
+/// Default minimum throttled rate in bytes per second, capped by the configured rate.
 pub(crate) const LEAST: u64 = 512 << 10;
 
-/// Bytes that may be used.
+/// A rate limiter for bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     /// Bytes per second; 0 for no limit.
     rate: u64,
-    /// The part of the rate that may be used now.
+    /// The fraction of the rate currently allowed, out of [`WHOLE`].
     share: u32,
-    /// So much may be used whatever the share, in bytes per second, if the rate is not less.
+    /// Minimum throttled rate in bytes per second, capped by `rate`.
     least: u64,
-    /// When all that was used will be paid.
+    /// The time at which all bytes taken so far are paid for.
     paid: Mono,
-    /// The last moment at which somebody was told to come again.
+    /// The end of the last retry slot handed out.
     promised: Mono,
 }
 
@@ -39,7 +39,7 @@ impl Budget {
         Self::with_least(rate, LEAST)
     }
 
-    /// A budget of which a small share is never less than so many bytes per second, if the rate is not.
+    /// Creates a budget that is never throttled below `least` bytes per second, or below `rate` if that is lower.
     pub(crate) fn with_least(rate: u64, least: u64) -> Self {
         Self {
             rate,
@@ -50,7 +50,7 @@ impl Budget {
         }
     }
 
-    /// From now on that part of the rate may be used, of [`WHOLE`].
+    /// Sets the allowed fraction of the rate, out of [`WHOLE`].
     pub(crate) fn set_share(&mut self, share: u32) {
         self.share = share.min(WHOLE);
     }
@@ -59,13 +59,13 @@ impl Budget {
         self.rate > 0
     }
 
-    /// Bytes per second that may be used now; not 0.
+    /// Returns the current rate in bytes per second; never 0.
     fn present_rate(&self) -> u64 {
         let part = self.rate.saturating_mul(u64::from(self.share)) / u64::from(WHOLE);
         part.max(self.rate.min(self.least)).max(1)
     }
 
-    /// Microseconds for which so many bytes use up the budget.
+    /// Returns the cost of `bytes` in microseconds.
     fn cost(&self, bytes: u64) -> u64 {
         if self.rate == 0 {
             return 0;
@@ -73,7 +73,7 @@ impl Budget {
         bytes.saturating_mul(SECOND) / self.present_rate()
     }
 
-    /// Bytes of a piece of work that is begun now.
+    /// Returns the current chunk size in bytes.
     pub(crate) fn piece(&self) -> u64 {
         let most = SYNC_BYTES_MAX as u64;
         if self.rate == 0 {
@@ -83,13 +83,13 @@ impl Budget {
         piece.clamp(PIECE_LEAST, most)
     }
 
-    /// Uses bytes, more than there are too.
+    /// Consumes `bytes`, going into debt if necessary.
     pub(crate) fn take(&mut self, bytes: u64, now: Mono) {
         let floor = Mono(now.0.saturating_sub(BURST));
         self.paid = self.paid.max(floor).plus(self.cost(bytes));
     }
 
-    /// Work that was reckoned to use so many bytes, and for which they were taken, has used others.
+    /// Corrects an earlier estimate: `reckoned` bytes were taken, but `used` were consumed.
     pub(crate) fn correct(&mut self, reckoned: u64, used: u64, now: Mono) {
         if used >= reckoned {
             self.take(used - reckoned, now);
@@ -99,18 +99,17 @@ impl Budget {
         }
     }
 
-    /// Microseconds until more may be used; 0 for now.
+    /// Returns the microseconds until the debt is paid; 0 if there is none.
     pub(crate) fn wait(&self, now: Mono) -> u64 {
         self.paid.since(now)
     }
 
-    /// Whether the next piece may begin: timers are not exact, so it need not wait for the last moment.
+    /// Whether the next chunk may start. Allows one chunk of slack, because timers are imprecise.
     pub(crate) fn is_free(&self, now: Mono) -> bool {
         self.wait(now) < PIECE
     }
 
-    /// Microseconds after which somebody may try again. Each who asks is given another moment, or all would come at
-    /// once.
+    /// Returns a retry delay in microseconds. Each caller gets its own slot, to avoid a thundering herd.
     pub(crate) fn appoint(&mut self, now: Mono) -> u64 {
         let at = self.promised.min(now.plus(APPOINT_MAX));
         let at = at.max(self.paid).max(now);
@@ -124,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn over_time_no_more_is_used_than_the_rate_allows() {
+    fn usage_stays_within_the_rate() {
         let mut budget = Budget::new(1_000);
         let (mut now, mut used) = (Mono(10 * SECOND), 0);
         while now < Mono(20 * SECOND) {
@@ -137,7 +136,7 @@ mod tests {
         assert!((9_900..=10_600).contains(&used), "{used}");
     }
 
-    /// How long what a rate allows in a second takes with a share of it.
+    /// Returns the time that one second's worth of `rate` takes at `share`.
     fn cost_of_a_second(rate: u64, share: u32) -> u64 {
         let mut budget = Budget::new(rate);
         budget.set_share(share);
@@ -146,25 +145,25 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_share_makes_twice_the_wait() {
+    fn half_share_doubles_the_wait() {
         assert_eq!(cost_of_a_second(8 * LEAST, WHOLE), SECOND);
         assert_eq!(cost_of_a_second(8 * LEAST, WHOLE / 2), 2 * SECOND);
     }
 
     #[test]
-    fn a_rate_that_is_low_already_is_not_made_lower() {
+    fn throttling_stops_at_the_minimum_rate() {
         assert_eq!(cost_of_a_second(8 * LEAST, WHOLE / 128), 8 * SECOND);
         assert_eq!(cost_of_a_second(1_000, WHOLE / 128), SECOND);
     }
 
     #[test]
-    fn pieces_are_as_small_as_the_rate_wants_and_begin_one_after_the_other() {
+    fn chunks_scale_with_rate_and_are_staggered() {
         let now = Mono(10 * SECOND);
         let mut budget = Budget::new(32 << 20);
         assert_eq!(budget.piece(), (32 << 20) / 200);
         budget.set_share(WHOLE / 128);
         assert_eq!(budget.piece(), PIECE_LEAST);
-        // Of many who want one at the same moment, a few begin, and the others come one by one.
+        // Of many simultaneous callers, a few start at once and the rest get evenly spaced slots.
         let mut begun = 0;
         while budget.is_free(now) {
             budget.take(budget.piece(), now);
@@ -181,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_reckoned_too_high_is_given_back() {
+    fn estimates_are_corrected_to_actual_use() {
         let now = Mono(10 * SECOND);
         let (mut exact, mut reckoned) = (Budget::new(1 << 20), Budget::new(1 << 20));
         exact.take(340_000, now);
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_of_nothing_is_no_limit() {
+    fn zero_rate_means_unlimited() {
         let mut budget = Budget::new(0);
         budget.take(u64::MAX, Mono(0));
         assert!(!budget.is_limited() && Budget::new(1).is_limited());

@@ -11,7 +11,7 @@ use crate::shard::topology::Topology;
 use crate::types::hlc::{Hlc, Pace, SLOW_AHEAD_MAX};
 use crate::types::time::{JumpGuard, Mono, Now, SECOND, Wall};
 
-/// How long a start waits for the physical clock to pass the bound of the earlier life, in microseconds.
+/// Maximum wait at startup for the physical clock to pass the previous run's bound, in microseconds.
 const CLOCK_WAIT: u64 = 3 * SECOND;
 
 const _: () = assert!(SLOW_AHEAD_MAX < CLOCK_WAIT && Pace::WRITES.ahead < CLOCK_WAIT);
@@ -53,7 +53,7 @@ impl ClockGuard {
         }
     }
 
-    /// Takes a reading of the physical clock, updates what `topo` says of time, and returns the ordering time.
+    /// Takes a reading of the physical clock, updates the time fields of `topo`, and returns the ordering time.
     pub(crate) fn observe(&mut self, now: Now, topo: &mut Topology, fx: &mut Effects) -> Now {
         let ordering = now.shifted(topo.clock_offset());
         let trusted = self.jump.look(now)
@@ -66,7 +66,7 @@ impl ClockGuard {
         let issued = self.reached.max(fx.clock.bound()).max(fx.clock.last());
         let is_ahead = issued.micros().saturating_sub(ordering.wall.0)
             > topo.settings.drift_max.saturating_add(CLOCK_WAIT);
-        // A write that came before the offset is raised could lose to an older one.
+        // A write accepted before the offset is raised could lose to an older one.
         topo.clock_orders = topo.serving && trusted && !(is_ahead && can_recover);
         topo.clock_fit = topo.clock_orders && self.confirmed;
         topo.physical = if trusted && self.confirmed {
@@ -145,10 +145,10 @@ impl ClockGuard {
         self.renew_bound(cx);
     }
 
-    /// Asks for the clock's next durable bound when it is time. Not while the clock is off: a bound far in
-    /// the future would outlive the clock's repair, and the node could mint nothing that others accept.
+    /// Persists the clock's next bound when it is due, but not while the clock is wrong: a bound far in the
+    /// future would remain after the clock is fixed, and the node could mint no version that others accept.
     pub(crate) fn renew_bound(&mut self, cx: &mut Cx<'_>) {
-        // An unconfirmed clock reaches the disk only if a write needs it.
+        // The bound of an unconfirmed clock is persisted only if a write needs it.
         let is_usable = cx.topo.clock_fit || (cx.topo.clock_orders && cx.fx.clock.is_in_use());
         if !is_usable && (cx.topo.serving || !cx.topo.has(Mutant::BoundBeforeClockCheck)) {
             return;
@@ -172,7 +172,7 @@ impl ClockGuard {
         }
     }
 
-    /// Takes the outcome of the bound's commit.
+    /// Handles the result of the bound's commit.
     pub(crate) fn on_committed(&mut self, cx: &mut Cx<'_>, id: CommitId, ok: bool) {
         if self.bound_commit != Some(id) {
             return;

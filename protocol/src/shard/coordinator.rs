@@ -54,7 +54,7 @@ pub(crate) struct Parked {
 #[derive(Debug, Default)]
 pub(crate) struct Coordinator {
     ops: BTreeMap<OpId, Op>,
-    /// Answered writes that wait for slow owners, oldest first; may name some that are over already.
+    /// Acknowledged writes that still wait for slow replicas, oldest first. May include finished ones.
     lingering: VecDeque<OpId>,
     lingering_max: usize,
     parked: VecDeque<Parked>,
@@ -121,7 +121,7 @@ impl Coordinator {
         let Some(op) = self.ops.get_mut(&reply.op) else {
             return;
         };
-        // An answer under another ring version is no answer.
+        // Ignore responses from another ring version.
         if op.ring() != reply.ring {
             return;
         }
@@ -213,7 +213,7 @@ impl Coordinator {
             return;
         };
         match self.ops.get(&id) {
-            // The client has its answer; the owners that lack the write get hints, which know rings.
+            // The client has its response. Replicas that lack the write get hints, which handle ring changes.
             Some(Op::Put(put)) if put.lingers() => self.remove(cx, id),
             Some(Op::Put(put)) => {
                 let plan = cx.put_plan(&bucket, &put.key, put.choice);
@@ -249,12 +249,12 @@ impl Coordinator {
                 scan.restart(cx, quorums, &bucket);
             }),
             Some(Op::RangeWatch(_)) => self.end_range_watch(cx, id, ClientReply::Changed),
-            // A forwarded write still waits for the owner that was asked.
+            // A forwarded write keeps waiting for the replica that it was sent to.
             Some(Op::Forward(_)) | None => {}
         }
     }
 
-    /// Nobody waits for the request any more. Only a watch is worth looking for: the others end soon.
+    /// Cancels a request that its client has abandoned. Only watches are removed; other operations end soon anyway.
     pub(crate) fn cancel(&mut self, cx: &mut OpCx<'_>, request: RequestId) {
         let watch = self.ops.iter().find_map(|(&id, op)| match op {
             Op::Watch(watch) if watch.serves(request) => Some(id),
@@ -265,8 +265,8 @@ impl Coordinator {
         }
     }
 
-    /// The node stops: watches are answered with what they last saw, and owners that still lack an
-    /// answered write get hints now instead of later.
+    /// Begins graceful shutdown: watches return their last known state, and replicas that still lack an
+    /// acknowledged write get their hints now.
     pub(crate) fn stop(&mut self, cx: &mut OpCx<'_>) {
         let watches: Vec<OpId> = self.watched.values().flatten().copied().collect();
         for id in watches {
@@ -275,12 +275,12 @@ impl Coordinator {
         for id in std::mem::take(&mut self.range_watches).into_values() {
             self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NotReady));
         }
-        // Nor does any that is answered from now on wait for slow owners.
+        // Writes acknowledged from now on do not wait for slow replicas either.
         self.lingering_max = 0;
         self.bound_lingering(cx);
     }
 
-    /// Keeps the books after something happened to an operation.
+    /// Updates the counters and queues after an operation has handled an event.
     fn after(&mut self, cx: &mut OpCx<'_>, id: OpId, waited: bool, step: Step) {
         let Some(op) = self.ops.get(&id) else { return };
         if waited && !op.waiting_client() {
@@ -312,7 +312,7 @@ impl Coordinator {
         true
     }
 
-    /// Takes an operation away; a write leaves hints for the owners that lack it.
+    /// Removes an operation. A write leaves hints for the replicas that missed it.
     fn remove(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         let Some(mut op) = self.ops.remove(&id) else {
             return;
@@ -333,7 +333,7 @@ impl Coordinator {
         }
     }
 
-    /// Slow owners may not make a coordinator remember writes without bound: the oldest get hints early.
+    /// Bounds the writes that wait for slow replicas, by turning the oldest into hints early.
     fn bound_lingering(&mut self, cx: &mut OpCx<'_>) {
         while self.lingering.len() > self.lingering_max {
             let Some(id) = self.lingering.pop_front() else {
@@ -345,7 +345,7 @@ impl Coordinator {
         }
     }
 
-    /// The operation's bucket is gone.
+    /// Fails an operation whose bucket was deleted.
     fn abandon(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         self.update_watch(cx, id, |watch, cx| watch.fail(cx, ClientError::NoBucket));
         self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NoBucket));

@@ -1,4 +1,4 @@
-//! The sink for everything a component wants done: messages, reads, commits, timers and notices.
+//! The sink for a component's effects: messages, reads, commits, timers and notices.
 //!
 //! Read, commit and timer ids carry their [`Owner`], so the shard delivers each result with one `match`.
 
@@ -61,14 +61,14 @@ impl Owner {
     }
 }
 
-/// A deadline of something.
+/// The purpose of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
     /// A coordinated operation, a hint delivery or a repair session.
     Op(OpId, Owner),
-    /// The clock bound, hints, watches and parked requests are looked after.
+    /// Periodic maintenance of the clock bound, hints, watches and parked requests.
     Housekeeping,
-    /// Trees that had to wait for their budget are read on.
+    /// Resumes Merkle tree scans that were throttled by their budget.
     Trees,
     /// The next batch of hints may start.
     Hints,
@@ -76,7 +76,7 @@ pub(crate) enum Timer {
     Index,
 }
 
-/// News from one component for another. The shard routes it as soon as the sender returns.
+/// A notification from one component to another. The shard routes it as soon as the sender returns.
 #[derive(Debug)]
 pub(crate) enum Notice {
     /// A replica did not acknowledge a write and needs a hint.
@@ -93,16 +93,16 @@ pub(crate) enum Notice {
     UnsyncedCopy(CommitId),
 }
 
-/// Whether an operation goes on.
+/// Whether an operation continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// It waits for something.
+    /// It is still in progress.
     Wait,
-    /// It is over, and everybody has been told.
+    /// It has finished, and all responses are sent.
     Done,
 }
 
-/// What the messages of one operation have in common.
+/// The header fields shared by all requests of one operation.
 #[derive(Clone, Debug)]
 pub(crate) struct Ask {
     pub(crate) op: OpId,
@@ -172,7 +172,7 @@ impl Effects {
         }
     }
 
-    /// Asks a replica, telling it how much time is left.
+    /// Sends a request to a replica, with the time remaining until the deadline.
     pub(crate) fn request(&mut self, now: Now, to: NodeId, ask: &Ask, kind: RequestKind) {
         let remaining = ask.deadline.since(now.mono).min(u64::from(u32::MAX));
         let request = Request {
@@ -189,7 +189,7 @@ impl Effects {
         self.answer_at(to, op, ring, Hlc(0), kind);
     }
 
-    /// Answers with what was read at that floor.
+    /// Sends a response with data that was read at `floor`.
     pub(crate) fn answer_at(
         &mut self,
         to: NodeId,
@@ -211,7 +211,7 @@ impl Effects {
         self.out.push_back(Output::Reply(request, reply));
     }
 
-    /// Moves the timer of an operation from one moment to another.
+    /// Reschedules an operation's timer. `None` means no timer.
     pub(crate) fn set_timer(
         &mut self,
         owner: Owner,

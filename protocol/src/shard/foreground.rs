@@ -1,52 +1,52 @@
-//! How fast partitions may move while clients are served: as fast as the settings allow while clients do not
-//! notice it, and slower as soon as they do.
+//! Adaptive throttle for partition transfers: they run at the configured rate while client latency is
+//! unaffected, and slow down as soon as it rises.
 //!
-//! This shard's own operations are the measure. One in a hundred may take longer than twice the 99th percentile of
-//! the time before the ring changed. Each that does halves the rate, and 99 that do not double it, so that the rate
-//! settles where one in a hundred is slow: steps whose sizes are weighted by how often each is wanted, as in Robbins
-//! and Monro, "A Stochastic Approximation Method", 1951. A least share sees to it that a change ends under any load;
-//! slow operations come in groups, behind one cause, and what they would have taken off below that share is owed
-//! before the rate rises again.
+//! The signal is this shard's own client operations. One in a hundred may take longer than twice the
+//! baseline, which is the p99 before the ring change. Each slow operation halves the rate and 99 others
+//! double it, so the rate settles where 1% are slow: step sizes are weighted by their target frequency, as
+//! in Robbins and Monro, "A Stochastic Approximation Method", 1951. A minimum share ensures that a ring
+//! change finishes under any load. Slow operations come in bursts with one cause, so halvings below the
+//! minimum are kept as a debt that must be repaid before the rate rises again.
 
 use crate::types::time::{MS, Mono, SECOND};
 
-/// The whole of a rate.
+/// The share that stands for the full rate.
 pub(crate) const WHOLE: u32 = 1 << 16;
-/// One slow operation weighs as much as so many that are not.
+/// The number of fast operations that offset one slow operation.
 const SLOW: u32 = 99;
-/// The rate is halved so often at most, however slow clients are served. A ring change begins there: what it costs
-/// is not known yet.
+/// Maximum number of times that the rate is halved. A ring change starts at this minimum rate, because its
+/// impact is not known yet.
 const HALVINGS_MAX: u32 = 7;
-/// So many more are owed at most.
+/// Maximum number of further halvings kept as debt.
 const OWED_MAX: u32 = 9;
-/// After so long without a client, in microseconds, nobody is there who could notice.
+/// Throttling ends after this many microseconds without a client operation.
 const QUIET: u64 = SECOND;
-/// Clients may wait this multiple of what they wait in calm times.
+/// An operation is slow if it takes more than this multiple of the baseline.
 const SLOWER_MAX: u64 = 2;
-/// Less than this, in microseconds, nobody notices.
+/// Latencies up to this many microseconds never count as slow.
 const UNNOTICED: u64 = 2 * MS;
-/// A window of calm times is at least so long, in microseconds.
+/// Minimum duration of a baseline window, in microseconds.
 const WINDOW: u64 = 5 * SECOND;
-/// A window has at least so many operations.
+/// Minimum number of operations in a baseline window.
 const SAMPLES_MIN: u32 = 256;
-/// Classes of latency for each doubling.
+/// Histogram buckets per doubling of latency.
 const PER_OCTAVE: u32 = 4;
 const CLASSES: usize = 96;
 
-/// How clients are served by this shard, and what is left for moving partitions.
+/// Tracks this shard's client latency, and derives the share of the transfer rate from it.
 #[derive(Clone, Debug)]
 pub(crate) struct Foreground {
-    /// Operations of this window of calm times by latency.
+    /// Latency histogram of the current baseline window.
     classes: [u32; CLASSES],
     samples: u32,
     since: Mono,
-    /// The 99th percentiles of the two windows before, in microseconds, the newest first.
+    /// The 99th percentiles of the previous two windows, in microseconds, newest first.
     windows: [Option<u64>; 2],
-    /// Whether the ring changes.
+    /// Whether a ring change is in progress.
     moving: bool,
-    /// How much slower than it may be a transfer is: [`SLOW`] of it halve the rate.
+    /// The throttle level: every [`SLOW`] units halve the rate.
     slowness: u32,
-    /// The last operation.
+    /// The time of the last operation.
     seen: Mono,
 }
 
@@ -65,7 +65,7 @@ impl Default for Foreground {
 }
 
 impl Foreground {
-    /// A client's operation took so many microseconds; [`u64::MAX`] if it failed because nodes were too slow.
+    /// Records a client operation's latency in microseconds; [`u64::MAX`] if it failed because nodes were too slow.
     pub(crate) fn observe(&mut self, now: Mono, micros: u64) {
         self.note_quiet(now);
         self.seen = now;
@@ -79,12 +79,12 @@ impl Foreground {
                 self.slowness.saturating_sub(1)
             };
         } else {
-            // A node that joins knows no calm times: what it sees first has to do, while little is moved.
+            // A joining node has no baseline, so it takes one from its first operations, while the rate is minimal.
             self.remember(now, micros);
         }
     }
 
-    /// Whether the ring changes now.
+    /// Sets whether a ring change is in progress.
     pub(crate) fn set_moving(&mut self, now: Mono, moving: bool) {
         if self.moving == moving {
             return;
@@ -94,7 +94,7 @@ impl Foreground {
         self.slowness = if moving { HALVINGS_MAX * SLOW } else { 0 };
     }
 
-    /// The part of a transfer's rate that may be used now, of [`WHOLE`].
+    /// Returns the currently allowed fraction of the transfer rate, out of [`WHOLE`].
     pub(crate) fn share(&mut self, now: Mono) -> u32 {
         self.note_quiet(now);
         let slowness = self.slowness.min(HALVINGS_MAX * SLOW);
@@ -108,7 +108,7 @@ impl Foreground {
         }
     }
 
-    /// Counts an operation of calm times.
+    /// Adds a sample to the baseline window.
     fn remember(&mut self, now: Mono, micros: u64) {
         if self.samples >= SAMPLES_MIN && now.since(self.since) >= WINDOW {
             self.windows = [Some(self.p99()), self.windows[0]];
@@ -118,13 +118,13 @@ impl Foreground {
         self.samples += 1;
     }
 
-    /// The 99th percentile of calm times, in microseconds: of the calmer one of the last two windows.
+    /// Returns the baseline in microseconds: the lower p99 of the last two windows.
     fn calm(&self) -> Option<u64> {
         let known = self.windows.iter().flatten().min().copied();
         known.or_else(|| (self.samples >= SAMPLES_MIN).then(|| self.p99()))
     }
 
-    /// Upper end of the class that the 99th percentile of this window is in, in microseconds.
+    /// Returns the upper bound of the histogram bucket that holds this window's p99, in microseconds.
     fn p99(&self) -> u64 {
         let mut above = self.samples / 100;
         for (class, &count) in self.classes.iter().enumerate().rev() {
@@ -137,7 +137,7 @@ impl Foreground {
     }
 }
 
-/// Latencies from [`upper`] of the class before up to its own.
+/// Returns a latency's histogram bucket, which spans from the previous bucket's [`upper`] to its own.
 fn class(micros: u64) -> usize {
     let micros = micros.max(1);
     let octave = micros.ilog2();
@@ -150,7 +150,7 @@ fn class(micros: u64) -> usize {
     (class as usize).min(CLASSES - 1)
 }
 
-/// Upper end of a class, in microseconds.
+/// Returns the upper bound of a histogram bucket, in microseconds.
 fn upper(class: usize) -> u64 {
     let (octave, part) = (class as u32 / PER_OCTAVE, class as u64 % 4);
     ((5 + part) << octave) >> 2
@@ -160,7 +160,7 @@ fn upper(class: usize) -> u64 {
 mod tests {
     use super::*;
 
-    /// So many milliseconds of clients who are answered after `micros`, one each millisecond.
+    /// Simulates one operation per millisecond for `ms` milliseconds, each with latency `micros`.
     fn serve(clients: &mut Foreground, from: u64, ms: u64, micros: u64) -> u64 {
         for at in from..from + ms {
             clients.observe(Mono(at * MS), micros);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_holds_what_lies_below_its_upper_end_and_above_the_one_before() {
+    fn histogram_bucket_bounds_its_latencies() {
         for micros in [1, 2, 3, 5, 99, 100, 4_096, 5_000, 123_456, 3_000_000] {
             let class = class(micros);
             assert!(micros <= upper(class), "{micros}");
@@ -182,21 +182,21 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_gives_way_when_clients_wait_longer_than_before_and_comes_back() {
+    fn transfer_backs_off_and_recovers() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
         clients.set_moving(Mono(now * MS), true);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE / 128);
         let now = serve(&mut clients, now, 800, 4_000);
-        assert_eq!(clients.share(Mono(now * MS)), WHOLE, "nobody noticed");
+        assert_eq!(clients.share(Mono(now * MS)), WHOLE, "none was slow");
         let now = serve(&mut clients, now, 7, 9_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE / 128);
         let now = serve(&mut clients, now, 800, 4_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE);
     }
 
-    /// How many of 100,000 operations are slow where the chance of a stall grows with the transfer, and each makes
-    /// so many slow that come one after the other.
+    /// Counts the slow operations among 100,000, when stalls get likelier with the transfer rate and each
+    /// slows `operations` consecutive operations.
     fn slow_with_stalls_of(operations: u32) -> u32 {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
@@ -204,7 +204,7 @@ mod tests {
         let (mut slow, mut stalled, mut state) = (0, 0, 1_u32);
         for at in now..now + 100_000 {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            // At the whole rate one operation in ten is slow.
+            // At the full rate one operation in ten is slow.
             if state >> 16 < clients.share(Mono(at * MS)) / 10 / operations {
                 stalled = operations;
             }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_settles_where_one_client_in_a_hundred_is_slow() {
+    fn rate_settles_at_one_percent_slow() {
         for operations in [1, 5, 10] {
             let slow = slow_with_stalls_of(operations);
             assert!(
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn where_there_are_no_clients_nothing_is_held_back() {
+    fn idle_shard_is_not_throttled() {
         let mut clients = Foreground::default();
         clients.set_moving(Mono(0), true);
         assert_eq!(clients.share(Mono(QUIET - 1)), WHOLE / 128);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn one_client_who_waits_counts_as_much_as_many() {
+    fn single_slow_client_keeps_throttle_on() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
         clients.set_moving(Mono(now * MS), true);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_joins_takes_what_clients_wait_at_first_for_calm() {
+    fn joining_node_learns_baseline_from_first_ops() {
         let mut clients = Foreground::default();
         clients.set_moving(Mono(0), true);
         let now = serve(&mut clients, 0, u64::from(SAMPLES_MIN), 8_000);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_wait_during_a_change_is_not_taken_for_calm() {
+    fn ring_change_does_not_affect_baseline() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 1_000, 3_000);
         let calm = clients.calm();
@@ -270,18 +270,18 @@ mod tests {
     }
 
     #[test]
-    fn calm_is_what_it_was_lately() {
+    fn baseline_follows_recent_windows() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 20_000, 50_000);
         assert!(clients.calm() >= Some(50_000));
         let now = serve(&mut clients, now, 10_001, 3_000);
         assert!(clients.calm() < Some(4_000), "{:?}", clients.calm());
         serve(&mut clients, now, 5_000, 50_000);
-        assert!(clients.calm() < Some(4_000), "a short rush is not calm");
+        assert!(clients.calm() < Some(4_000), "a short spike is ignored");
     }
 
     #[test]
-    fn the_rate_falls_evenly_between_two_halvings() {
+    fn share_is_linear_between_halvings() {
         let mut clients = Foreground {
             moving: true,
             seen: Mono(SECOND),
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn one_in_a_hundred_is_above_the_99th_percentile() {
+    fn p99_ignores_the_slowest_one_percent() {
         let of = |slow: u64, slower: u64| {
             let mut clients = Foreground::default();
             let now = serve(&mut clients, 0, 1_000 - slow - slower, 3_000);
@@ -314,12 +314,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_owed_is_bounded() {
+    fn throttle_debt_is_bounded() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
         clients.set_moving(Mono(now * MS), true);
         let now = serve(&mut clients, now, 5_000, 50_000);
-        // Seven halvings and nine more that were owed, 99 operations each.
+        // Seven halvings plus nine of debt, at 99 operations each.
         let now = serve(&mut clients, now, 9 * 99, 3_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE / 128);
         let now = serve(&mut clients, now, 7 * 99, 3_000);

@@ -1,12 +1,11 @@
-//! The floor of a partition: the timestamp up to which tombstones and expired values have been collected, so
-//! that below it absence is information.
+//! Tombstone garbage collection. A partition's floor is the timestamp up to which tombstones and expired
+//! values have been collected; at or below it, a missing record means a deleted one.
 //!
-//! A floor is of a bucket's partition, because owners are (buckets may differ in n). It is stored durably
-//! and only rises. Invariants: before an owner raises its floor to t, every owner has durably closed t, every
-//! pair of owners has compared its copies since then, and no member holds or takes a counted hint up to t; a
-//! version up to the receiver's floor is taken only from an owner whose floor is at least as high.
-//! What is dead by the floor is left out of everything that is read as soon as the floor is there, and is
-//! dropped from disk afterwards, page by page: so a raise is one small durable write.
+//! Floors are per bucket and partition, because replica sets are (buckets may differ in n). A floor is durable and only
+//! rises. Invariants: before a replica raises its floor to t, every replica has durably closed t, every pair of
+//! replicas has been compared since then, and no member holds or accepts a counted hint up to t; a version up to the
+//! receiver's floor is accepted only from a replica whose floor is at least as high. Dead records up to the floor are
+//! hidden from all reads at once and deleted from disk later, page by page, so a raise is one small durable write.
 //! Source: protocol, section 7.
 
 mod collect;
@@ -21,10 +20,10 @@ pub(crate) use self::keeper::Keeper;
 pub use crate::io::gc::{FloorHeld, FloorStatus, HELD_MAX};
 pub use crate::shard::local::floors::Mark;
 
-/// The margin that a floor must keep so that raising it gets in nobody's way, in microseconds: a write is on its
-/// way for `deadline` at most, was minted by a clock that may be `drift_max` behind the median of all and is
-/// closed by one that may be as much ahead of it, and may have waited in a queue for `queue_lifetime` (0 without
-/// one). A shorter margin loses nothing, but refuses writes that are only slow.
+/// Returns the minimum tombstone retention at which raising a floor rejects no valid write, in
+/// microseconds. A write is in flight for at most `deadline`, may be minted by a clock `drift_max` behind
+/// the cluster median and closed by one as far ahead of it, and may have been queued for `queue_lifetime`
+/// (0 without a queue). A shorter margin loses no data, but refuses writes that are merely slow.
 #[must_use]
 pub const fn margin(deadline: u64, drift_max: u64, queue_lifetime: u64) -> u64 {
     let drift = drift_max.saturating_mul(2);
@@ -33,12 +32,12 @@ pub const fn margin(deadline: u64, drift_max: u64, queue_lifetime: u64) -> u64 {
         .saturating_add(queue_lifetime)
 }
 
-/// A margin is shorter than [`margin`] says; both in microseconds.
+/// The error for a margin shorter than [`margin`] requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarginTooShort {
-    /// What was wanted.
+    /// The requested margin, in microseconds.
     pub given: u64,
-    /// The least that may be.
+    /// The minimum margin, in microseconds.
     pub least: u64,
 }
 
@@ -56,10 +55,10 @@ impl std::fmt::Display for MarginTooShort {
 
 impl std::error::Error for MarginTooShort {}
 
-/// Whether a margin of `given` microseconds is long enough.
+/// Checks that a margin of `given` microseconds is long enough.
 ///
 /// # Errors
-/// When it is shorter than [`margin`] of the other three.
+/// Fails if it is shorter than the [`margin`] of the other three values.
 pub const fn check_margin(
     given: u64,
     (deadline, drift_max, queue_lifetime): (u64, u64, u64),
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_margin_covers_deadline_both_clocks_and_the_queue() {
+    fn margin_covers_deadline_drift_and_queue() {
         assert_eq!(margin(2, 60, 0), 122);
         assert_eq!(margin(2, 60, 100), 222);
         assert_eq!(margin(u64::MAX, 1, 1), u64::MAX);

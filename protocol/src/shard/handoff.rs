@@ -1,8 +1,8 @@
-//! Hinted handoff: writes that an owner missed, kept durably until it has them.
+//! Hinted handoff: durably stores writes that a replica missed, until they are delivered.
 //!
-//! Invariants: hints stored = delivered + dropped + waiting (each drop is counted and names its
-//! partition); a hint is removed only after a durable ack of everybody who must have it; hints that
-//! counted towards a quorum are never dropped by a bound.
+//! Invariants: hints stored = delivered + dropped + pending (each drop is counted and names its partition);
+//! a hint is removed only after a durable ack from every recipient; hints that counted towards a quorum are
+//! never dropped by the age or size limit.
 //! Source: Dynamo (2007), section 4.6.
 
 use std::collections::BTreeMap;
@@ -25,11 +25,11 @@ mod stand_in;
 
 pub(crate) use self::stand_in::{StandIn, stand_in_refusal};
 
-/// Hints in flight to one target at a time.
+/// Maximum number of hints in flight per target.
 const WINDOW: usize = 64;
-/// How long a delivery may take before it is tried again, in microseconds.
+/// Timeout after which a delivery is retried, in microseconds.
 const DELIVERY_DEADLINE: u64 = 5 * SECOND;
-/// How long to wait after a delivery failed, in microseconds.
+/// Backoff after a failed delivery, in microseconds.
 const BACKOFF: u64 = SECOND;
 
 /// Hints of one shard.
@@ -48,12 +48,12 @@ pub(crate) struct Hints {
 struct Target {
     waiting: u64,
     bytes: u64,
-    /// Those that counted towards a write quorum.
+    /// The number of pending hints that counted towards a write quorum.
     counted: u64,
     /// Hints on disk by slot, those being removed included.
     slots: BTreeMap<u8, u64>,
     delivery: Delivery,
-    /// The slot whose turn it is: what cannot be delivered in one must not hold up the others.
+    /// The next slot in round-robin order, so that undeliverable hints in one slot do not block the others.
     turn: u8,
 }
 
@@ -61,11 +61,11 @@ struct Target {
 enum Delivery {
     #[default]
     Idle,
-    /// Not before then.
+    /// Paused until the given time.
     Backoff(Mono),
     /// A batch is being read from disk.
     Reading,
-    /// So many of a batch are still on their way; the next may start at `resume`.
+    /// `left` hints of the batch are still in flight; the next batch may start at `resume`.
     Flying {
         left: usize,
         failed: bool,
@@ -88,7 +88,7 @@ enum Pending {
     },
 }
 
-/// What a hint counts for.
+/// A hint's contribution to the totals.
 #[derive(Clone, Copy, Debug)]
 struct Size {
     weight: u64,
@@ -105,7 +105,7 @@ impl Size {
     }
 }
 
-/// Why a hint is removed; told when the disk has done it, so that each hint is counted once.
+/// The reason for removing a hint. It is reported only after the commit, so that each hint is counted once.
 #[derive(Clone, Copy, Debug)]
 enum Why {
     Delivered,
@@ -115,30 +115,30 @@ enum Why {
     },
 }
 
-/// What is being read from disk for a delivery.
+/// A disk read for a batch of hints.
 #[derive(Debug)]
 struct Question {
     target: NodeId,
     slot: u8,
-    /// Hints of the slot when the question was put, if all of them were on disk by then.
+    /// The slot's hint count when the read was issued, if no commit for the target was in flight.
     settled: Option<u64>,
 }
 
 #[derive(Debug)]
 struct Flight {
     at: HintKey,
-    /// Under which it was sent: an ack counts only as long as it holds, because owners may change.
+    /// The ring version at send time. Acks count only while it is current, because replicas may change.
     ring: RingVersion,
     size: Size,
-    /// Where it belongs; `None` when it counted towards a quorum, and no close may drop it.
+    /// The hint's partition; `None` for a counted hint, which a close must not drop.
     partition: Option<PartitionId>,
-    /// Who must still ack it: the target, or the partition's owners when the target left.
+    /// Nodes that have yet to ack: the target, or the partition's replicas if the target has left.
     waiting: Vec<NodeId>,
     deadline: Mono,
 }
 
 impl Hints {
-    /// Takes over what an earlier life left on disk; `totals` may hold other shards' slots.
+    /// Restores the totals of the hints on disk; `totals` may include other shards' slots.
     pub(crate) fn new(settings: &ShardSettings, totals: &[HintTotal]) -> Self {
         let mut hints = Self::default();
         let count = settings.count;
@@ -157,8 +157,8 @@ impl Hints {
         hints
     }
 
-    /// Keeps a write for an owner that missed it, within the bounds. With `stand_in` it counts towards a
-    /// quorum: then no bound drops it later, and the coordinator is answered when it is durable.
+    /// Stores a hint for a replica that missed a write, within the size limit. With `stand_in` it is a
+    /// counted hint: no limit drops it later, and the coordinator gets an ack once it is durable.
     pub(crate) fn store(
         &mut self,
         cx: &mut Cx<'_>,
@@ -227,14 +227,14 @@ impl Hints {
         self.counted
     }
 
-    /// Targets of which hints may lie in that slot.
+    /// Returns the targets that may have hints in `slot`.
     pub(crate) fn targets_of(&self, slot: u8) -> Vec<NodeId> {
         let in_slot = |(_, target): &(&NodeId, &Target)| target.slots.contains_key(&slot);
         let targets = self.targets.iter().filter(in_slot);
         targets.map(|(&node, _)| node).collect()
     }
 
-    /// A commit ended; answers whether it was one of ours.
+    /// Handles a commit's result. Returns whether the commit belongs to this component.
     pub(crate) fn on_committed(
         &mut self,
         cx: &mut Cx<'_>,
@@ -261,7 +261,7 @@ impl Hints {
                 },
                 Err(error),
             ) => {
-                // After another failure it may be on disk all the same: then the next count tells.
+                // After any other error the hint may still be on disk; a later recount corrects the totals.
                 if error == StoreError::Full {
                     self.forget(cx, at, size);
                 }
@@ -297,7 +297,7 @@ impl Hints {
                     self.deliver(cx, at.target);
                 }
             }
-            // It stays on disk and is delivered once more: merging it again changes nothing.
+            // The hint stays on disk and is delivered again, which is harmless because merging is idempotent.
             (Pending::Delete { .. }, Err(_)) => {}
         }
         true
@@ -312,7 +312,7 @@ impl Hints {
                     target.slots.remove(&at.slot);
                 }
             }
-            // What a corrupt hint weighed, and whether it counted, is not known: the last one takes the rest along.
+            // A corrupt hint's size and counted flag are unknown, so removing the last hint clears the remainder.
             let (bytes, counted) = if target.slots.is_empty() {
                 (target.bytes, target.counted)
             } else {
@@ -338,7 +338,7 @@ impl Hints {
         });
     }
 
-    /// Looks after deliveries: starts those whose target is alive, gives up those that take too long.
+    /// Times out overdue deliveries, and starts new ones to live targets.
     pub(crate) fn housekeeping(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let late: Vec<OpId> = self
@@ -350,7 +350,7 @@ impl Hints {
         for op in late {
             self.end_flight(cx, op, None);
         }
-        // Without a config nobody is known to whom a hint could go.
+        // Without a config the recipients are unknown.
         if !cx.topo.serving || cx.topo.view.is_none() {
             return;
         }
@@ -368,7 +368,7 @@ impl Hints {
         });
     }
 
-    /// The disk answered; answers whether it was a question of ours.
+    /// Handles a read's result. Returns whether the read belongs to this component.
     pub(crate) fn on_read(
         &mut self,
         cx: &mut Cx<'_>,
@@ -393,8 +393,8 @@ impl Hints {
         true
     }
 
-    /// The slot was believed to hold `count` hints and holds none: the disk is right. Hints that were stored
-    /// since the question was put are not among them.
+    /// Corrects the totals after a slot that should hold `count` hints was read as empty. Hints stored
+    /// since the read was issued are not part of `count`.
     fn recount(&mut self, cx: &mut Cx<'_>, question: &Question, count: u64) {
         let Some(target) = self.targets.get_mut(&question.target) else {
             return;
@@ -424,8 +424,8 @@ impl Hints {
         self.delete(cx, at, Size::of(hint), Why::Dropped { reason, partition });
     }
 
-    /// A hint that cannot be read any more would hold up those behind it for ever. What it was about is not
-    /// known but for the slot, so that all partitions of it are in doubt.
+    /// Drops an unreadable hint, which would otherwise block later ones forever. Only its slot is known, so
+    /// all partitions of that slot are queued for anti-entropy.
     fn drop_corrupt(&mut self, cx: &mut Cx<'_>, at: HintKey) {
         let partitions = cx
             .topo
@@ -451,7 +451,7 @@ impl Hints {
         self.commits.insert(id, Pending::Delete { at, size, why });
     }
 
-    /// Whether a hint is on its way to disk.
+    /// Whether a hint commit is in flight.
     pub(crate) fn has_writes(&self) -> bool {
         !self.commits.is_empty()
     }
@@ -471,10 +471,9 @@ impl Pending {
     }
 }
 
-/// The target, as long as it owns the partition; when it does not, or is being removed as dead, all present
-/// owners. While the partition
-/// moves, its target owners too: they may have covered it already, without this write, and a write that
-/// counted because of this hint may be nowhere else.
+/// Returns a hint's recipients: the target if it is still a replica, or all current replicas if it is not or is being
+/// removed as dead. While the partition moves, the replicas in the target ring are added: their transfer may have
+/// finished without this write, and a counted hint may be an acknowledged write's only record.
 fn recipients(cx: &Cx<'_>, target: NodeId, key: &RecordKey) -> Vec<NodeId> {
     let Some(view) = cx.topo.view.as_ref() else {
         return Vec::new();

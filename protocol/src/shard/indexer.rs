@@ -1,7 +1,7 @@
 //! Maintains the node's ordered index in the background: indexes the existing records of a bucket that
 //! became ordered, and removes the entries that dropped partitions and buckets left behind.
 //!
-//! Only the first shard works, with one disk operation in flight.
+//! Only the first shard runs it, with one disk operation in flight.
 //! Invariant: it starts a step only under a ring version that all shards have drained and the node has
 //! durably applied. So every write that lacks an index entry is already on disk when a build reads.
 
@@ -19,7 +19,7 @@ use crate::shard::local::LocalCx;
 use crate::shard::settings::ShardSettings;
 use crate::wire::message::RecordKey;
 
-/// The budget that a swept entry uses, in bytes.
+/// The budget cost of one swept entry, in bytes.
 const ENTRY_COST: u64 = 1 << 10;
 
 /// The position of a sweep in the index.
@@ -67,7 +67,7 @@ impl Indexer {
             progress: None,
             pending: None,
             idle_at: None,
-            // It works for all shards.
+            // The first shard does the work of all shards, so it gets their combined rate.
             budget: Budget::new(settings.transfer_rate.saturating_mul(settings.count.into())),
         }
     }
@@ -224,7 +224,7 @@ impl Progress {
         (sweep.bucket, sweep.start) = (BucketId(bucket.0.saturating_add(1)), Bytes::new());
         sweep.found_entries = true;
         if !view.config.is_ordered(bucket) {
-            // Another shard may already write to a bucket that this one has yet to hear of.
+            // Another shard may already write to a bucket that is not in this shard's config yet.
             writes.extend((!cx.topo.is_to_come(bucket)).then_some(Write::IndexDrop { bucket }));
         } else if sweep.checks_entries && !keeps_all() {
             (sweep.bucket, sweep.start) = (bucket, [&last.key[..], &[0]].concat().into());

@@ -35,7 +35,7 @@ pub(crate) struct LocalCx<'a> {
 }
 
 impl LocalCx<'_> {
-    /// Commits a batch. Every record is written here, which keeps the version bounds, the index and the change feed complete.
+    /// Commits a batch. All records go through here, which keeps version bounds, index and change feed complete.
     pub(crate) fn commit(&mut self, owner: Owner, mut writes: Vec<Write>, sync: Sync) -> CommitId {
         feed::append_entries(self.topo, self.topo.physical, &mut writes);
         self.commit_without_feed(owner, writes, sync)

@@ -1,4 +1,4 @@
-//! What peers say: requests to this replica, and replies to what this shard coordinates.
+//! Dispatches peer messages: requests to this replica, and responses to this shard's operations.
 
 use torc_ring::NodeId;
 
@@ -98,7 +98,7 @@ impl Shard {
         self.early.keep(place, self.now.mono, (from, request))
     }
 
-    /// A config came, or this node begins to serve: what came before that is taken now.
+    /// Handles the deferred requests once a config has arrived or this node has started serving.
     pub(super) fn take_early(&mut self) {
         let (ring, now) = (self.topo.ring_version(), self.now.mono);
         for (from, request) in self.early.take(ring, now) {
@@ -106,7 +106,7 @@ impl Shard {
         }
     }
 
-    /// Keeps a counted hint, if this node is one of the n that may stand in.
+    /// Stores a counted hint, if this node is one of the partition's n fallback replicas.
     pub(super) fn on_stand_in(&mut self, from: NodeId, request: Request) {
         let cx = local!(self);
         if let Some(refusal) = handoff::stand_in_refusal(cx, &request) {

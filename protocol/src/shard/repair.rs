@@ -1,10 +1,9 @@
-//! What keeps the owners of a partition equal: sessions with other owners, the schedule that begins them,
-//! and the coverage that a ring change demands.
+//! Keeps a partition's replicas in sync: repair sessions with other replicas, the anti-entropy schedule
+//! that starts them, and the transfers that a ring change requires.
 //!
-//! Invariants: what a session receives is fsynced before it counts, and what a transfer receives before the
-//! whole of it counts; sessions are of one ring version and
-//! begin only when this node has durably applied it and drained older ones; every record goes through the
-//! same merge as any other write.
+//! Invariants: records received in a session are fsynced before the session counts, and those of a transfer before the
+//! whole transfer counts; a session belongs to one ring version, and starts only after this node has durably applied it
+//! and drained older ones; every record goes through the same merge as any other write.
 //! Source: Dynamo (2007), section 4.7.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,11 +48,11 @@ mod transfer;
 pub(crate) use self::session::Purpose;
 pub(crate) use self::session::{FULL, Flow, HIGHER_FLOOR};
 
-/// Sessions of anti-entropy at a time.
+/// Maximum number of concurrent anti-entropy sessions.
 const COMPARES_MAX: usize = 4;
-/// Sessions of a ring change at a time.
+/// Maximum number of concurrent transfer sessions.
 const COVERS_MAX: usize = 8;
-/// Sessions for floors at a time.
+/// Maximum number of concurrent GC sessions.
 const FLOORS_MAX: usize = 4;
 
 /// The shard's side of anti-entropy and transfer.
@@ -65,24 +64,24 @@ pub(crate) struct Repair {
     schedule: Schedule,
     coverage: Option<Coverage>,
     young: Young,
-    /// Ring version for which schedule and coverage were made.
+    /// Ring version for which the schedule and coverage were computed.
     ring: RingVersion,
     pumping: Option<Mono>,
     saving: Saving,
 }
 
-/// Writing the trees down for the next start.
+/// Progress of saving the Merkle trees at shutdown.
 #[derive(Debug, Default)]
 enum Saving {
     #[default]
     No,
-    /// As soon as no write is on its way.
+    /// Waits until no write is in flight.
     Wanted,
     Writing(BTreeSet<CommitId>),
     Done,
 }
 
-/// What sessions have in common.
+/// State shared by all sessions.
 #[derive(Debug)]
 pub(crate) struct Shared {
     refresher: Refresher,
@@ -91,20 +90,20 @@ pub(crate) struct Shared {
     budgets: Budgets,
 }
 
-/// Who waits for the disk.
+/// The consumer of a disk read.
 #[derive(Debug)]
 enum Reader {
-    /// A session, for a page of this side's digests.
+    /// A session that needs a page of local digests.
     Ours(OpId),
-    /// A session, for records that it wants to push.
+    /// A session that needs records to push.
     Push(OpId),
-    /// Another node.
+    /// A peer's request.
     Answer(Asker),
     /// Sibling sets that are compared with the local ones before they are stored.
     Reconcile(Box<reconcile::Reconcile>),
 }
 
-/// Another node that asked something.
+/// The sender of a sync request, and the fields needed to respond.
 #[derive(Clone, Debug)]
 struct Asker {
     node: NodeId,
@@ -112,16 +111,16 @@ struct Asker {
     number: u32,
     ring: RingVersion,
     partition: PartitionId,
-    /// The bucket that was asked about, if it was one.
+    /// The request's bucket, if it concerns exactly one.
     bucket: Option<BucketId>,
     deadline: Mono,
-    /// Bytes that the answer was reckoned to cost.
+    /// Estimated cost of the response, in bytes.
     reckoned: u64,
-    /// This side's floor when the disk was asked.
+    /// The local floor when the disk read was issued.
     floor: Hlc,
 }
 
-/// Records on their way to disk.
+/// A commit of received records in flight.
 #[derive(Debug)]
 struct Storing {
     ring: RingVersion,
@@ -132,16 +131,16 @@ struct Storing {
     then: Then,
 }
 
-/// What follows when records are stored.
+/// The continuation of a commit of received records.
 #[derive(Debug)]
 enum Then {
     Answer(Asker),
     Session(OpId),
-    /// The same, for one that takes all records of a copy: none comes twice.
+    /// Like `Session`, for a bulk transfer in which no record arrives twice.
     Filling(OpId),
 }
 
-/// What a session works with.
+/// The context that a session borrows for one call.
 pub(crate) struct SessionCx<'a, 'b> {
     local: &'a mut LocalCx<'b>,
     shared: &'a mut Shared,
@@ -180,7 +179,7 @@ impl Repair {
         }
     }
 
-    // ---- what happens
+    // ---- inputs
 
     pub(crate) fn on_message(&mut self, cx: &mut LocalCx<'_>, from: NodeId, message: SyncMessage) {
         let SyncMessage {
@@ -359,13 +358,13 @@ impl Repair {
         self.go_on(cx);
     }
 
-    /// Trees that waited for their budget may be read on.
+    /// Resumes tree refreshes that were throttled by their budget.
     pub(crate) fn on_pump(&mut self, cx: &mut LocalCx<'_>) {
         self.pumping = None;
         self.go_on(cx);
     }
 
-    /// Another config holds than `before`. Sessions of an older ring version are over.
+    /// Applies a new config; `before` is the previous one. Aborts the sessions of older ring versions.
     pub(crate) fn on_config(&mut self, cx: &mut LocalCx<'_>, before: Option<&Arc<View>>) {
         let ring = cx.topo.ring_version();
         let stale: Vec<OpId> = self
@@ -402,7 +401,7 @@ impl Repair {
         self.go_on(cx);
     }
 
-    /// Peers came back, or went.
+    /// Queues anti-entropy with the peers that have come back.
     pub(crate) fn on_liveness(&mut self, cx: &mut LocalCx<'_>, before: &BTreeSet<NodeId>) {
         let back = before.iter().filter(|node| !cx.topo.dead.contains(node));
         for &node in back {
@@ -418,7 +417,7 @@ impl Repair {
         self.shared.budgets.foreground.observe(now, micros);
     }
 
-    /// Somebody wants everything compared soon.
+    /// Handles a manual repair request: queues all partitions for comparison.
     pub(crate) fn on_wish(&mut self, cx: &mut LocalCx<'_>) {
         self.schedule.doubt_all(cx.now);
         self.go_on(cx);
@@ -433,7 +432,7 @@ impl Repair {
         self.go_on(cx);
     }
 
-    /// Whether nothing of it is on its way to disk.
+    /// Whether a commit of received records is in flight.
     pub(crate) fn has_writes(&self) -> bool {
         !self.shared.commits.is_empty()
     }
@@ -445,10 +444,10 @@ impl Repair {
             .any(|storing| storing.ring < ring)
     }
 
-    // ---- what follows
+    // ---- follow-up work
 
-    /// What has come to be possible: called whenever something happened. `others_write` says that records or floors
-    /// are on their way to disk of which this does not know.
+    /// Starts work that has become possible. Called after every input. `others_write` is true if another
+    /// component has commits of records or floors in flight.
     pub(crate) fn settle(&mut self, cx: &mut LocalCx<'_>, replica: &Replica, others_write: bool) {
         if cx.topo.is_settled() && self.ring < cx.topo.ring_version() {
             self.ring = cx.topo.ring_version();
@@ -458,7 +457,7 @@ impl Repair {
         if !cx.floors.wanted.is_empty() {
             self.go_on(cx);
         }
-        // The closes that it waited for may be known by now.
+        // The closes that the transfer waits for may have been inherited by now.
         if let Some(coverage) = &mut self.coverage {
             coverage.announce(cx);
         }
@@ -469,7 +468,7 @@ impl Repair {
         }
     }
 
-    /// Lets a session take a step; when it is over, keeps the books.
+    /// Runs one step of a session, and records the outcome if the session ends.
     fn drive(
         &mut self,
         cx: &mut LocalCx<'_>,
@@ -528,7 +527,7 @@ impl Repair {
         }
     }
 
-    /// Begins what may begin, reads trees on, and tells who waited for them.
+    /// Starts sessions, continues tree refreshes, and notifies the waiters of finished ones.
     fn go_on(&mut self, cx: &mut LocalCx<'_>) {
         self.shared.budgets.keep_pace(cx);
         loop {
@@ -614,7 +613,7 @@ impl Repair {
         buckets: Vec<BucketId>,
     ) {
         let (partition, peer) = pair;
-        // Whoever comes first brings the records; what a rebuild has brought need not come again.
+        // Only the first session does a bulk transfer; records that a rebuild has fetched need not be sent again.
         let mut young = self.young.take(partition, &buckets);
         if purpose == Purpose::Cover {
             let trees = buckets.iter().map(|&bucket| (bucket, partition));
@@ -630,7 +629,7 @@ impl Repair {
 }
 
 impl Reader {
-    /// The session that it is of.
+    /// Returns the local session that the read belongs to, if any.
     fn session(&self) -> Option<OpId> {
         match self {
             Self::Ours(id) | Self::Push(id) => Some(*id),
@@ -650,7 +649,7 @@ mod tests {
     use crate::fixture::local_cx;
 
     #[test]
-    fn what_is_on_its_way_to_disk_is_known_by_its_ring_version() {
+    fn commits_in_flight_keep_their_ring_version() {
         let cx = local_cx(3);
         let mut repair = Repair::new(&cx.topo.settings, cx.now);
         assert!(!repair.has_writes() && !repair.has_commits_below(RingVersion(9)));

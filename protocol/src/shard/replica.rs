@@ -1,9 +1,9 @@
-//! The replica's side: takes writes, answers reads, keeps watches.
+//! The replica role: serves writes, reads and watches.
 //!
-//! Invariants: an ack or an answer leaves only after the commit or read that it speaks of; it carries the
-//! ring version at which the work was accepted. A write reads nothing first unless a newer version may be
-//! there: [`LocalCx::newest`] bounds from above every version stored under a hash of its key, so that a version
-//! above it is certainly the newest, and the ack can say so.
+//! Invariants: a response is sent only after the commit or read that it reports, and carries the ring
+//! version under which the request was accepted. A write reads first only if a newer version may be stored:
+//! [`LocalCx::newest`] holds an upper bound on the stored versions per key hash, so a version above it is
+//! certainly the newest, and the ack can say so.
 
 use std::collections::BTreeMap;
 
@@ -35,9 +35,9 @@ mod scanner;
 mod watches;
 mod write;
 
-/// Questions to the disk that may be open at a time; more are refused.
+/// Maximum number of disk reads in flight. Further requests are refused.
 const READS_MAX: usize = 1 << 14;
-/// Greatest number of keys in an answer to a list.
+/// Maximum number of keys in a list response.
 pub(crate) const LIST_MAX: u32 = 10_000;
 
 /// The replica's state.
@@ -52,11 +52,11 @@ pub(crate) struct Replica {
     pub(super) acceptor: acceptor::Acceptor,
     pub(super) minter: minter::Minter,
     pub(super) scanner: scanner::Scanner,
-    /// What a deliberate bug answers too early.
+    /// Records that a mutant serves before they are committed.
     mutant: mutants::Uncommitted,
 }
 
-/// Who is to be answered.
+/// The sender of a request, and the fields needed to respond.
 #[derive(Clone, Debug)]
 struct From {
     node: NodeId,
@@ -70,20 +70,20 @@ struct From {
 struct Read {
     from: From,
     why: Why,
-    /// What it is about.
+    /// The bucket and partition being read.
     tree: TreeId,
-    /// What the disk was asked, and the partition's floor then.
+    /// The query, and the partition's floor when it was issued.
     query: Query,
     floor: Hlc,
 }
 
 #[derive(Debug)]
 enum Why {
-    /// Answer with the state.
+    /// Respond with the record or its digest.
     Read {
         digest_only: bool,
     },
-    /// A newer version may be there: look before writing.
+    /// Read before writing, because a newer version may be stored.
     BeforeWrite {
         key: RecordKey,
         record: Record,
@@ -129,7 +129,7 @@ impl Replica {
         }
     }
 
-    /// A coordinator asks.
+    /// Handles a coordinator's request.
     pub(crate) fn on_request(&mut self, cx: &mut LocalCx<'_>, node: NodeId, request: Request) {
         let Request {
             op,
@@ -221,7 +221,7 @@ impl Replica {
                 range,
                 watcher,
             } => self.scanner.watch(cx, &from, bucket, *range, watcher),
-            // The shard hands these to its hints and its proposer; none comes here.
+            // The shard routes these to the hint store and the proposer, so they never arrive here.
             RequestKind::StandIn { .. } | RequestKind::Proposer { .. } => {
                 refuse(cx, &from, name, Refusal::NotOwner);
             }
@@ -270,7 +270,7 @@ impl Replica {
             return;
         }
         if floor != cx.floors.floor(tree) {
-            // What the disk held below the old floor says nothing at the new one.
+            // The floor changed during the read, so the result is stale.
             self.look(cx, from, why, tree, query);
             return;
         }
@@ -348,7 +348,7 @@ impl Replica {
         }
         match result {
             Ok(()) => {
-                // The ack speaks of the ring version under which the write was accepted.
+                // The ack carries the ring version under which the write was accepted.
                 accept(
                     cx,
                     &commit.from,
@@ -368,14 +368,14 @@ impl Replica {
         }
     }
 
-    /// Whether a write accepted under a ring version below this one is still on its way to disk.
+    /// Whether a write accepted under a ring version below `ring` is still being committed.
     pub(crate) fn has_commits_below(&self, ring: RingVersion) -> bool {
         self.commits.values().any(|commit| commit.from.ring < ring)
             || self.acceptor.has_commits_below(ring)
             || self.minter.has_commits_below(ring)
     }
 
-    /// Whether any write is on its way to disk or about to be.
+    /// Whether any write is being committed, or is reading before its commit.
     pub(crate) fn has_writes(&self) -> bool {
         !self.commits.is_empty()
             || self.acceptor.has_writes()
@@ -425,9 +425,9 @@ fn name_of(kind: &RequestKind) -> &'static str {
     }
 }
 
-/// Whether the request is of this ring version, in time, and about a partition that this node owns.
+/// Checks that the request has this ring version, has not expired, and concerns a partition of this node.
 fn admit(cx: &mut LocalCx<'_>, from: &From, kind: &RequestKind) -> Result<(), Refusal> {
-    // A joiner has the ring before it serves, and is asked again too: nobody else can take its place.
+    // A joining node has the ring before it serves. Have the coordinator retry, since no other node can replace it.
     let same = from.ring == cx.topo.ring_version() || cx.topo.has(Mutant::ServesAcrossRings);
     if !same || !cx.topo.serving {
         return Err(stale(cx));
@@ -472,7 +472,7 @@ fn admit(cx: &mut LocalCx<'_>, from: &From, kind: &RequestKind) -> Result<(), Re
     }
 }
 
-/// Whether a write may be taken now.
+/// Checks whether a write may be accepted now.
 pub(crate) fn admit_write(
     cx: &LocalCx<'_>,
     tree: TreeId,
@@ -492,7 +492,7 @@ pub(crate) fn admit_write(
     cx.admit_version(tree, record.version(), purpose, floor)
 }
 
-/// This node has another ring version, or an older config, than whoever asks.
+/// Returns the refusal for a sender with a different ring version or a newer config.
 pub(crate) fn stale(cx: &LocalCx<'_>) -> Refusal {
     let config = cx
         .topo
@@ -525,7 +525,7 @@ pub(crate) fn outcome_of(refusal: Refusal) -> &'static str {
     }
 }
 
-/// Answers with what was read, as it is at the present floor.
+/// Responds with a read's result and the partition's current floor.
 fn accept_at(cx: &mut LocalCx<'_>, from: &From, tree: TreeId, op: &'static str, kind: ReplyKind) {
     let floor = cx.floors.floor(tree);
     did(cx, from, floor, op, kind);
@@ -557,7 +557,7 @@ fn refuse(cx: &mut LocalCx<'_>, from: &From, op: &'static str, refusal: Refusal)
         .answer(from.node, from.op, from.ring, ReplyKind::Refused(refusal));
 }
 
-/// Refuses a request that another machine of this shard could not take.
+/// Refuses a request on behalf of another component of this shard.
 pub(crate) fn refuse_request(
     cx: &mut LocalCx<'_>,
     node: NodeId,

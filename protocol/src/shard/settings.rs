@@ -7,61 +7,61 @@ use crate::mutant::Mutant;
 use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 
-/// What a shard is told once, when its node starts.
+/// A shard's settings, fixed when its node starts.
 #[derive(Clone, Debug)]
 pub struct ShardSettings {
     /// This node.
     pub node: NodeId,
-    /// This node's zone: replicas in it are asked first.
+    /// This node's zone. Reads prefer replicas in it.
     pub zone: String,
     /// Index of the shard, below `count`.
     pub index: u8,
     /// Number of shards of the node, a power of two below [`crate::types::hlc::SHARDS_MAX`], whose
     /// last index is the cluster machine's.
     pub count: u8,
-    /// Highest clock bound that any earlier life of this node made durable.
+    /// The highest clock bound that any previous run of this node made durable.
     pub durable_bound: Hlc,
     /// The highest [`crate::io::store::StateKey::NewestBound`] that is on disk, if there is one.
     pub newest_bound: Option<Hlc>,
-    /// The store holds no record as the shard starts, so that no write has to look for a newer version.
+    /// The store is empty at startup, so writes need not check for newer versions from a previous run.
     pub store_empty: bool,
-    /// This node may have lost records that it had stored: below its floors absence is no information.
+    /// This node may have lost stored records, so missing records below its floors do not count as deletions.
     pub lost: bool,
-    /// Random number, new at each start: exchanges and dots of an earlier life are not mistaken for present ones.
+    /// A random number, new at each start, that separates this run's operation ids and dots from earlier ones.
     pub seed: u64,
     /// Allowed clock drift, in microseconds.
     pub drift_max: u64,
-    /// An owner that has not acked a write after this many microseconds gets a hint.
+    /// A replica that has not acked a write after this many microseconds gets a hint.
     pub hint_after: u64,
-    /// Greatest sum of hint weights kept for one target by this shard, in bytes.
+    /// Maximum total size of this shard's hints for one target, in bytes.
     pub hint_bytes_max: u64,
     /// Hints older than this many microseconds are dropped.
     pub hint_age_max: u64,
-    /// Greatest rate at which this shard delivers hints to one target, in bytes per second.
+    /// Maximum rate at which this shard delivers hints to one target, in bytes per second.
     pub hint_rate: u64,
-    /// Greatest number of clients' requests in work; further ones are refused.
+    /// Maximum number of client requests in flight. Further ones are refused.
     pub ops_max: usize,
-    /// Greatest number of answered writes that still wait for slow owners; beyond, the oldest get hints.
+    /// Maximum number of acknowledged writes that still wait for slow replicas. Beyond it, the oldest become hints.
     pub lingering_max: usize,
-    /// Greatest number of watches that this shard keeps for coordinators.
+    /// Maximum number of watches that this shard keeps for coordinators.
     pub watchers_max: usize,
-    /// Greatest rate at which this shard receives, and at which it hands out, partitions in a ring change, in
-    /// bytes per second, less where clients notice it; 0 for no limit, whoever notices.
+    /// Maximum rate at which this shard receives partitions in a ring change, and at which it sends them, in bytes per
+    /// second. It is throttled when client latency rises; 0 disables both the limit and the throttling.
     pub transfer_rate: u64,
     /// Rate at which anti-entropy reads and sends, in bytes per second; 0 for no limit.
     pub repair_rate: u64,
-    /// Rate of the scan that rereads everything, in bytes per second; 0 for none.
+    /// Rate of the scrub that rereads all data, in bytes per second; 0 disables it.
     pub scrub_rate: u64,
-    /// Age of agreement that anti-entropy aims at, in microseconds.
+    /// Target for the time since two replicas were last verified to agree, in microseconds.
     pub antientropy_age_target: u64,
-    /// How often a partition's floor is raised at most, on average, in microseconds; 0 for never.
+    /// Mean interval between attempts to raise a partition's floor, in microseconds; 0 for never.
     pub floor_interval: u64,
-    /// Only versions older than this by each owner's own clock, in microseconds, are collected: longer than
-    /// any write of a client can be on its way ([`crate::shard::gc::margin`]).
+    /// Only versions older than this, in microseconds by each replica's own clock, are collected. It should
+    /// exceed the time that a client write can be in flight ([`crate::shard::gc::margin`]).
     pub floor_margin: u64,
-    /// Memory of all hash trees, in bytes; beyond it, new ones get few leaves.
+    /// Memory budget of all Merkle trees, in bytes. As it fills up, new trees get fewer leaves.
     pub tree_bytes_max: usize,
-    /// Adds a change feed entry to the batch of every record that this node stores as a current owner.
+    /// Adds a change feed entry to the batch of every record that this node stores as a current replica.
     pub change_feed: bool,
     /// The store fsyncs every record before it can be read (`durability = "fsync"`).
     pub always_fsyncs: bool,
@@ -71,7 +71,7 @@ pub struct ShardSettings {
 }
 
 impl ShardSettings {
-    /// Defaults for that shard of that node; the shell overrides what its configuration says.
+    /// Returns the defaults for shard `index` of `count` on `node`. The server overrides them from its own settings.
     #[must_use]
     pub fn new(node: NodeId, index: u8, count: u8) -> Self {
         Self {

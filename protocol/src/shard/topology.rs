@@ -21,10 +21,10 @@ mod placement;
 
 pub(crate) use self::placement::{Placement, placement_groups, shard_partitions};
 
-/// How far an upper bound of stored versions may be above them, in microseconds.
+/// Maximum lead of an upper bound over the stored versions, in microseconds.
 pub(crate) const FUTURE_MARGIN: u64 = 6 * SECOND;
 
-/// Names a tree.
+/// Identifies one partition of one bucket, and its Merkle tree.
 pub(crate) type TreeId = (BucketId, PartitionId);
 
 /// Settings, ring, liveness and lifecycle state.
@@ -44,7 +44,7 @@ pub(crate) struct Topology {
     pub(crate) clock_orders: bool,
     /// The physical time, for expiry. A context's `now` is ordering time.
     pub(crate) physical: Wall,
-    /// The current input carries a value for which the node's memory budget has no room.
+    /// The current input carries a value that exceeds the node's memory budget.
     pub(crate) over_budget: bool,
     pub(crate) serving: bool,
     /// The node is shutting down and writes nothing more.
@@ -105,7 +105,7 @@ impl Topology {
         false
     }
 
-    /// Whether that member was given up for dead: nobody waits for it.
+    /// Whether the member is being removed as dead, so that nothing waits for it.
     pub(crate) fn is_abandoned(&self, config: &Config, node: NodeId) -> bool {
         config.abandoned.contains(&node) && !self.has(Mutant::AbandonedAwaited)
     }
@@ -150,24 +150,24 @@ impl Topology {
             .map_or(RingVersion(0), |view| view.config.ring_version)
     }
 
-    /// Whether that bucket is made in a config that has not come here yet.
+    /// Whether the bucket is created by a config that this shard has not received yet.
     pub(crate) fn is_to_come(&self, bucket: BucketId) -> bool {
         let view = self.view.as_ref();
         view.is_some_and(|view| bucket >= view.config.next_bucket)
     }
 
-    /// Whether this node has durably applied its ring version, and no write of an older one is on its way.
+    /// Whether this node has durably applied its ring version, and no write from an older one is in flight.
     pub(crate) fn is_settled(&self) -> bool {
         let ring = self.ring_version();
         ring != RingVersion(0) && self.applied >= ring && self.drained >= ring
     }
 
-    /// Whether copies may be looked after: compared, rebuilt and collected.
+    /// Whether background maintenance may run: comparison, rebuilds and collection.
     pub(crate) fn may_tend(&self) -> bool {
         self.serving && !self.closing && self.is_settled()
     }
 
-    /// Whether copies are brought over in this cluster: for a change of the ring, or to a member that recovers.
+    /// Whether the cluster is transferring partitions, for a ring change or to a recovering member.
     pub(crate) fn is_moving(&self) -> bool {
         let view = self.view.as_ref();
         view.is_some_and(|view| view.config.target.is_some() || !view.config.recovering.is_empty())
@@ -183,7 +183,7 @@ impl Topology {
         key.token.partition(self.partition_bits())
     }
 
-    /// Whom an operation on that partition concerns, and how many must answer in each ring.
+    /// Returns a partition's replicas, and how many must respond in each ring.
     pub(crate) fn need(
         &self,
         bucket: &Bucket,
@@ -198,8 +198,8 @@ impl Topology {
             .unwrap_or_else(|| Need::new(owners, required))
     }
 
-    /// The same for a read: owners that may lack what they had stored do not count, however many there are
-    /// left. (A write to them counts: what they have stored since is there.)
+    /// Returns the quorum for a read. Recovering replicas do not count, however few others remain. They do
+    /// count for writes, since they keep everything stored since the loss.
     pub(crate) fn need_to_read(
         &self,
         bucket: &Bucket,
@@ -217,7 +217,7 @@ impl Topology {
         }
     }
 
-    /// The same for what a read writes back.
+    /// Returns the quorum for a read repair's write-back.
     pub(crate) fn need_to_repair(
         &self,
         bucket: &Bucket,
@@ -248,8 +248,7 @@ impl Topology {
         bucket.is_some_and(|bucket| conflict::needs_both_states(bucket.conflict))
     }
 
-    /// The owners of a partition that does not move, if this node is one of them, and none of
-    /// them may lack what it had stored.
+    /// Returns a partition's replicas if it is not moving, this node is one of them, and none is recovering.
     pub(crate) fn steady_owners(&self, (bucket, partition): TreeId) -> Option<&[NodeId]> {
         let view = self.view.as_ref()?;
         let bucket = view.bucket(bucket)?;
@@ -260,14 +259,14 @@ impl Topology {
         steady.then_some(owners.current)
     }
 
-    /// Another config holds from now on; answers the one until now.
+    /// Installs a new config, and returns the previous one.
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Option<Arc<View>> {
         self.own = Placement::new(&self.settings, &view, self.view.as_deref());
         self.previous = self.view.replace(view);
         self.previous.clone()
     }
 
-    /// Whether this node and that one own the partition, in either ring.
+    /// Whether this node and `other` are both replicas of the partition, in either ring.
     pub(crate) fn owns_both(&self, tree: TreeId, other: NodeId) -> bool {
         let view = self.view.as_ref();
         view.is_some_and(|view| {

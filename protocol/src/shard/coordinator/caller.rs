@@ -6,20 +6,20 @@ use crate::shard::coordinator::OpCx;
 use crate::shard::effects::{Ask, Notice};
 use crate::types::time::Mono;
 
-/// Who asked, since when, and whether they are still waiting.
+/// The client request behind an operation, and its start time.
 #[derive(Debug)]
 pub(crate) struct Caller {
-    /// Taken when the answer is given.
+    /// `None` once the response is sent.
     pub(crate) request: Option<RequestId>,
     pub(crate) started: Mono,
     /// `put`, `delete`, `prepare`, `store`, `get`, `watch`, `verify`, `list`.
     pub(crate) op: &'static str,
-    /// Copies differed, and were made equal before the answer.
+    /// The replicas differed, and were repaired before the response.
     pub(crate) mended: bool,
 }
 
 impl Caller {
-    /// Answers once; later answers go nowhere.
+    /// Sends the response. Later calls do nothing.
     pub(crate) fn answer(
         &mut self,
         cx: &mut OpCx<'_>,
@@ -39,7 +39,7 @@ impl Caller {
             micros,
             trace: ask.trace.clone(),
         });
-        // While partitions move, new owners lack values: a transfer that gave way to such reads would have more of them.
+        // During a ring change new replicas lack data. Throttling the transfer for such reads would cause more of them.
         let is_measure = !(self.mended && cx.topo.is_moving());
         if is_measure
             && matches!(

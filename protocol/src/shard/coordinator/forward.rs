@@ -1,8 +1,8 @@
-//! The first step of a write to a `siblings` bucket: one owner adds it to its sibling set. The new set
-//! is then replicated like any other record.
+//! The first step of a write to a `siblings` bucket: one replica adds it to its sibling set. The new set is
+//! then replicated like any other record.
 //!
-//! Invariant: the next owner is tried only after a definite refusal, so a write never gets two dots.
-//! Each attempt has its own operation id, and a late reply to an earlier one is ignored.
+//! Invariant: the next replica is tried only after a definite refusal, so a write never gets two dots. Each
+//! attempt has its own operation id, and a late reply to an earlier one is ignored.
 
 use torc_ring::{Bucket, NodeId};
 
@@ -25,7 +25,7 @@ pub(super) struct Forward {
     write: SiblingWrite,
     choice: PutChoice,
     required: u8,
-    /// The owner that may have stored the write.
+    /// The replica that may have stored the write.
     asked: Option<NodeId>,
     refusals: Vec<(NodeId, Refusal)>,
     wake: Option<Mono>,
@@ -57,7 +57,7 @@ impl Forward {
         };
         match forward.try_next_owner(cx) {
             Step::Wait => Ok(Op::Forward(Box::new(forward))),
-            // Stand-ins cannot mint.
+            // Fallback replicas cannot mint dots.
             Step::Done => Err(ClientError::Unavailable { required, alive: 0 }),
         }
     }
@@ -66,7 +66,7 @@ impl Forward {
         cx.topo.view.as_ref()?.bucket(self.key.bucket)
     }
 
-    /// Asks the best remaining owner, or pauses before asking again. `Done` if no owner is left.
+    /// Sends to the best remaining replica, or pauses before a retry. Returns `Done` if none is left.
     fn try_next_owner(&mut self, cx: &mut OpCx<'_>) -> Step {
         let Some(bucket) = self.bucket(cx) else {
             return Step::Done;
@@ -163,7 +163,7 @@ impl Coordinator {
             return;
         };
         if let Some(owner) = forward.asked {
-            // Later writes prefer another owner, even before this one is known to be dead.
+            // Later writes prefer another replica, even before this one is known to be dead.
             cx.latency
                 .waited(owner, cx.now.mono.since(forward.caller.started));
         }

@@ -1,7 +1,7 @@
-//! Read coordinator: the full value from the best replica, digests from the rest, one replica more when
-//! somebody is slow; where answers differ, the newest is fetched, or all of them merged, and written back.
+//! Read coordinator: requests the value from the best replica and digests from the rest, and hedges if one is slow. On
+//! a digest mismatch it fetches the newest value, or merges all of them, and writes the result back.
 //!
-//! Invariant (`blocking`): what a read answers is stored on max(w, n−r+1) owners before it is answered, so
+//! Invariant (`blocking`): a read's result is stored on max(w, n−r+1) replicas before it is returned, so
 //! with r + w > n and 2r > n a later read never goes back in time.
 //! Source: Dynamo (2007), section 5; Cassandra's blocking read repair. Reads no clock, does no I/O.
 
@@ -25,7 +25,7 @@ mod floors;
 mod mutants;
 mod no_room;
 
-/// To whom the result of a read goes.
+/// The recipient of a read's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum For {
     /// The client.
@@ -36,32 +36,32 @@ pub(crate) enum For {
     Scan(OpId),
 }
 
-/// How a read is to be coordinated.
+/// The replicas and quorums of a read.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// Owners, the one to be asked first in front.
+    /// Replicas in order of preference.
     pub(crate) order: Vec<NodeId>,
     pub(crate) need: Need,
     pub(crate) repair: ReadRepair,
-    /// Owners that must have the merged value before a blocking repair answers.
+    /// The quorum that must hold the merged value before a read with blocking repair returns.
     pub(crate) repair_need: Need,
 }
 
-/// What one owner said.
+/// The state of one replica's response.
 #[derive(Clone, Debug)]
 enum Answer {
-    /// Asked for a digest or for the value; nothing came yet.
+    /// A digest or value request is in flight.
     Asked { since: Mono },
-    /// Everything.
+    /// The full record.
     Full(Option<Record>),
     /// The digest.
     Digest(Option<Digest>),
-    /// It will not answer.
+    /// The replica refused the request.
     Refused,
 }
 
 impl Answer {
-    // Outer: whether there is an answer; inner: whether anything is stored.
+    // Outer: whether the replica has responded; inner: whether it holds a record.
     #[allow(clippy::option_option)]
     fn digest(&self) -> Option<Option<Digest>> {
         match self {
@@ -74,33 +74,33 @@ impl Answer {
 
 #[derive(Debug)]
 enum Phase {
-    /// Answers are being collected; with `all_full` only whole values count, because digests differed.
+    /// Collecting responses. With `all_full`, digests differed and only full records count.
     Collect { all_full: bool },
     /// The merged value is being written back.
     WriteBack {
         merged: Option<Record>,
         tally: Tally,
-        /// At which it was judged; what late answers say of floors does not concern it.
+        /// The floor at which `merged` was computed. Floors in late responses do not apply to it.
         floor: Hlc,
-        /// An owner has no room for it.
+        /// A replica refused the write-back because its disk is full.
         full: bool,
     },
-    /// It could not be written back: all owners are asked for what they have.
+    /// The write-back failed on full disks, so all replicas are being read.
     All,
 }
 
-/// One read on its way.
+/// One read in flight.
 #[derive(Debug)]
 pub(crate) struct Get {
     pub(crate) ask: Ask,
     pub(crate) caller: Caller,
     pub(crate) key: RecordKey,
     pub(crate) destination: For,
-    /// What the client asked for; the bucket's default otherwise.
+    /// The client's read quorum; `None` for the bucket's default.
     pub(crate) r: Option<Quorum>,
     plan: Plan,
     answers: Vec<(NodeId, Answer)>,
-    /// The floors at which they were read.
+    /// The floor at which each response was read.
     floors: Vec<(NodeId, Hlc)>,
     retry: Vec<NodeId>,
     phase: Phase,
@@ -108,11 +108,11 @@ pub(crate) struct Get {
     wake: Option<Mono>,
 }
 
-/// What a finished read hands to whoever asked.
+/// The result of a finished read.
 pub(crate) type Outcome = Result<Option<Record>, ClientError>;
 
 impl Get {
-    /// Asks the best owners.
+    /// Sends the read to the preferred replicas.
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
         ask: Ask,
@@ -149,9 +149,8 @@ impl Get {
         self.arm(cx);
     }
 
-    /// Asks so many owners that their answers would suffice, as far as there are any left: the first one
-    /// for the value, the others for digests, those that take the place of one that refused, or is to be asked
-    /// again, for the value.
+    /// Contacts replicas until their responses would form a quorum, or none are left. The first gets a value request
+    /// and the others digest requests. A substitute for a replica that refused or awaits a retry gets a value request.
     fn ask_enough(&mut self, cx: &mut OpCx<'_>) {
         let mut tally = self.plan.need.tally();
         let refused = |answer: &Answer| matches!(answer, Answer::Refused);
@@ -166,7 +165,7 @@ impl Get {
         }
     }
 
-    /// What the owners that have answered amount to.
+    /// Tallies the responses received so far.
     fn answered(&self) -> Tally {
         assert!(
             self.floors.len() <= self.answers.len(),
@@ -185,7 +184,7 @@ impl Get {
         tally
     }
 
-    /// Starts again under another ring version, with no answers.
+    /// Restarts under `ring`, discarding all responses.
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: Plan) {
         self.ask.ring = ring;
         self.plan = plan;
@@ -196,7 +195,7 @@ impl Get {
         self.ask_first(cx);
     }
 
-    /// Asks the best owner that was not asked and whose answer would help; answers who that was.
+    /// Sends the read to the best uncontacted replica that would help the quorum, and returns it.
     fn ask_next(&mut self, cx: &mut OpCx<'_>, tally: &Tally, digest_only: bool) -> Option<NodeId> {
         let asked = |node: &NodeId| self.answers.iter().any(|(asked, _)| asked == node);
         let node = *self
@@ -219,7 +218,7 @@ impl Get {
         cx.fx.request(cx.now, node, &self.ask, kind);
     }
 
-    /// An answer came. The outcome is there once the read is over.
+    /// Handles a response. Returns the outcome once the read is complete.
     pub(crate) fn on_reply(
         &mut self,
         cx: &mut OpCx<'_>,
@@ -235,7 +234,7 @@ impl Get {
                 self.on_answer(cx, from, floor, Answer::Digest(digest));
             }
             ReplyKind::Written { stored } => {
-                // An ack of a write-back before the read began anew says nothing of this one.
+                // Ignore an ack for an older write-back, sent before the read restarted.
                 if let Phase::WriteBack { tally, merged, .. } = &mut self.phase
                     && merged
                         .as_ref()
@@ -266,9 +265,9 @@ impl Get {
             cx.fx.event(Event::PeerLatency { peer: from, micros });
         }
         match (&*slot, &answer) {
-            // A digest that comes late must not replace the value that was fetched meanwhile.
+            // A late digest must not replace the value that was fetched meanwhile.
             (Answer::Full(_), Answer::Digest(_)) => {}
-            // Digests differed already: only the value helps.
+            // Digests have already differed, so only the value is useful.
             (_, Answer::Digest(_)) if self.phase.wants_values() => {
                 *slot = Answer::Asked { since: now };
                 self.send_read(cx, from, false);
@@ -287,7 +286,7 @@ impl Get {
         if let Phase::WriteBack { tally, full, .. } = &mut self.phase {
             *full |= refusal == Refusal::DiskFull;
             match refusal {
-                // It has a higher floor than this read has seen: the read asks it this time.
+                // The replica has a higher floor than this read has seen. Restart, and read from it first.
                 Refusal::Closed => {
                     self.plan.order.retain(|&node| node != from);
                     self.plan.order.insert(0, from);
@@ -302,7 +301,7 @@ impl Get {
             return;
         }
         if refusal == Refusal::DiskFull {
-            // It came late: what was to be written back was given up. A read takes no room.
+            // A late refusal of an abandoned write-back. Reads need no disk space.
             return;
         }
         if let Refusal::RingVersion { config } = refusal {
@@ -310,7 +309,7 @@ impl Get {
             if ours.is_some_and(|ours| config <= ours) && !self.retry.contains(&from) {
                 self.retry.push(from);
                 if ours == Some(config) {
-                    // It has the ring and does not serve yet: that may take a while.
+                    // It has the config but is not serving yet, which may take a while.
                     self.ask_enough(cx);
                 }
                 self.arm(cx);
@@ -424,7 +423,7 @@ impl Get {
         }
     }
 
-    /// The records among the whole answers that count.
+    /// Returns the records of the full responses that `judged` has not discarded.
     fn fulls<'a>(
         &'a self,
         judged: &'a [(NodeId, Option<Digest>)],
@@ -442,8 +441,8 @@ impl Get {
             })
     }
 
-    /// Whether one of the whole answers is newer than all others: then those are not needed. Siblings have to be
-    /// merged, and two states of one version are looked at.
+    /// Whether a full response holds the newest version, so that the other values are not needed. False for
+    /// siblings, which must be merged, and when one version has two different digests.
     fn has_newest(&self, judged: &[(NodeId, Option<Digest>)]) -> bool {
         let digests = || judged.iter().filter_map(|(_, digest)| *digest);
         let Some(newest) = digests().max() else {
@@ -454,7 +453,7 @@ impl Get {
         !collides && self.fulls(judged).any(|record| is_it(&record))
     }
 
-    /// Answers differ, and all that are needed are whole values: merge them and write the result back.
+    /// Merges differing responses and writes the result back. All values that the merge needs have arrived.
     fn repair(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         assert!(
             matches!(self.phase, Phase::Collect { .. }),
@@ -499,7 +498,7 @@ impl Get {
                 tally.ack(*node);
             }
         }
-        // Those that were seen to be stale, and as many of the others as the promise needs.
+        // Write to the replicas known to be stale, and to as many others as the repair quorum needs.
         let seen = |node: &NodeId| {
             self.answers
                 .iter()
@@ -565,7 +564,7 @@ impl Get {
         (Step::Done, Some(outcome))
     }
 
-    /// The timer rang: ask one more, ask again, or give up.
+    /// Handles the timer: hedges, retries or times out.
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         self.wake = None;
         let now = cx.now.mono;
@@ -601,7 +600,7 @@ impl Get {
                 let (merged, floor) = (merged.clone(), *floor);
                 let missing: Vec<NodeId> = tally.missing().collect();
                 for node in missing {
-                    // Slow and unasked owners alike: whoever makes the promise true first.
+                    // Send to slow and uncontacted replicas alike; any of them can complete the repair quorum.
                     if let Some(record) = &merged {
                         self.send_repair(cx, node, record, floor);
                     }
@@ -614,7 +613,7 @@ impl Get {
         (Step::Wait, None)
     }
 
-    /// Somebody is slow: ask the next owner, or, when all were asked, the slow ones again.
+    /// Sends the read to the next replica or, if all were contacted, resends it to the slow ones.
     fn hedge(&mut self, cx: &mut OpCx<'_>) {
         let slow: Vec<(NodeId, Mono)> = self
             .answers
@@ -625,7 +624,7 @@ impl Get {
             })
             .collect();
         for &(node, since) in &slow {
-            // Who was asked later, or usually takes longer, is not late yet.
+            // A replica that was contacted later, or is usually slower, is not overdue yet.
             let waited = cx.now.mono.since(since);
             if waited >= cx.latency.hedge_after(node) {
                 cx.latency.waited(node, waited);
@@ -653,7 +652,7 @@ impl Get {
         self.wake = Some(at);
     }
 
-    /// Takes the timer away: the operation is over.
+    /// Cancels the timer of a finished operation.
     pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
         cx.fx
             .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);

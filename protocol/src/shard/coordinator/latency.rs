@@ -1,6 +1,6 @@
-//! How quickly peers answer: whom to ask first, and when to ask one more.
+//! Tracks peer latencies, to choose which replicas to read first and when to hedge.
 //!
-//! The 95th percentile is followed by stochastic approximation (Robbins and Monro 1951; "frugal
+//! The 95th percentile is estimated by stochastic approximation (Robbins and Monro 1951; "frugal
 //! streaming", Ma et al. 2013): one number per peer, no samples kept. Hedging at the p95 is from Dean and
 //! Barroso, "The Tail at Scale" (2013).
 
@@ -10,13 +10,13 @@ use torc_ring::NodeId;
 
 use crate::types::time::MS;
 
-/// Peers remembered at most; beyond, the slowest is forgotten.
+/// Maximum number of tracked peers. Beyond it, the slowest is evicted.
 const PEERS_MAX: usize = 2_000;
-/// What a peer is believed to need before it has answered once, in microseconds.
+/// Assumed latency of a peer that has not responded yet, in microseconds.
 const UNKNOWN: u64 = 20 * MS;
 /// Bounds of the wait before a hedge, in microseconds.
 const HEDGE: std::ops::RangeInclusive<u64> = (2 * MS)..=(500 * MS);
-/// Who was waited for in vain so often, and has not answered anything since, is silent.
+/// A peer is considered silent after this many timeouts without a response in between.
 const IN_VAIN: u32 = 2;
 
 /// Latencies of all peers.
@@ -33,12 +33,12 @@ struct Peer {
     mean: u64,
     /// Estimate of the 95th percentile in microseconds.
     p95: u64,
-    /// How often it was waited for in vain since its last answer.
+    /// Timeouts since its last response.
     in_vain: u32,
 }
 
 impl Latencies {
-    /// `node` took `micros` to answer, or has not answered for so long.
+    /// Records a sample: `node` responded after `micros`, or has been pending that long.
     pub(crate) fn observe(&mut self, node: NodeId, micros: u64) {
         if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&node) {
             let slowest = self
@@ -62,7 +62,7 @@ impl Latencies {
         };
     }
 
-    /// `node` has not answered for `micros`, and another is asked in its place.
+    /// Records a timeout: `node` has not responded for `micros`, and another node is tried instead.
     pub(crate) fn waited(&mut self, node: NodeId, micros: u64) {
         self.observe(node, micros);
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -70,7 +70,7 @@ impl Latencies {
         }
     }
 
-    /// `node` has answered something, early or late, or is believed to be back.
+    /// Records that `node` has sent a response, however late, or is reported alive again.
     pub(crate) fn heard(&mut self, node: NodeId) {
         if self.heard.len() >= PEERS_MAX {
             self.heard.clear();
@@ -91,7 +91,7 @@ impl Latencies {
         }
     }
 
-    /// Whether `node` has answered anything yet.
+    /// Whether `node` has ever responded.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
         self.heard.contains_key(&node)
     }
@@ -101,8 +101,8 @@ impl Latencies {
         self.heard.get(&node).copied().unwrap_or(0)
     }
 
-    /// Whether `node` seems to have gone away, long before it is believed dead. Each time that it is waited for, the
-    /// estimate of how long that takes would rise.
+    /// Whether `node` appears to be down, long before it is declared dead. Waiting for it again and again
+    /// would keep raising its latency estimate.
     pub(crate) fn is_silent(&self, node: NodeId) -> bool {
         self.peers
             .get(&node)
@@ -114,7 +114,7 @@ impl Latencies {
         self.peers.get(&node).map_or(UNKNOWN, |peer| peer.mean)
     }
 
-    /// How long to wait for `node` before another is asked too, in microseconds.
+    /// Returns how long to wait for `node` before hedging, in microseconds.
     pub(crate) fn hedge_after(&self, node: NodeId) -> u64 {
         self.peers
             .get(&node)
@@ -148,14 +148,14 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     #[test]
-    fn a_peer_that_never_answered_is_taken_for_a_slow_one() {
+    fn unknown_peer_is_assumed_slow() {
         let latencies = Latencies::default();
         assert_eq!(latencies.mean(NODE), UNKNOWN);
         assert_eq!(latencies.hedge_after(NODE), UNKNOWN);
     }
 
     #[test]
-    fn the_mean_follows_by_an_eighth() {
+    fn mean_weights_a_sample_by_one_eighth() {
         let mut latencies = Latencies::default();
         latencies.observe(NODE, 800);
         latencies.observe(NODE, 1_600);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_answer_raises_the_estimate_nineteen_times_as_far_as_a_quick_one_lowers_it() {
+    fn p95_rises_19_times_faster_than_it_falls() {
         let mut latencies = Latencies::default();
         latencies.observe(NODE, 80_000);
         let first = latencies.hedge_after(NODE);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_waited_for_in_vain_twice_is_silent_until_it_answers() {
+    fn two_timeouts_mark_peer_silent_until_reply() {
         let mut latencies = Latencies::default();
         latencies.waited(NODE, 1_000);
         assert!(!latencies.is_silent(NODE));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_of_too_many_peers_is_forgotten() {
+    fn slowest_peer_is_evicted_at_the_limit() {
         let mut latencies = Latencies::default();
         for id in 1..=PEERS_MAX as u64 {
             latencies.observe(NodeId(id), 1_000 + id);

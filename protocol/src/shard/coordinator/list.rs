@@ -1,6 +1,6 @@
-//! List coordinator: one page of the live keys of a partition, merged from `r` owners.
+//! List coordinator: one page of the live keys of a partition, merged from `r` replicas.
 //!
-//! Invariant: a page says nothing about keys beyond the point that every asked owner has reached.
+//! Invariant: a page covers no keys beyond the position that every responding replica has reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +18,10 @@ use crate::types::version::Digest;
 use crate::wire::Blob;
 use crate::wire::message::{Cursor, ListEntry, Listed, Refusal, ReplyKind, RequestKind};
 
-/// How long to wait for an owner before another is asked too, in microseconds.
+/// How long to wait for a replica before hedging, in microseconds.
 const HEDGE: u64 = 200 * MS;
 
-/// What is to be listed.
+/// The parameters of a listing.
 #[derive(Clone, Debug)]
 pub(crate) struct What {
     pub(crate) bucket: BucketId,
@@ -32,7 +32,7 @@ pub(crate) struct What {
     pub(crate) r: Option<Quorum>,
 }
 
-/// One page on its way.
+/// One page request in flight.
 #[derive(Debug)]
 pub(crate) struct List {
     pub(crate) ask: Ask,
@@ -41,7 +41,7 @@ pub(crate) struct List {
     order: Vec<NodeId>,
     need: Need,
     asked: Vec<NodeId>,
-    /// With the floor of each.
+    /// Each replica's page, with its floor.
     pages: Vec<(NodeId, Hlc, Listed)>,
     refused: Vec<NodeId>,
     retry: Vec<NodeId>,
@@ -97,7 +97,7 @@ impl List {
         self.arm(cx);
     }
 
-    /// Asks so many owners that their answers would suffice, as far as there are any left.
+    /// Contacts replicas until their responses would form a quorum, or none are left.
     fn ask_enough(&mut self, cx: &mut OpCx<'_>) {
         let mut tally = self.need.tally();
         let counts = |node: &&NodeId| !self.refused.contains(node) && !self.retry.contains(node);
@@ -109,7 +109,7 @@ impl List {
         }
     }
 
-    /// Asks the best owner that was not asked and whose answer would help.
+    /// Sends the request to the best uncontacted replica that would help the quorum.
     fn ask_next(&mut self, cx: &mut OpCx<'_>, tally: &Tally) -> Option<NodeId> {
         let fresh = |node: &&NodeId| !self.asked.contains(node) && tally.helps(**node);
         let node = *self.order.iter().find(fresh)?;
@@ -119,7 +119,7 @@ impl List {
         Some(node)
     }
 
-    /// The owners whose pages are there.
+    /// Tallies the pages and refusals received so far.
     fn answered(&self) -> Tally {
         let mut tally = self.need.tally();
         for (node, ..) in &self.pages {
@@ -155,12 +155,12 @@ impl List {
             }
             ReplyKind::Refused(Refusal::RingVersion { config }) => {
                 let ours = cx.topo.view.as_ref().map(|view| view.config.version);
-                // What was asked twice is not asked four times then.
+                // Queue one retry per replica, so that duplicate requests do not multiply.
                 let known = self.retry.contains(&from);
                 if !known && ours.is_some_and(|ours| config <= ours) {
                     self.retry.push(from);
                     if ours == Some(config) {
-                        // It has the ring and does not serve yet: that may take a while.
+                        // It has the config but is not serving yet, which may take a while.
                         self.ask_enough(cx);
                     }
                     self.arm(cx);
@@ -199,7 +199,7 @@ impl List {
 
     fn merge(&mut self, cx: &OpCx<'_>) -> ClientReply {
         let now_micros = cx.topo.physical.0;
-        // Where the owner that got least far stopped; nothing may be said about keys beyond.
+        // The merged page ends where the shortest truncated page ends; later keys are not covered.
         let ends = self.pages.iter();
         let ends = ends.filter_map(|(.., page)| page.reached.clone());
         let reached = if cx.topo.has(Mutant::ListOverreaches) {
@@ -242,8 +242,8 @@ impl List {
         ClientReply::Listed { keys, next }
     }
 
-    /// What the pages hold, without versions up to the highest floor seen that only owners with lower ones
-    /// hold: there absence is information.
+    /// Returns the pages' entries, except versions at or below the highest floor that only replicas with
+    /// lower floors hold: below a floor, a missing record means a deleted one.
     fn entries(&mut self) -> Vec<ListEntry> {
         let pages = std::mem::take(&mut self.pages);
         let highest = pages.iter().map(|(_, floor, _)| *floor).max();
@@ -316,7 +316,7 @@ mod tests {
     use crate::fixture::{START, asked, need, op_cx, requested};
     use crate::types::time::SECOND;
 
-    /// A page of two owners of three; whom it has asked.
+    /// Starts a listing with r = 2 and n = 3. Also returns the nodes that it contacted.
     fn list(cx: &mut OpCx<'_>) -> (List, Vec<u64>) {
         let what = What {
             bucket: BucketId(1),
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn another_owner_takes_the_place_of_one_that_refuses_once() {
+    fn refusing_replica_is_replaced_once() {
         let mut cx = op_cx(3);
         let (mut list, asked) = list(&mut cx);
         assert_eq!(asked, [1, 2]);
@@ -367,14 +367,14 @@ mod tests {
         assert_eq!(
             reply(&mut list, &mut cx, 2, page()).0,
             Step::Wait,
-            "the same one"
+            "a duplicate page"
         );
         assert_eq!(reply(&mut list, &mut cx, 3, page()).0, Step::Done);
     }
 
     #[test]
-    fn one_with_an_older_ring_is_asked_again_and_one_that_does_not_serve_yet_has_a_deputy() {
-        // How far its config is behind, whom that has asked at once, and when it is asked again.
+    fn unready_replica_is_retried_and_replaced() {
+        // Per case: how far behind the replica is, the nodes contacted at once, and whether it is retried.
         for (behind, at_once, again) in [(0, vec![], false), (1, vec![3], true)] {
             let mut cx = op_cx(3);
             let (mut list, _) = list(&mut cx);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_owner_gets_a_deputy_and_in_the_end_all_are_asked_again() {
+    fn slow_replica_causes_hedge_then_resend() {
         let mut cx = op_cx(3);
         let (mut list, _) = list(&mut cx);
         let mut after = |hedges: u64| {

@@ -32,8 +32,8 @@ impl OpCx<'_> {
         let w = choice.w.unwrap_or(bucket.w);
         let need = self.topo.need(bucket, partition, |n| w.required(n));
         let mut stand_ins = Vec::new();
-        // Nobody stands in for the owners of a partition that moves: what a stand-in holds is not where
-        // those that cover the partition look for it.
+        // No fallback replicas while the partition is moving: the transfer reads from replicas, and would
+        // miss a write that a fallback replica holds.
         if choice.sloppy.unwrap_or(bucket.sloppy)
             && !need.is_joint()
             && let Some(view) = self.topo.view.as_ref()
@@ -57,7 +57,7 @@ impl OpCx<'_> {
             .count()
     }
 
-    /// Fails if too few are alive, in either ring, together with `extra` that stand in.
+    /// Fails if either ring has too few live replicas, counting `extra` fallback replicas.
     pub(super) fn check_available(&self, need: &Need, extra: usize) -> Result<(), ClientError> {
         let able = |node| !self.topo.dead.contains(&node);
         match need.shortage(able, extra) {
@@ -87,10 +87,9 @@ impl OpCx<'_> {
         }
     }
 
-    /// Owners in the order in which they are asked: this node, the same zone, low latency; last those that are silent,
-    /// and the dead. While the ring changes, those that stay owners come before all others: fewer of them are
-    /// enough, and they have what new ones may not have yet, which would have to be written back before the read is
-    /// answered.
+    /// Returns the replicas in order of preference: this node, the same zone, low latency; silent and dead ones last.
+    /// During a ring change, replicas in both rings come first. They count towards both quorums, and hold data that new
+    /// replicas may still lack, which the read would have to write back before responding.
     pub(super) fn best_first(&self, need: &Need) -> Vec<NodeId> {
         self.rank(need.nodes().to_vec(), |node| need.rings_of(node))
     }
@@ -149,7 +148,7 @@ impl OpCx<'_> {
         self.topo.need_to_read(bucket, partition, |n| r.required(n))
     }
 
-    /// The owners of a key in order of preference, then those that it will have.
+    /// Returns a key's current replicas in order of preference, followed by its pending ones.
     pub(super) fn all_owners(&self, bucket: &Bucket, key: &RecordKey) -> Vec<NodeId> {
         let Some(view) = self.topo.view.as_ref() else {
             return Vec::new();

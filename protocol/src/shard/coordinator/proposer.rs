@@ -1,7 +1,7 @@
 //! The Paxos proposer of consensus registers: queues each key's requests and decides them in batches.
 //!
-//! Any node may propose for any key. Coordinators prefer the same owner only to avoid conflicts, and so
-//! that it can reuse its last ballot and skip the prepare phase. Nothing here survives a ring version.
+//! Any node may propose for any key. Coordinators prefer the same replica only to avoid conflicts, and so that it can
+//! reuse its last ballot and skip the prepare phase. No state here survives a ring version change.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ impl Proposer {
         }
     }
 
-    /// Takes a request that a coordinator has forwarded.
+    /// Handles a request that a coordinator has forwarded.
     pub(crate) fn on_request(&mut self, cx: &mut OpCx<'_>, node: NodeId, request: Request) {
         let Request {
             op,

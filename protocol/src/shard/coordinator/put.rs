@@ -1,7 +1,7 @@
-//! Write coordinator: succeeds once `w` distinct owners have made the write durable; owners that miss it
-//! get a hint.
+//! Write coordinator: succeeds once `w` distinct replicas have made the write durable. Replicas that miss
+//! it get a hint.
 //!
-//! Invariant: the version is minted once; whatever is sent again, to whomever, is the same record.
+//! Invariant: the version is minted once; every retry, to any node, sends the same record.
 //! Source: Dynamo (2007), sections 4.5 and 4.6. Reads no clock, does no I/O.
 
 use torc_ring::{NodeId, Quorum, RingVersion};
@@ -19,12 +19,12 @@ use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind, WritePurp
 
 mod mutants;
 
-/// How long to wait before a replica at an older ring version is asked again, in microseconds.
+/// Delay before retrying a replica that is at an older ring version, in microseconds.
 pub(crate) const RETRY_OLDER: u64 = 25 * MS;
-/// An unanswered write asks silent owners again after so long, in microseconds; each time after twice as long.
+/// Delay before a pending write is resent to silent replicas, in microseconds. Doubles each time.
 const AGAIN: u64 = 250 * MS;
 
-/// One write on its way.
+/// One write in flight.
 #[derive(Debug)]
 pub(crate) struct Put {
     pub(crate) ask: Ask,
@@ -33,22 +33,22 @@ pub(crate) struct Put {
     pub(crate) record: Record,
     pub(crate) choice: PutChoice,
     tally: Tally,
-    /// Dead owners and the nodes that stand in for them.
+    /// Dead replicas, each with its fallback replica.
     stand_ins: Vec<(NodeId, NodeId)>,
-    /// Owners that have a hint already.
+    /// Replicas for which a hint is already stored.
     hinted: Vec<NodeId>,
-    /// Owners at an older ring version, to be asked again.
+    /// Nodes to resend to, such as replicas at an older ring version.
     retry: Vec<NodeId>,
-    /// Greatest version that an owner has stored.
+    /// The highest version that a replica has reported.
     stored: Version,
     disk_full: bool,
-    /// Somebody may have the write although no ack of the present ring says so: it was sent under an
-    /// earlier ring, or a disk failed in the middle of it.
+    /// A replica may hold the write even without an ack in the current ring, for example because it was
+    /// sent under an earlier ring or a disk failed while storing it.
     doubt: bool,
     /// The floor at which a sibling set was read; 0 for other records.
     floor: Hlc,
     hint_at: Mono,
-    /// When silent owners are asked again, and how long after they were last.
+    /// The time of the next resend to silent replicas, and the current resend interval.
     again: (Mono, u64),
     wake: Option<Mono>,
 }
@@ -61,15 +61,15 @@ pub(crate) struct PutChoice {
     pub(crate) fsync: bool,
 }
 
-/// How a write is to be coordinated.
+/// The quorum and fallback replicas of a write.
 pub(crate) struct Plan {
     pub(crate) need: Need,
-    /// The next nodes on the ring, when they may stand in.
+    /// The next nodes on the ring, if a sloppy quorum is allowed.
     pub(crate) stand_ins: Vec<NodeId>,
 }
 
 impl Put {
-    /// Sends the write to every owner that is alive, and finds stand-ins for the others.
+    /// Sends the write to every live replica, and to fallback replicas for the dead ones.
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
         ask: Ask,
@@ -85,7 +85,7 @@ impl Put {
         put
     }
 
-    /// Sends a sibling set that one owner has stored already; `acked` is that owner if its ack still counts.
+    /// Replicates a sibling set that one replica has already stored; `acked` is that replica if its ack still counts.
     pub(super) fn replicate(
         &mut self,
         cx: &mut OpCx<'_>,
@@ -162,7 +162,7 @@ impl Put {
         }
     }
 
-    /// Sends the write to an owner, or to a stand-in with the name of the owner that it stands in for.
+    /// Sends the write to a replica, or to a fallback replica together with the id of the replica that it replaces.
     fn send_to(&self, cx: &mut OpCx<'_>, node: NodeId) {
         let (key, record) = (self.key.clone(), self.record.clone());
         let kind = match self
@@ -186,8 +186,7 @@ impl Put {
         cx.fx.request(cx.now, node, &self.ask, kind);
     }
 
-    /// Starts again under another ring version, with no acks: what was promised under the old one does
-    /// not count under the new one.
+    /// Restarts under another ring version. Acks from the old ring are discarded, as they do not count in the new one.
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: Plan) {
         self.ask.ring = ring;
         self.doubt = true;
@@ -205,7 +204,7 @@ impl Put {
         self.arm(cx);
     }
 
-    /// An answer came.
+    /// Handles a replica's response.
     pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, kind: &ReplyKind) -> Step {
         match kind {
             ReplyKind::Written { stored } => {
@@ -271,8 +270,7 @@ impl Put {
         }
     }
 
-    /// Answers the client when the answers suffice or cannot any more. The operation is over when no owner
-    /// can be waited for any more.
+    /// Responds to the client once the quorum is met or unreachable. The operation ends when no replica is pending.
     pub(crate) fn settle(&mut self, cx: &mut OpCx<'_>) -> Step {
         match self.tally.verdict() {
             Verdict::Met => {
@@ -293,7 +291,8 @@ impl Put {
         }
     }
 
-    /// Its bucket is gone. Owners that do not know that yet may have the write and show it, so the outcome is unknown.
+    /// Fails a write whose bucket was deleted. Replicas with an older config may still hold and serve it,
+    /// so the outcome is unknown.
     pub(crate) fn abandon(&mut self, cx: &mut OpCx<'_>) {
         self.doubt = true;
         self.fail(cx);
@@ -301,7 +300,7 @@ impl Put {
 
     fn fail(&mut self, cx: &mut OpCx<'_>) {
         let (required, received) = (self.tally.required(), self.tally.received());
-        // An owner that has not answered may have the write all the same.
+        // A replica that has not responded may still have stored the write.
         let doubt = self.doubt && !cx.topo.has(Mutant::DoubtForgotten);
         let maybe_applied =
             doubt || self.tally.any() || self.tally.waiting() || !self.hinted.is_empty();
@@ -326,7 +325,7 @@ impl Put {
             .answer(cx, &self.ask, required, ClientReply::Failed(error));
     }
 
-    /// The timer rang: ask again, give hints, or give up.
+    /// Handles the timer: resends, ends the wait so that hints are stored, or times out.
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
         self.wake = None;
         let now = cx.now.mono;
@@ -349,23 +348,23 @@ impl Put {
         Step::Wait
     }
 
-    /// What was sent may be lost: a node that joins hears nothing of members that it does not know yet, and a
-    /// connection can end with what is on it.
+    /// Queues resends, since requests can be lost: a joining node drops messages from members that it does
+    /// not know yet, and a connection can close with messages in flight.
     fn retry_silent(&mut self, own: NodeId) {
         for owner in self.tally.silent() {
             let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
             let node = stand_in.map_or(owner, |&(_, node)| node);
-            // Nothing gets lost on the way to this node's own disk, and who refused for now has stored nothing.
+            // Local requests are never lost, and a replica that already awaits a retry has stored nothing.
             if node != own && !self.retry.contains(&node) {
-                // One of the two may be refused, and the other one stored.
+                // One of the two requests may be refused and the other stored.
                 self.doubt = true;
                 self.retry.push(node);
             }
         }
     }
 
-    /// Owners that do not have the write: they get hints if anybody has it at all (a write that nobody
-    /// acked is not made to take effect later by its coordinator).
+    /// Returns the replicas that need a hint. There are none without an ack: the coordinator does not make
+    /// a write that no replica acknowledged take effect later.
     pub(crate) fn missed(&self) -> Vec<NodeId> {
         if !self.tally.any() {
             return Vec::new();
@@ -376,13 +375,13 @@ impl Put {
             .collect()
     }
 
-    /// Whether the client has its answer and only slow owners are waited for.
+    /// Whether the client has its response, and the write only waits for slow replicas.
     pub(crate) fn lingers(&self) -> bool {
         self.caller.request.is_none()
     }
 
-    /// One timer serves all: an answered write gives up on slow owners at `hint_at`, an unanswered one asks
-    /// them again until its deadline.
+    /// Sets the operation's single timer. After the client's response, the wait for slow replicas ends at
+    /// `hint_at`; before it, the write is resent until its deadline.
     fn arm(&mut self, cx: &mut OpCx<'_>) {
         let now = cx.now.mono;
         let mut at = if self.lingers() && now < self.hint_at {
@@ -401,15 +400,15 @@ impl Put {
         self.wake = Some(at);
     }
 
-    /// Takes the timer away: the operation is over.
+    /// Cancels the timer of a finished operation.
     pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
         cx.fx
             .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
     }
 }
 
-/// When silent owners are asked again, and after how long. A node that joins may not know this one yet, and hears
-/// nothing until it does: that is soon.
+/// Returns the time of the first resend and its interval. The interval is short if a replica has never
+/// responded: a joining node drops this node's messages until it learns of it, which happens soon.
 fn ask_again(cx: &OpCx<'_>, tally: &Tally) -> (Mono, u64) {
     let mut others = tally.nodes().iter().filter(|&&node| node != cx.topo.node());
     let all_known = others.all(|&node| cx.latency.knows(node));
@@ -427,7 +426,7 @@ mod tests {
     use crate::io::shard::Output;
     use crate::types::time::SECOND;
 
-    /// A write that two of three owners have to take; nobody has answered yet.
+    /// Starts a write with w = 2 and n = 3.
     fn put(cx: &mut OpCx<'_>) -> Put {
         let plan = Plan {
             need: need(2),
@@ -448,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_that_are_not_ready_are_asked_again_soon_and_once() {
+    fn unready_replica_gets_one_quick_retry() {
         let mut cx = op_cx(5);
         let ours = cx.topo.view.as_ref().expect("a config").config.version;
         let ring = |config| Refusal::RingVersion { config };
@@ -478,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_owners_are_asked_again_after_twice_as_long_each_time() {
+    fn resend_interval_doubles_each_time() {
         for (known, first) in [(true, AGAIN), (false, RETRY_OLDER)] {
             let mut cx = op_cx(5);
             cx.latency.heard(NodeId(1));
@@ -489,7 +488,7 @@ mod tests {
                 topo.dead.insert(NodeId(1));
             });
             let mut put = put(&mut cx);
-            assert_eq!(requested(&mut cx), [2, 3, 4], "one stands in");
+            assert_eq!(requested(&mut cx), [2, 3, 4], "4 is a fallback");
             let mut pause = first;
             for _ in 0..3 {
                 cx.now.mono = cx.now.mono.plus(pause - 1);
@@ -504,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answered_write_waits_for_slow_owners_until_they_get_their_hint() {
+    fn acked_write_lingers_until_hint_time() {
         let mut cx = op_cx(3);
         let mut put = put(&mut cx);
         assert_eq!(put.on_reply(&mut cx, NodeId(1), &written()), Step::Wait);
@@ -523,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unanswered_write_is_awaited_until_its_deadline() {
+    fn pending_write_waits_until_its_deadline() {
         let mut cx = op_cx(3);
         let mut put = put(&mut cx);
         put.again.0 = put.ask.deadline;
@@ -532,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_may_have_been_applied_while_any_owner_is_silent() {
+    fn silent_replica_makes_failure_ambiguous() {
         let failure = |refused: &[u64]| {
             let mut cx = op_cx(3);
             let mut put = put(&mut cx);
@@ -550,15 +549,15 @@ mod tests {
                 _ => None,
             })
         };
-        assert_eq!(failure(&[]), Some(true), "they may have it");
+        assert_eq!(failure(&[]), Some(true), "all are pending");
         assert_eq!(failure(&[1]), Some(true));
-        assert_eq!(failure(&[1, 2, 3]), Some(true), "one had not answered yet");
+        assert_eq!(failure(&[1, 2, 3]), Some(true), "one was pending");
     }
 
     #[test]
-    fn a_write_that_nobody_can_have_taken_says_so() {
+    fn write_refused_by_all_is_not_applied() {
         let mut cx = op_cx(3);
-        // With w = 1 the write fails only at the last refusal, when no owner is silent.
+        // With w = 1 the write fails only at the last refusal, when no replica is pending.
         let mut put = put(&mut cx);
         put.tally = need(1).tally();
         for node in 1..=3 {

@@ -1,7 +1,7 @@
 //! Coordinates a client's request in a `linearizable` bucket. A read counts the acceptors' votes. An
-//! update, or a read whose votes differ, is forwarded to the first owner that responds.
+//! update, or a read whose votes differ, is forwarded to the first responsive replica.
 //!
-//! Invariant: an update keeps its id whoever it is forwarded to, so failing over is always safe.
+//! Invariant: an update keeps its id across proposers, so failing over is always safe.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ mod votes;
 
 /// A proposer is probed after this many microseconds without a reply.
 const PROBE_AFTER: u64 = 50 * MS;
-/// Minimum time for the reply to a probe, in microseconds. It waits for no disk.
+/// Minimum timeout of a probe, in microseconds. A probe involves no disk I/O.
 const PROBE_TIMEOUT: u64 = 100 * MS;
 /// A proposer that responds but decides nothing is replaced after this many microseconds.
 const PATIENCE: u64 = 1_000 * MS;
@@ -68,7 +68,7 @@ enum Phase {
         /// While a probe is unanswered: the count of replies from `to` when it was sent.
         probed: Option<u64>,
     },
-    /// No owner could take the request; all are tried again shortly.
+    /// No replica could take the request; all are retried shortly.
     Paused,
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct RegisterOp {
     acceptors: Need,
     phase: Phase,
     tried: Vec<NodeId>,
-    /// What the last proposer that gave up has reported.
+    /// The error from the last proposer that gave up.
     failure: Option<ClientError>,
     wake: Option<Mono>,
 }
@@ -225,7 +225,7 @@ impl RegisterOp {
         }
     }
 
-    /// Forwards the request to the next owner. Ends the operation only after a proposer has given up.
+    /// Forwards the request to the next replica. Ends the operation only after a proposer has given up.
     fn forward(&mut self, cx: &mut OpCx<'_>) -> Progress {
         let (mut responsive, mut silent) = (None, None);
         for &node in self.acceptors.nodes() {

@@ -1,4 +1,4 @@
-//! A client's request begins: can it be served, whom does it concern, under which version.
+//! Starts a client request: validates it, chooses its replicas and mints its version.
 
 use bytes::Bytes;
 use torc_ring::{Bucket, Quorum};
@@ -71,7 +71,7 @@ impl Coordinator {
         }
     }
 
-    /// Keeps a request until it can be served, within a bound.
+    /// Queues a request until it can be served, or rejects it if the queue is full.
     pub(super) fn park(
         &mut self,
         cx: &mut OpCx<'_>,
@@ -99,7 +99,7 @@ impl Coordinator {
     ) -> Result<&'a Bucket, ClientError> {
         let open = match request.op {
             ClientOp::Watch { .. } => self.watches,
-            // Each replaces the last one of its watcher, and the caller bounds the watchers.
+            // Each replaces its watcher's previous one, and the caller bounds the number of watchers.
             ClientOp::WatchRange(_) => 0,
             _ => self.open,
         };
@@ -181,7 +181,7 @@ impl Coordinator {
         self.update_watch(cx, id, |_, _| {});
     }
 
-    /// Applies `change` to a watch, does what is then due, and removes the watch with its last client.
+    /// Applies `change` to a watch, runs any work that is due, and removes the watch once it has no clients.
     pub(super) fn update_watch(
         &mut self,
         cx: &mut OpCx<'_>,
@@ -365,7 +365,7 @@ impl OpCx<'_> {
             }
             ClientOp::Store { key, record, w } => {
                 let key = self.record_key(bucket.id, key.clone());
-                // What is written here next orders after it, as after a peer's message.
+                // Advance the HLC as for a peer message, so that later local writes order after this record.
                 self.fx.clock.observe(record.version().hlc, self.now.wall);
                 let choice = PutChoice {
                     w: *w,
@@ -500,8 +500,8 @@ impl OpCx<'_> {
         caller.answer(self, &ask, 0, ClientReply::Failed(error));
     }
 
-    /// A record under a fresh version that orders after what its author had read, and after all that was
-    /// acknowledged before the request began.
+    /// Builds a record with a fresh version. It orders after the client's context, and after every write
+    /// that was acknowledged before the request began.
     fn mint(
         &mut self,
         bucket: &Bucket,

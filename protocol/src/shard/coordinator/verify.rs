@@ -1,7 +1,7 @@
-//! Verify coordinator: what each owner holds of a key, each for itself, for an operator who wants to know.
+//! Verify coordinator: reports each replica's state of a key, for diagnosis by an operator.
 //!
-//! Asks all owners, those of both rings while the partition moves, and answers when all that are believed to
-//! be alive have, or at the deadline with what there is. It promises nothing and repairs nothing.
+//! Queries all replicas, in both rings while the partition moves. Responds once all live ones have, or at
+//! the deadline with partial results. It gives no consistency guarantee and repairs nothing.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,12 @@ use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind};
 
-/// Owners that have not answered are asked again after so long, in microseconds.
+/// Resend interval for silent replicas, in microseconds.
 const AGAIN: u64 = 250 * MS;
-/// This much before the client's deadline it answers with what there is, in microseconds.
+/// Partial results are returned this many microseconds before the client's deadline.
 const MARGIN: u64 = 50 * MS;
 
-/// One question on its way.
+/// One verify request in flight.
 #[derive(Debug)]
 pub(crate) struct Verify {
     pub(crate) ask: Ask,
@@ -51,7 +51,7 @@ impl Verify {
         verify
     }
 
-    /// Starts again under another ring version, with no answers.
+    /// Restarts under another ring version, discarding all responses.
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, owners: Vec<NodeId>) {
         self.ask.ring = ring;
         self.owners = owners;
@@ -80,7 +80,7 @@ impl Verify {
         let holding = match kind {
             ReplyKind::Digest { digest } => Holding::State(digest),
             ReplyKind::Full { record } => Holding::State(record.map(|record| record.digest())),
-            // One that has another ring is asked again: one of the two is about to catch up.
+            // A ring version mismatch is retried, since the older side is about to catch up.
             ReplyKind::Refused(refusal) if !matches!(refusal, Refusal::RingVersion { .. }) => {
                 Holding::Refused(refusal)
             }
@@ -144,7 +144,7 @@ impl Verify {
         self.wake = Some(at);
     }
 
-    /// Takes the timer away: the operation is over.
+    /// Cancels the timer of a finished operation.
     pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
         cx.fx
             .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);

@@ -1,12 +1,12 @@
-//! Watch coordinator: answers reads as soon as the key's state differs from the one that the clients know.
+//! Watch coordinator: responds as soon as the key's state differs from the one that the clients know.
 //!
-//! All clients that wait for the same change share one registration at the owners, one read and one buffer.
-//! A registration makes an owner compare digests. It is renewed periodically, so that a lost message or a
-//! restarted owner delays the news but never swallows it. No owner reports an expiry, so the watch
-//! also reads when a value is due to expire.
+//! All clients that wait for the same change share one registration at the replicas, one read and one
+//! buffer. A registration makes a replica compare digests. It is renewed periodically, so that a lost
+//! message or a restarted replica delays a notification but never loses it. Replicas do not report expiry,
+//! so the watch also reads when a value is due to expire.
 //!
-//! Invariant: a client is answered only from a read that began after it arrived, so a watch promises what a
-//! read does.
+//! Invariant: a client is answered only from a read that began after it arrived, so a watch has the same
+//! consistency as a read.
 
 use torc_ring::{NodeId, Quorum};
 
@@ -19,11 +19,11 @@ use crate::types::time::{MS, Mono, SECOND};
 use crate::types::version::Digest;
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind};
 
-/// A registration is renewed, and a read given up, after this many microseconds.
+/// Registration renewal interval and read timeout, in microseconds.
 pub(super) const RENEW: u64 = 3 * SECOND;
-/// This much before its deadline a client gets what was last read.
+/// A client gets the last read result this many microseconds before its deadline.
 const MARGIN: u64 = 5 * MS;
-/// The content of a larger value is not kept while the clients have it already.
+/// Values above this size are not kept in memory if the clients already have them.
 const KEPT_BYTES_MAX: usize = 16 << 10;
 /// Minimum time between two reads for clients that join the watch of a large value, in microseconds.
 const JOIN_PAUSE: u64 = 50 * MS;
@@ -35,7 +35,7 @@ const EXPIRY_RETRY: u64 = 500 * MS;
 struct Waiter {
     ask: Ask,
     caller: Caller,
-    /// Reads begun before it arrived.
+    /// The number of reads started before it arrived.
     arrived_after: u64,
 }
 
@@ -45,25 +45,25 @@ impl Waiter {
     }
 }
 
-/// The clients that wait for one key to leave one state.
+/// The clients that wait for the same key to change from the same state.
 #[derive(Debug)]
 pub(crate) struct Watch {
     pub(crate) ask: Ask,
     pub(crate) key: RecordKey,
     pub(crate) r: Option<Quorum>,
     waiters: Vec<Waiter>,
-    /// The state that the clients know, as [`Record::digest_at`] names it.
+    /// The state that the clients know, as computed by [`Record::digest_at`].
     known: Option<Digest>,
-    /// The state that owners compare with: the stored digest of `known`, or of a key that is awaited.
+    /// The digest that replicas compare with: the stored form of `known`, or of an absent key's dead record.
     expected: Option<Digest>,
     /// The last successful read, and its number.
     found: Option<Record>,
     found_by: u64,
-    /// The physical time by which `found` was judged, in microseconds since 1970.
+    /// The physical time at which the expiry of `found` was evaluated, in microseconds since 1970.
     found_at: u64,
     is_large: bool,
     error: Option<ClientError>,
-    /// Reads begun.
+    /// The number of reads started.
     reads: u64,
     reading: bool,
     /// When the next read is due.
@@ -149,12 +149,12 @@ impl Watch {
         match reply {
             ReplyKind::Changed => self.read_by(now),
             ReplyKind::Refused(Refusal::Expired) => {}
-            // An owner that refuses will not report a change.
+            // A replica that refuses will not report a change.
             _ => self.read_by(self.renew_at),
         }
     }
 
-    /// The read ended.
+    /// Handles the result of a read.
     pub(super) fn on_outcome(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) {
         self.reading = false;
         self.error = outcome.as_ref().err().copied();
@@ -164,7 +164,7 @@ impl Watch {
         };
         let digest = record.as_ref().map(Record::digest);
         let time = cx.expiry_time(&self.key, record.as_ref(), cx.topo.physical.0);
-        // Who waits for a key to appear does not want to hear that it was deleted or has expired.
+        // A client that waits for a key to appear is not woken by a tombstone or an expired value.
         let is_awaited =
             self.known.is_none() && !record.as_ref().is_some_and(|r| r.is_visible(time));
         let is_known = record.as_ref().map(|r| r.digest_at(time)) == self.known;
@@ -218,7 +218,7 @@ impl Watch {
         }
     }
 
-    /// Answers every client with what was last read.
+    /// Responds to every client with the last read result.
     pub(super) fn finish(&mut self, cx: &mut OpCx<'_>) {
         self.answer(cx, |_| true);
     }
@@ -228,7 +228,7 @@ impl Watch {
         self.finish(cx);
     }
 
-    /// Does what is due and sets the timer. Returns whether a read has to start now.
+    /// Runs any work that is due and sets the timer. Returns whether a read has to start now.
     pub(super) fn advance(&mut self, cx: &mut OpCx<'_>) -> bool {
         let now = cx.now.mono;
         self.answer(cx, |waiter| waiter.end() <= now);
@@ -254,7 +254,7 @@ impl Watch {
         starts_read
     }
 
-    /// Asks the owners to report when the key's digest differs.
+    /// Asks the replicas to report when the key's digest differs.
     fn register(&mut self, cx: &mut OpCx<'_>) {
         let now = cx.now.mono;
         self.renew_at = now.plus(RENEW);

@@ -1,7 +1,7 @@
-//! Drops from disk what is dead by the floor, page by page, and counts what will be dead one day.
+//! Deletes dead records up to the floor from disk, page by page, and counts those that can be collected later.
 //!
-//! Invariant: a key is dropped only when nothing was written to it since a barrier that lies before the
-//! reading that found it dead: so nothing newer is dropped with it.
+//! Invariant: a key is deleted only if it has not been written since a barrier that precedes the read that
+//! found it dead, so no newer version is deleted with it.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -21,13 +21,13 @@ use crate::wire::Blob;
 use crate::wire::message::{Cursor, RecordKey};
 use crate::wire::sync::DIGESTS_MAX;
 
-/// Partitions that may wait for their collection.
+/// Maximum number of partitions queued for collection.
 const WAITING_MAX: usize = 4_096;
-/// What looking through a partition takes of the budget besides what is read, in bytes: each begins with a durable
-/// write, and with many buckets most partitions are empty.
+/// Fixed budget cost of scanning a partition, in bytes, on top of the bytes read. Each scan starts with a
+/// durable write, and with many buckets most partitions are empty.
 const LOOK: u64 = 16 << 10;
 
-/// One partition's records, looked at in order.
+/// The collection scan of one partition.
 #[derive(Debug)]
 pub(super) struct Collect {
     tree: TreeId,
@@ -70,7 +70,7 @@ impl Keeper {
         self.uncollected.push(tree);
     }
 
-    /// Gives up a collection of that partition.
+    /// Aborts the partition's collection, and queues it again.
     pub(super) fn drop_collection(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         if self.collect.as_ref().is_some_and(|c| c.tree == tree) {
             self.collect = None;
@@ -102,18 +102,18 @@ impl Keeper {
             earliest: None,
             ages: Ages::default(),
         });
-        // The barrier: what was written before is on disk when the mark is.
+        // Write barrier: once the mark is on disk, so are all earlier writes.
         let id = cx.store_mark(tree);
         self.pending.insert(id, Pending::CollectBarrier(tree));
     }
 
-    /// The next partition that waits and can be looked through now.
+    /// Returns the next queued partition that can be scanned now.
     fn next_uncollected(&mut self, cx: &LocalCx<'_>) -> Option<TreeId> {
         for _ in 0..self.uncollected.order.len() {
             let tree = self.uncollected.pop()?;
             let view = cx.topo.view.as_ref();
             let keeps = view.is_some_and(|view| view.keeps(cx.topo.node(), tree.0, tree.1));
-            // The end of a rebuild asks for it again.
+            // A rebuild queues the partition again when it ends.
             if !keeps || cx.floors.is_rebuilding(tree) {
                 continue;
             }
@@ -163,7 +163,7 @@ impl Keeper {
     }
 
     pub(super) fn on_collected(&mut self, cx: &mut LocalCx<'_>, result: Result<Found, StoreError>) {
-        // The node stops: trees that are written down already would not know what is dropped now.
+        // During shutdown, Merkle trees that are already saved would miss these deletions.
         let Some(collect) = self.collect.as_mut().filter(|_| !cx.topo.closing) else {
             return;
         };
@@ -215,7 +215,7 @@ impl Keeper {
         self.pending.insert(id, Pending::Remove(tree, keys));
     }
 
-    /// More was written than can be remembered: the last page is read again, behind another barrier.
+    /// Rereads the last page after a new barrier, because too many keys were written to track them.
     fn watch_anew(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         if self.is_rising(cx, tree) {
             self.drop_collection(cx, tree);
@@ -267,7 +267,7 @@ impl Keeper {
         } = collect;
         cx.floors.unwatch(tree);
         cx.floors.counted(tree, earliest, &ages);
-        // With many buckets there are more partitions than housekeeping comes by.
+        // Continue at once: with many buckets, one partition per housekeeping tick would be too slow.
         if cx.topo.may_tend() {
             self.begin_collection(cx);
         }

@@ -1,13 +1,13 @@
-//! A new owner takes over how far the owners before it have closed the partition, before its first write; and
-//! so does a node that can stand in for owners from now on, before its first counted hint.
+//! A new replica inherits the partition's close from the current replicas before it accepts its first
+//! write. A new fallback replica does the same before its first counted hint.
 //!
-//! A write that a majority of the current owners refused by their close could else be acknowledged by new
-//! owners that know nothing of it, and be dropped when they take over the floor. A stand-in that was not a
-//! member, or none, when a floor was raised has promised nothing; its own clock says nothing about that of
-//! those who closed.
-//! Invariant: every owner has closed before a floor rises, and whoever becomes an owner takes that over, so
-//! that any of them knows. A new owner asks a majority all the same, which nothing may depend on; a stand-in is
-//! needed when owners are down, and asks one.
+//! Otherwise a write that a majority of the current replicas refused as closed could be acknowledged by new
+//! replicas that are unaware of the close, and be dropped when they adopt the floor. A fallback replica
+//! that was not a member, or not a fallback, when a floor was raised has made no promise, and its own clock
+//! says nothing about the clocks of the replicas that closed.
+//! Invariant: every replica has closed before a floor rises, and every new replica inherits the close, so
+//! any one of them knows it. A new replica still asks a majority, but nothing may depend on that. A
+//! fallback replica is needed when replicas are down, so it asks only one.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -24,20 +24,20 @@ use crate::types::time::{Mono, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody};
 use crate::wire::message::OpId;
 
-/// A question is repeated after so long, in microseconds.
+/// Resend interval, in microseconds.
 const ASK_EVERY: u64 = SECOND / 4;
-/// Partitions whose replicas are asked at a time.
+/// Maximum number of partitions that inherit at a time.
 const INHERITS_MAX: usize = 4_096;
-/// Gained partitions whose first request is in flight. A ring change can bring a million.
+/// Maximum number of gained partitions whose first request is in flight. A ring change can bring a million.
 const WINDOW: usize = 256;
-/// Questions that may wait for this node to apply their ring version; others are asked again.
+/// Maximum number of requests held until this node applies their ring version. Senders retry the rest.
 const EARLY_MAX: usize = 4_096;
 
 #[derive(Debug)]
 pub(super) struct Inherit {
     pub(super) op: OpId,
     owners: Vec<NodeId>,
-    /// So many of them have to say it.
+    /// The number of responses required.
     need: usize,
     told: BTreeSet<NodeId>,
     close: Hlc,
@@ -50,12 +50,12 @@ pub(super) struct Inherit {
 pub(super) struct InheritWindow {
     /// The last partition that was started.
     cursor: Option<TreeId>,
-    /// Started, and neither finished nor resent yet. A partition with dead replicas thus holds up no other.
+    /// Started, and neither finished nor resent yet, so that a partition with dead replicas blocks no other.
     in_flight: BTreeSet<TreeId>,
 }
 
 impl Keeper {
-    /// In a joint phase: asks about every partition that this node gains.
+    /// Starts inheriting the close of every partition that this node gains in a joint phase.
     pub(super) fn begin_inheriting(&mut self, cx: &mut LocalCx<'_>) {
         let topo = cx.topo;
         let mut gained = BTreeSet::new();
@@ -94,7 +94,7 @@ impl Keeper {
         }
     }
 
-    /// Asks `need` of these owners, or all that were not given up for dead.
+    /// Requests the close from `owners`, and waits for `need` of them, or all that are not being removed as dead.
     fn begin_inherit(
         &mut self,
         cx: &mut LocalCx<'_>,
@@ -119,8 +119,8 @@ impl Keeper {
         self.ask_owners(cx, tree);
     }
 
-    /// Asks how far the replicas have closed: a majority for a gained partition, one for a fallback replica.
-    /// A request that waits for the result calls this, to skip the queue.
+    /// Asks how far the replicas have closed: a majority for a gained partition, one for a fallback
+    /// replica. Also called for a request that waits for the result, to skip the queue.
     pub(crate) fn inherit_now(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         if self.inherits.contains_key(&tree) || self.inherits.len() >= INHERITS_MAX {
             return;
@@ -137,7 +137,7 @@ impl Keeper {
         self.begin_inherit(cx, tree, owners, need);
     }
 
-    /// Says how far this node has closed: under this ring version no raise of an older one closes any more.
+    /// Reports this node's close, once it is at the sender's ring version: no raise from an older one can then close.
     pub(super) fn on_inherit(&mut self, cx: &mut LocalCx<'_>, asker: Asker) {
         if asker.ring > cx.topo.ring_version() && self.early.len() < EARLY_MAX {
             self.early.push(asker);
@@ -203,7 +203,7 @@ impl Keeper {
 
     fn store_inherited(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         if self.is_rising(cx, tree) {
-            // It is tried again.
+            // Retried at the next resend.
             return;
         }
         let Some(inherit) = self.inherits.get_mut(&tree) else {

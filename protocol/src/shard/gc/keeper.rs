@@ -1,7 +1,7 @@
-//! The machine that raises floors, answers those who raise them, and keeps up with owners that have.
+//! The tombstone GC state machine: leads floor raises, responds to other leaders, and catches up on missed raises.
 //!
-//! Bounds: [`RAISES_MAX`] raises and [`REBUILDS_MAX`] rebuilds at a time, one collection; every step has a
-//! deadline, every failure a pause.
+//! Bounds: [`RAISES_MAX`] raises, [`REBUILDS_MAX`] rebuilds and one collection at a time. Every step has a
+//! deadline, and every failure a backoff.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,21 +29,21 @@ use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody, FloorMessage, FloorRefusal};
 use crate::wire::message::{OpId, PeerBody};
 
-/// Raises that this shard leads at a time.
+/// Maximum number of concurrent raises that this shard leads.
 pub(super) const RAISES_MAX: usize = 4;
-/// Copies that this shard rebuilds at a time.
+/// Maximum number of concurrent rebuilds in this shard.
 pub(super) const REBUILDS_MAX: usize = 4;
-/// How often what is going on is told, in microseconds: all partitions are looked at for it, so where these are more
-/// than [`REPORT_TREES`], less often.
+/// Status report interval, in microseconds. A report visits every partition, so the interval grows by this
+/// much for every [`REPORT_TREES`] partitions.
 const REPORT_EVERY: u64 = SECOND;
 const REPORT_TREES: usize = 8_192;
 
 #[derive(Debug)]
 pub(crate) struct Keeper {
     pub(super) raises: BTreeMap<TreeId, Raise>,
-    /// Floors that this shard leads and that do not rise.
+    /// Blocked floors that this shard leads.
     pub(super) held: BTreeMap<TreeId, Held>,
-    /// When this shard looks again whether a floor that it leads should be raised.
+    /// The next raise check of each partition that this shard leads.
     pub(super) due: BTreeSet<(Mono, TreeId)>,
     /// Closes since this start whose raise is still to come. One found on disk does not count: the disk may have
     /// been rolled back to before the comparison.
@@ -51,11 +51,11 @@ pub(crate) struct Keeper {
     pub(super) compares: BTreeMap<TreeId, Compare>,
     pub(super) scans: BTreeMap<ReadId, Scan>,
     pub(super) rebuilds: BTreeMap<TreeId, Rebuild>,
-    /// After a failed rebuild it is tried again then.
+    /// Retry times of failed rebuilds.
     pub(super) pauses: BTreeMap<TreeId, Mono>,
     pub(super) inherits: BTreeMap<TreeId, Inherit>,
     pub(super) inherit_window: InheritWindow,
-    /// Questions about closes of a ring version that this node has not applied yet.
+    /// Inherit requests for a ring version that this node has not applied yet.
     pub(super) early: Vec<Asker>,
     pub(super) collect: Option<Collect>,
     pub(super) uncollected: CollectQueue,
@@ -65,11 +65,11 @@ pub(crate) struct Keeper {
     pub(super) budget: crate::shard::budget::Budget,
     pub(super) rng: Rng,
     reported: Mono,
-    /// The next config finds floors that belong to records which may be gone.
+    /// Records may have been lost, so the next config resets all floors.
     lost: bool,
 }
 
-/// What a commit was for.
+/// The purpose of a commit in flight.
 #[derive(Debug)]
 pub(super) enum Pending {
     Promise(Asker, Hlc),
@@ -83,7 +83,7 @@ pub(super) enum Pending {
 }
 
 impl Pending {
-    /// The partition whose mark it is.
+    /// Returns the partition that the commit belongs to.
     pub(super) fn tree(&self) -> TreeId {
         match self {
             Self::Promise(asker, _) | Self::Close(asker) | Self::Raise(asker, _) => asker.tree,
@@ -138,7 +138,7 @@ impl Keeper {
         cx.fx.send(to, PeerBody::Floor(message));
     }
 
-    // ---- what happens
+    // ---- inputs
 
     pub(crate) fn on_message(&mut self, cx: &mut LocalCx<'_>, from: NodeId, message: FloorMessage) {
         let FloorMessage {
@@ -225,7 +225,7 @@ impl Keeper {
         }
     }
 
-    /// An owner has said which floor it has.
+    /// Records the floor that another replica has reported.
     pub(crate) fn hear(cx: &mut LocalCx<'_>, tree: TreeId, from: NodeId, floor: Hlc) {
         if cx.topo.owns_both(tree, from) {
             cx.floors.hear(tree, from, floor);
@@ -240,7 +240,7 @@ impl Keeper {
         id: CommitId,
         ok: bool,
     ) {
-        // If this commit failed, the floor is right in memory, and is written with the next mark.
+        // If this commit failed, the floor is still correct in memory, and is persisted with the next mark.
         self.falling.remove(&id);
         let Some(pending) = self.pending.remove(&id) else {
             return;
@@ -276,7 +276,7 @@ impl Keeper {
         }
     }
 
-    /// Another config holds; `before` is the one until now. Whatever belonged to another ring version is over.
+    /// Applies a new config; `before` is the previous one. Aborts all work from another ring version.
     pub(crate) fn on_config(&mut self, cx: &mut LocalCx<'_>, before: Option<&Arc<View>>) {
         let Some(view) = cx.topo.view.clone() else {
             return;
@@ -338,7 +338,7 @@ impl Keeper {
         }
     }
 
-    /// From the moment at which this node becomes a stand-in for a partition it takes only later writes.
+    /// Records when this node became a fallback replica of a partition. It accepts only writes after that time.
     fn take_roles(cx: &mut LocalCx<'_>, before: Option<&Arc<View>>) {
         let Some(view) = cx.topo.view.clone() else {
             return;
@@ -371,14 +371,14 @@ impl Keeper {
         self.held.retain(|tree, _| exists(tree));
     }
 
-    /// What this node does not own, or may lack records of, has no floor here; its closes and promises stay.
+    /// Resets the floor of partitions that this node no longer holds or may lack records of. Closes and promises stay.
     fn clear_lost(&mut self, cx: &mut LocalCx<'_>, view: &View) {
         let node = cx.topo.node();
         let lost = std::mem::take(&mut self.lost);
         for tree in cx.floors.changed_trees(&cx.topo.own) {
             let exists = view.bucket(tree.0).is_some();
             if !exists {
-                // It would store the mark again.
+                // A running collection would store the mark again.
                 self.drop_collection(cx, tree);
                 cx.floors.forget(tree);
                 let key = StateKey::Floor(tree.0, tree.1);
@@ -395,25 +395,25 @@ impl Keeper {
         }
     }
 
-    /// Whether a floor that has fallen is still on its way to disk: until then the node may not say that it
-    /// has drained, since it could find the old floor again after it has gained the partition anew.
+    /// Whether a floor reset is still being committed. The node must not report itself drained until then,
+    /// or it could load the old floor after regaining the partition.
     pub(crate) fn has_falling(&self) -> bool {
         !self.falling.is_empty()
     }
 
-    /// Whether a higher floor of that partition is on its way to disk. Until it is there the mark in memory has the
-    /// old one, and may not be stored: it would come after the new one and take its place.
+    /// Whether a higher floor for the partition is being committed. Until then the mark in memory has the
+    /// old floor and must not be stored, since that commit would overwrite the new one.
     pub(super) fn is_rising(&self, cx: &LocalCx<'_>, tree: TreeId) -> bool {
         !cx.topo.has(Mutant::FloorOverwritten)
             && self.pending.values().any(|pending| pending.raises(tree))
     }
 
-    /// Whether a floor is on its way to disk.
+    /// Whether any GC commit is in flight.
     pub(crate) fn has_writes(&self) -> bool {
         !self.pending.is_empty() || self.has_falling()
     }
 
-    /// What has come to be possible: called whenever something happened.
+    /// Handles finished repair sessions. Called after every input.
     pub(crate) fn settle(&mut self, cx: &mut LocalCx<'_>) {
         while let Some(Over { wanted, found }) = cx.floors.over.pop_front() {
             match wanted.why {
@@ -449,7 +449,7 @@ impl Keeper {
         }
         self.reported = now;
         for tree in trees.iter() {
-            // It was written to while the rest was collected, or a crash came between raise and collection.
+            // Dead records remain after a write during collection, or a crash between raise and collection.
             let floor = cx.floors.floor(tree);
             if floor == Hlc(0) {
                 continue;

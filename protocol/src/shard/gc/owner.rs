@@ -1,4 +1,4 @@
-//! The answering side of a raise: what an owner, or any member, confirms.
+//! The participant side of a floor raise: the steps that a replica, or any member, confirms.
 
 use std::collections::BTreeSet;
 
@@ -17,12 +17,12 @@ use crate::types::hlc::Hlc;
 use crate::wire::floor::{FloorAnswer, FloorBody, FloorRefusal};
 use crate::wire::message::OpId;
 
-/// Times that a comparison is tried before a raise is given up.
+/// Maximum number of failed comparisons before a raise is aborted.
 const TRIES: u32 = 6;
-/// Hints that are looked at in one go.
+/// Maximum number of hints per read.
 const HINTS_AT_ONCE: usize = 256;
 
-/// Who asked.
+/// The sender of a request, and the fields needed to respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Asker {
     pub(super) node: NodeId,
@@ -41,18 +41,18 @@ impl Asker {
     }
 }
 
-/// Comparisons with the owners of greater ids.
+/// The comparisons of one raise with the replicas that have higher node ids.
 #[derive(Debug)]
 pub(super) struct Compare {
     asker: Asker,
     to: Hlc,
     left: BTreeSet<NodeId>,
-    /// Failed, to be tried again.
+    /// Peers whose comparison failed and will be retried.
     again: BTreeSet<NodeId>,
     tries: u32,
 }
 
-/// A look at the hints of a partition, target by target.
+/// A scan of a partition's hints, target by target.
 #[derive(Debug)]
 pub(super) struct Scan {
     asker: Asker,
@@ -63,7 +63,7 @@ pub(super) struct Scan {
     targets: Vec<NodeId>,
 }
 
-/// Whether an owner can take part in a raise that starts from `floor`.
+/// Checks that this replica can take part in a raise that starts from `floor`.
 fn fit(cx: &LocalCx<'_>, tree: TreeId, floor: Hlc) -> Result<(), FloorRefusal> {
     if cx.topo.steady_owners(tree).is_none() {
         Err(FloorRefusal::NotOwner)
@@ -78,7 +78,7 @@ fn fit(cx: &LocalCx<'_>, tree: TreeId, floor: Hlc) -> Result<(), FloorRefusal> {
 
 impl Keeper {
     pub(super) fn on_limit(cx: &mut LocalCx<'_>, asker: Asker) {
-        // Uneven floors are the leader's to see: the answer carries this one.
+        // The leader detects unequal floors itself, since the response carries this replica's floor.
         let floor = cx.floors.floor(asker.tree);
         match fit(cx, asker.tree, floor) {
             Ok(()) => {
@@ -89,7 +89,7 @@ impl Keeper {
         }
     }
 
-    /// Promises durably to take no counted hint up to `to`, and looks whether it holds any.
+    /// Durably promises to accept no counted hint up to `to`, then checks whether this node holds any.
     pub(super) fn on_confirm(&mut self, cx: &mut LocalCx<'_>, asker: Asker, to: Hlc) {
         if self.is_asked(asker) {
             return;
@@ -103,7 +103,7 @@ impl Keeper {
         self.pending.insert(id, Pending::Promise(asker, to));
     }
 
-    /// The same question again, while it is being answered.
+    /// Whether the same request is already being processed.
     fn is_asked(&self, asker: Asker) -> bool {
         self.scans.values().any(|scan| scan.asker == asker)
             || self.pending.values().any(|pending| match pending {
@@ -114,7 +114,7 @@ impl Keeper {
             })
     }
 
-    /// Hints that were taken before the promise are on disk by now.
+    /// Starts the scan for counted hints. All hints accepted before the promise are on disk by now.
     pub(super) fn scan_hints(
         &mut self,
         cx: &mut LocalCx<'_>,
@@ -165,7 +165,7 @@ impl Keeper {
             scan.asker.refuse(cx, FloorRefusal::Failed);
             return;
         };
-        // One that cannot be read may be of any partition.
+        // An unreadable hint could belong to any partition.
         let held = found.iter().any(|(_, hint)| {
             hint.as_ref().is_none_or(|hint| {
                 hint.counted
@@ -179,7 +179,7 @@ impl Keeper {
         }
         match (found.last(), scan.targets.pop()) {
             (Some((at, _)), next) => {
-                // The disk may stop early: only an empty answer is the end.
+                // The store may return a short page; only an empty one marks the end.
                 scan.targets.extend(next);
                 scan.after = at.seq;
                 self.scan(cx, scan);
@@ -192,8 +192,8 @@ impl Keeper {
         }
     }
 
-    /// From now on versions up to `to` come from other owners only. What was admitted before is on its way to
-    /// disk before the mark, and so committed or refused when the mark is.
+    /// Closes the partition: from now on versions up to `to` are accepted only from other replicas. Writes admitted
+    /// earlier precede the mark in commit order, so they are committed or refused by the time it is durable.
     pub(super) fn on_close(&mut self, cx: &mut LocalCx<'_>, asker: Asker, floor: Hlc, to: Hlc) {
         if self.is_asked(asker) {
             return;
@@ -254,8 +254,7 @@ impl Keeper {
         self.end_compare(cx, asker.tree);
     }
 
-    /// A session of a raise is over. One that was begun for an earlier raise says nothing about what was written
-    /// since.
+    /// Handles a finished comparison. One that started for an earlier raise is ignored, as it may miss later writes.
     pub(super) fn on_compared(&mut self, cx: &mut LocalCx<'_>, wanted: Wanted, ok: bool) {
         let Some(compare) = self.compares.get_mut(&wanted.tree) else {
             return;
@@ -286,7 +285,7 @@ impl Keeper {
         }
     }
 
-    /// Failed comparisons are tried again.
+    /// Retries failed comparisons.
     pub(super) fn compare_again(&mut self, cx: &mut LocalCx<'_>) {
         for (&tree, compare) in &mut self.compares {
             for peer in std::mem::take(&mut compare.again) {
@@ -327,9 +326,9 @@ impl Keeper {
         self.pending.insert(id, Pending::Raise(asker, to));
     }
 
-    /// The floor is on disk: from here on what is dead by it is not there any more.
+    /// Applies a floor once it is durable. From now on the dead records up to it are hidden.
     pub(super) fn on_raised(&mut self, cx: &mut LocalCx<'_>, asker: Asker, to: Hlc, ok: bool) {
-        // A node that has lost the partition meanwhile has no floor, and has written so after this.
+        // If the node has lost the partition meanwhile, a later commit has already reset the floor.
         let view = cx.topo.view.as_ref();
         let owns = view.is_some_and(|view| view.keeps(cx.topo.node(), asker.tree.0, asker.tree.1));
         if !ok || !owns {

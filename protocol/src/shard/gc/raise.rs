@@ -1,10 +1,9 @@
-//! The side that leads a raise: asks every owner for what its clock allows, all members about counted hints,
-//! then closes, compares, and raises.
+//! The leader side of a floor raise: asks every replica for the limit by its clock and every member about
+//! counted hints, then closes, compares and raises.
 //!
-//! Invariant: a step begins when everybody has answered the one before; whatever else comes ends the raise,
-//! and another one begins anew after a pause. Nothing of it is stored: closes stay, which is safe.
-//! All members are asked about hints, not only those that may stand in now: one that could at an earlier time
-//! may still hold some.
+//! Invariant: a step starts only when all participants have completed the previous one. Any other outcome aborts the
+//! raise, and a new one starts after a pause. The leader persists no progress; closes remain, which is safe. All
+//! members are asked about hints, not only the current fallback replicas, because a former one may still hold some.
 
 use std::collections::BTreeSet;
 
@@ -20,22 +19,22 @@ use crate::types::time::{Mono, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody};
 use crate::wire::message::OpId;
 
-/// A question is repeated after so long, in microseconds.
+/// Resend interval, in microseconds.
 const ASK_EVERY: u64 = SECOND;
-/// How long a step may take, in microseconds.
+/// Timeout of a step, in microseconds.
 const STEP_MAX: u64 = 30 * SECOND;
-/// How long the owners may take to compare their copies, in microseconds.
+/// Timeout of the compare step, in microseconds.
 const COMPARE_MAX: u64 = 600 * SECOND;
 
 #[derive(Debug)]
 pub(super) struct Raise {
-    /// Names the present step.
+    /// The id of the current step.
     pub(super) op: OpId,
     step: Step,
     owners: Vec<NodeId>,
     members: Vec<NodeId>,
     waiting: BTreeSet<NodeId>,
-    /// What the owners' clocks allow, then what the floor will be.
+    /// The lowest limit reported so far; after the limit step, the new floor.
     to: Hlc,
     ask_at: Mono,
     deadline: Mono,
@@ -63,7 +62,7 @@ impl Step {
 }
 
 impl Keeper {
-    /// Looks at that partition again after about the interval, spread so that not all are raised at once.
+    /// Schedules the partition's next check after about one interval, with jitter to spread out the raises.
     pub(super) fn look_again(&mut self, cx: &LocalCx<'_>, tree: TreeId) {
         let interval = cx.topo.settings.floor_interval;
         let wait = self.rng.between(interval / 2, interval + interval / 2 + 1);
@@ -80,7 +79,7 @@ impl Keeper {
             .collect();
     }
 
-    /// Begins the raises that are due and worth it.
+    /// Starts the raises that are due and have something to collect.
     pub(super) fn begin_raises(&mut self, cx: &mut LocalCx<'_>) {
         let now = cx.now.mono;
         while self.raises.len() < RAISES_MAX
@@ -113,7 +112,7 @@ impl Keeper {
         let dead = members.iter().filter(|node| cx.topo.dead.contains(node));
         let dead: Vec<NodeId> = dead.copied().collect();
         if !dead.is_empty() {
-            // It waits until all are there.
+            // A raise needs every member to be alive.
             self.hold(cx, tree, "begin", "dead", dead);
             return;
         }
@@ -182,7 +181,7 @@ impl Keeper {
         }
     }
 
-    /// Somebody has answered the present step.
+    /// Handles a response to the current step.
     pub(super) fn on_step(
         &mut self,
         cx: &mut LocalCx<'_>,
@@ -256,7 +255,7 @@ impl Keeper {
         }
     }
 
-    /// Repeats questions that were not answered, and gives up what takes too long or has lost a member.
+    /// Resends pending requests, and aborts raises that have timed out or wait for a dead node.
     pub(super) fn ask_again(&mut self, cx: &mut LocalCx<'_>) {
         let now = cx.now.mono;
         let trees: Vec<TreeId> = self.raises.keys().copied().collect();

@@ -1,10 +1,10 @@
-//! An owner that missed a raise: compares its whole copy with that of one owner that did not, merging
-//! everything and discarding nothing; then, in one durable step, it raises its floor and drops every version
-//! up to it which the other one does not hold.
+//! Rebuilds a replica that missed a raise. It compares the whole partition with a replica that has the
+//! higher floor, merging everything and discarding nothing. Then, in one durable commit, it raises its
+//! floor and drops every version up to it that the other replica lacks.
 //!
-//! Until that step it announces its old floor, and takes versions up to the new one only from owners that
-//! have it. Keys that are written to meanwhile under later versions stay.
-//! Bound: [`DOOMED_MAX`] keys to be dropped; where there are more, the copy stays as it is, and says so.
+//! Until that commit it reports its old floor, and accepts versions up to the new one only from replicas
+//! that have the new floor. Keys that are written meanwhile with later versions are kept.
+//! Bound: [`DOOMED_MAX`] keys to drop. With more, the rebuild drops nothing and reports a failure.
 
 use torc_ring::NodeId;
 
@@ -20,7 +20,7 @@ use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 use crate::wire::message::RecordKey;
 
-/// After a failed rebuild it is tried again after so long, in microseconds.
+/// Minimum delay before a failed rebuild is retried, in microseconds.
 const PAUSE: u64 = SECOND;
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Keeper {
                 let view = cx.topo.view.as_ref();
                 view.is_some_and(|view| view.keeps(node, tree.0, tree.1))
             };
-            // Whoever may have lost records is nobody's source of absence.
+            // A recovering replica's missing keys do not count as deletions.
             let recovers = |node| {
                 let view = cx.topo.view.as_ref();
                 view.is_some_and(|view| view.config.recovers(node))
@@ -74,7 +74,7 @@ impl Keeper {
         self.pending.insert(id, Pending::Barrier(tree));
     }
 
-    /// Everything that was taken before the rebuild began is on disk.
+    /// Starts the comparison, now that all writes accepted before the rebuild began are on disk.
     pub(super) fn on_barrier(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, ok: bool) {
         let Some(&Rebuild { floor, peer }) = self.rebuilds.get(&tree) else {
             return;
@@ -87,7 +87,7 @@ impl Keeper {
         cx.floors.wanted.push_back(Wanted { why, tree, peer });
     }
 
-    /// The comparison is over.
+    /// Handles the end of the comparison.
     pub(super) fn on_session(
         &mut self,
         cx: &mut LocalCx<'_>,
@@ -99,7 +99,7 @@ impl Keeper {
             return;
         }
         let Some(doom) = found else {
-            // Whoever had that floor may have lost it since: who has one says so again.
+            // The peer may have lost that floor since. Any replica that has it will report it again.
             cx.floors.unhear(tree);
             self.fail_rebuild(cx, tree, "session");
             return;
@@ -111,7 +111,7 @@ impl Keeper {
         let (mut writes, mut keys) = (Vec::new(), Vec::new());
         for (at, doomed) in doom {
             match touched.get(&at) {
-                // Something newer has taken its place.
+                // A newer version has replaced it.
                 Some(&version) if version > floor => continue,
                 Some(_) => {
                     self.fail_rebuild(cx, tree, "busy");
@@ -159,7 +159,7 @@ impl Keeper {
             }
             return;
         }
-        // What was dropped is gone: the floor that says so holds, also when the ring has changed meanwhile.
+        // The records are deleted, so the floor that covers them must apply even if the ring has changed meanwhile.
         let view = cx.topo.view.as_ref();
         if view.is_some_and(|view| view.keeps(cx.topo.node(), tree.0, tree.1)) {
             cx.floors.raise(tree, floor);
@@ -172,7 +172,7 @@ impl Keeper {
             dropped: keys.len() as u64,
         });
         self.want_collection(tree);
-        // Each copy that a change of the ring brings needs one. Not for every single one: it looks at all partitions.
+        // Every partition gained in a ring change needs a rebuild. Start them in batches: that visits all partitions.
         if cx.topo.may_tend() && self.rebuilds.len() <= REBUILDS_MAX / 2 {
             self.begin_rebuilds(cx);
         }

@@ -1,4 +1,4 @@
-//! What a shard says about its floors: what waits to be collected, since when, and for whom.
+//! A shard's GC status: how much awaits collection, for how long, and which nodes block it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::shard::local::floors::{Floors, limit_of};
 use crate::shard::topology::{Topology, TreeId};
 use crate::types::time::{Mono, Now};
 
-/// Why one floor does not rise.
+/// The reason why a floor cannot be raised.
 #[derive(Debug)]
 pub(super) struct Held {
     step: &'static str,
@@ -21,7 +21,7 @@ pub(super) struct Held {
 }
 
 impl Keeper {
-    /// A floor that this node leads does not rise, because of these nodes.
+    /// Records that `nodes` block a floor that this node leads.
     pub(super) fn hold(
         &mut self,
         cx: &LocalCx<'_>,

@@ -15,8 +15,8 @@ use crate::types::time::SECOND;
 use crate::wire::message::{OpId, Refusal, ReplyKind, RequestKind, WritePurpose};
 
 impl Hints {
-    /// Starts the next batch for `node` when it is alive, the rate allows it, and the last batch has left
-    /// the disk (else its hints would be found again).
+    /// Starts the next batch for `node` if it is alive, the rate allows it, and the previous batch is
+    /// deleted from disk (otherwise its hints would be read again).
     pub(super) fn deliver(&mut self, cx: &mut Cx<'_>, node: NodeId) {
         let now = cx.now.mono;
         let leaving =
@@ -101,7 +101,7 @@ impl Hints {
                 continue;
             };
             let weight = hint.weight();
-            // A clock that is off says nothing about age.
+            // An untrusted clock cannot determine a hint's age.
             let may_age = !hint.counted || cx.topo.has(Mutant::CountedHintsAge);
             if may_age && cx.topo.clock_fit && hint.record.version().hlc.micros() < oldest {
                 self.drop_hint(cx, *at, hint, "age");
@@ -123,7 +123,7 @@ impl Hints {
         let Some(target) = self.targets.get_mut(&node) else {
             return;
         };
-        // All of them are dropped: the next ones are read when these have left the disk.
+        // If all were dropped, the next batch is read once their deletions are committed.
         target.delivery = if left == 0 {
             Delivery::Idle
         } else {
@@ -135,7 +135,7 @@ impl Hints {
         };
     }
 
-    /// A hint is done with, for the reason given; without one it is tried again later.
+    /// Ends a delivery. The hint is deleted for the reason in `done`, or retried later if that is `None`.
     pub(super) fn end_flight(&mut self, cx: &mut Cx<'_>, op: OpId, done: Option<Why>) {
         let Some(flight) = self.flights.remove(&op) else {
             return;
@@ -172,7 +172,7 @@ impl Hints {
         }
     }
 
-    /// An answer to a delivery; answers whether the exchange was one of ours.
+    /// Handles a response to a delivery. Returns whether the operation belongs to this component.
     pub(crate) fn on_reply(
         &mut self,
         cx: &mut Cx<'_>,
@@ -192,7 +192,7 @@ impl Hints {
             }
         } else if flight.waiting.contains(&from) {
             let closed = *kind == ReplyKind::Refused(Refusal::Closed);
-            // The owners have compared their copies, or will: who acknowledged it had it on disk.
+            // Safe to drop: a replica that acked the write has it on disk, and the raise compares all replicas.
             let reason = "closed";
             let dropped = |partition| Why::Dropped { reason, partition };
             let why = flight.partition.filter(|_| closed).map(dropped);
@@ -201,7 +201,7 @@ impl Hints {
         true
     }
 
-    /// The timer of an exchange rang; answers whether it was one of ours.
+    /// Handles a delivery's timeout. Returns whether the operation belongs to this component.
     pub(crate) fn on_timer(&mut self, cx: &mut Cx<'_>, op: OpId) -> bool {
         let ours = self.flights.contains_key(&op);
         if ours {
@@ -229,7 +229,7 @@ impl Hints {
                 record: hint.record.clone(),
                 purpose: WritePurpose::Hint,
                 floor: Hlc(0),
-                // The client was promised durability by the stand-in's fsync; it may not become less.
+                // The fallback replica fsynced the write before its ack; delivery must not weaken that durability.
                 fsync: hint.counted,
             };
             cx.fx.request(cx.now, node, &ask, kind);

@@ -1,4 +1,4 @@
-//! Who asks this node to stand in for an owner, and what it is told.
+//! Admission checks and responses for writes that this node takes as a fallback replica.
 
 use torc_ring::NodeId;
 
@@ -10,7 +10,7 @@ use crate::shard::replica;
 use crate::types::hlc::Hlc;
 use crate::wire::message::{Refusal, ReplyKind, Request, RequestKind, WritePurpose};
 
-/// A coordinator that waits for this node to stand in.
+/// A coordinator that waits for this node to store a counted hint.
 #[derive(Debug)]
 pub(crate) struct StandIn {
     pub(crate) node: NodeId,
@@ -76,7 +76,7 @@ pub(crate) fn stand_in_refusal(cx: &LocalCx<'_>, request: &Request) -> Option<Re
         return Some(Refusal::Closed);
     }
 
-    // Closes are of owners; a node that stands in has only its promise.
+    // Closes apply to replicas; a fallback replica is bound only by its promise.
     match replica::admit_write(cx, tree, record, WritePurpose::Client, Hlc(0)) {
         Err(Refusal::Closed | Refusal::Inheriting) | Ok(()) => None,
         Err(refusal) => Some(refusal),

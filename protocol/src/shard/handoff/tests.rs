@@ -23,7 +23,7 @@ fn store(hints: &mut Hints, cx: &mut Cx<'_>, partition: u64, counted: bool) -> C
         .commits
         .keys()
         .next_back()
-        .expect("on its way to disk")
+        .expect("a commit in flight")
 }
 
 fn weight() -> u64 {
@@ -36,7 +36,7 @@ fn weight() -> u64 {
 }
 
 #[test]
-fn hints_lie_in_the_slots_of_their_partitions_in_the_order_in_which_they_came() {
+fn hints_are_stored_by_slot_in_arrival_order() {
     let (mut cx, mut hints) = (node_two(3), Hints::default());
     assert!(!hints.has_writes());
     for partition in [0, 1, 3, 3] {
@@ -51,7 +51,7 @@ fn hints_lie_in_the_slots_of_their_partitions_in_the_order_in_which_they_came() 
 }
 
 #[test]
-fn the_room_for_hints_can_be_filled_to_the_last_byte() {
+fn hints_fill_the_size_limit_exactly() {
     let (mut cx, mut hints) = (node_two(3), Hints::default());
     crate::fixture::edit(&mut cx.topo, |topo| {
         topo.settings.hint_bytes_max = 2 * weight();
@@ -64,7 +64,7 @@ fn the_room_for_hints_can_be_filled_to_the_last_byte() {
 }
 
 #[test]
-fn those_that_counted_towards_a_write_are_counted() {
+fn counted_hints_are_tracked_separately() {
     let (mut cx, mut hints) = (node_two(3), Hints::default());
     for counted in [true, false, true, true] {
         store(&mut hints, &mut cx, 0, counted);
@@ -85,7 +85,7 @@ fn those_that_counted_towards_a_write_are_counted() {
 }
 
 #[test]
-fn a_hint_for_which_there_was_no_room_is_forgotten_and_one_that_may_be_there_is_not() {
+fn failed_hint_is_forgotten_only_if_disk_full() {
     for (error, waiting) in [(StoreError::Full, 0), (StoreError::Failed, 1)] {
         let (mut cx, mut hints) = (node_two(3), Hints::default());
         let id = store(&mut hints, &mut cx, 0, false);
@@ -94,7 +94,7 @@ fn a_hint_for_which_there_was_no_room_is_forgotten_and_one_that_may_be_there_is_
     }
 }
 
-/// A target of which so many hints wait, with these in each slot.
+/// Builds a target with `waiting` pending hints and the given count per slot.
 fn waiting(waiting: u64, slots: &[(u8, u64)], delivery: Delivery) -> Hints {
     let target = Target {
         waiting,
@@ -109,7 +109,7 @@ fn waiting(waiting: u64, slots: &[(u8, u64)], delivery: Delivery) -> Hints {
 }
 
 #[test]
-fn the_next_batch_is_read_when_the_last_one_is_over_and_paid() {
+fn next_batch_waits_for_previous_and_rate() {
     let reads = |waits, slots: &[(u8, u64)], delivery| {
         let mut hints = waiting(waits, slots, delivery);
         hints.deliver(&mut node_two(3), TARGET);
@@ -136,13 +136,13 @@ fn the_next_batch_is_read_when_the_last_one_is_over_and_paid() {
     assert_eq!(
         reads(0, &[(7, 5)], Delivery::Idle),
         yes,
-        "the disk knows better"
+        "slot counts take precedence over the total"
     );
     assert_eq!(reads(0, &[], Delivery::Idle), None);
 }
 
 #[test]
-fn what_is_on_its_way_to_disk_may_be_missed_by_a_look() {
+fn read_during_commit_allows_no_recount() {
     let (mut cx, mut hints) = (node_two(3), Hints::default());
     store(&mut hints, &mut cx, 0, false);
     hints.deliver(&mut cx, TARGET);
@@ -156,10 +156,10 @@ fn what_is_on_its_way_to_disk_may_be_missed_by_a_look() {
 }
 
 #[test]
-fn a_slot_that_turns_out_to_be_empty_is_counted_anew() {
+fn empty_slot_corrects_the_totals() {
     let mut cx = node_two(3);
     let mut hints = waiting(7, &[(1, 4), (2, 3)], Delivery::Idle);
-    // One more has come to the second slot since it was looked at.
+    // Another hint was stored in the second slot after the read was issued.
     for (slot, settled, left, slots) in [(1, 4, 3, 1), (2, 2, 1, 1), (2, 1, 0, 0)] {
         let question = Question {
             target: TARGET,
@@ -176,11 +176,11 @@ fn a_slot_that_turns_out_to_be_empty_is_counted_anew() {
 }
 
 #[test]
-fn a_disk_that_does_not_answer_is_asked_again_after_a_pause() {
+fn failed_read_is_retried_after_backoff() {
     let mut cx = node_two(3);
     let mut hints = waiting(1, &[(1, 1)], Delivery::Idle);
     hints.deliver(&mut cx, TARGET);
-    let id = *hints.reads.keys().next().expect("a question");
+    let id = *hints.reads.keys().next().expect("a read");
     hints.on_read(&mut cx, id, &Err(StoreError::Failed));
     hints.deliver(&mut cx, TARGET);
     assert!(hints.reads.is_empty());
@@ -190,14 +190,14 @@ fn a_disk_that_does_not_answer_is_asked_again_after_a_pause() {
 }
 
 #[test]
-fn who_has_left_and_has_no_hints_is_forgotten() {
+fn departed_target_without_hints_is_removed() {
     let mut cx = node_two(3);
     crate::fixture::edit(&mut cx.topo, |topo| {
         topo.dead.insert(TARGET);
     });
     let is_kept = |cx: &mut Cx<'_>, node: u64, waits, slots: &[(u8, u64)], delivery| {
         let mut hints = waiting(waits, slots, delivery);
-        let target = hints.targets.remove(&TARGET).expect("it is there");
+        let target = hints.targets.remove(&TARGET).expect("a target");
         hints.targets.insert(NodeId(node), target);
         hints.housekeeping(cx);
         !hints.targets.is_empty()
@@ -207,10 +207,10 @@ fn who_has_left_and_has_no_hints_is_forgotten() {
     assert!(!is_kept(&mut cx, 9, 0, &[], Delivery::Idle));
     assert!(is_kept(&mut cx, 9, 1, &[], Delivery::Idle));
     assert!(is_kept(&mut cx, 9, 0, &[(1, 1)], Delivery::Idle));
-    assert!(is_kept(&mut cx, 9, 0, &[], later), "it still moves");
+    assert!(is_kept(&mut cx, 9, 0, &[], later), "not idle");
 }
 
-/// Hints of these versions are found on disk, and are sent.
+/// Sends hints with the given versions and counted flags, as if they had been read from disk.
 fn sent(cx: &mut Cx<'_>, found: &[(u64, bool)]) -> Hints {
     let mut hints = waiting(
         found.len() as u64,
@@ -238,7 +238,7 @@ fn sent(cx: &mut Cx<'_>, found: &[(u64, bool)]) -> Hints {
 }
 
 #[test]
-fn old_hints_are_dropped_unless_they_counted_and_the_next_batch_waits_for_its_turn() {
+fn uncounted_hints_expire_and_batches_are_paced() {
     let mut cx = node_two(3);
     crate::fixture::edit(&mut cx.topo, |topo| {
         topo.settings.hint_rate = weight();
@@ -258,12 +258,12 @@ fn old_hints_are_dropped_unless_they_counted_and_the_next_batch_waits_for_its_tu
     assert_eq!(
         hints.flights.len(),
         1,
-        "a clock that is off says nothing about age"
+        "an untrusted clock expires no hints"
     );
 }
 
 #[test]
-fn a_closed_partition_drops_what_did_not_count_and_other_refusals_nothing() {
+fn only_a_close_drops_an_uncounted_hint() {
     let recent = Hlc::from_micros(START.wall.0).0;
     for (counted, refusal, dropped) in [
         (false, Refusal::Closed, true),
@@ -272,7 +272,7 @@ fn a_closed_partition_drops_what_did_not_count_and_other_refusals_nothing() {
     ] {
         let mut cx = node_two(3);
         let mut hints = sent(&mut cx, &[(recent, counted)]);
-        let op = *hints.flights.keys().next().expect("on its way");
+        let op = *hints.flights.keys().next().expect("a delivery in flight");
         assert!(hints.on_reply(&mut cx, op, TARGET, &ReplyKind::Refused(refusal)));
         assert_eq!(hints.commits.len(), usize::from(dropped), "{refusal:?}");
         assert!(hints.flights.is_empty());
@@ -280,16 +280,16 @@ fn a_closed_partition_drops_what_did_not_count_and_other_refusals_nothing() {
 }
 
 #[test]
-fn a_batch_is_over_with_its_last_hint_and_a_failure_makes_a_pause() {
+fn failed_batch_backs_off_after_its_last_hint() {
     let mut cx = node_two(3);
     let recent = Hlc::from_micros(START.wall.0).0;
     let mut hints = sent(&mut cx, &[(recent, false), (recent, false)]);
     let ops: Vec<OpId> = hints.flights.keys().copied().collect();
     assert!(hints.on_timer(&mut cx, ops[0]));
-    assert!(!hints.on_timer(&mut cx, ops[0]), "it is over");
+    assert!(!hints.on_timer(&mut cx, ops[0]), "already ended");
     let delivery = |hints: &Hints| hints.targets[&TARGET].delivery;
     assert!(matches!(delivery(&hints), Delivery::Flying { left: 1, .. }));
-    // The other one is given up when its time has come.
+    // The other delivery times out at its deadline.
     cx.now.mono = START.mono.plus(DELIVERY_DEADLINE - 1);
     hints.housekeeping(&mut cx);
     assert_eq!(hints.flights.len(), 1);
@@ -301,7 +301,7 @@ fn a_batch_is_over_with_its_last_hint_and_a_failure_makes_a_pause() {
 }
 
 #[test]
-fn what_a_dead_member_that_is_removed_missed_goes_to_the_other_owners() {
+fn hints_for_removed_node_go_to_other_replicas() {
     let mut cx = node_two(3);
     assert_eq!(recipients(&cx, TARGET, &key(0)), [TARGET]);
     let mut removal = config(3);

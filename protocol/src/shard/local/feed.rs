@@ -6,7 +6,7 @@ use crate::shard::topology::Topology;
 use crate::types::time::Wall;
 use crate::wire::register::is_promise;
 
-/// Appends an entry for each record in `writes` of which this node is a current owner.
+/// Appends an entry for each record in `writes` of which this node is a current replica.
 pub(super) fn append_entries(topo: &Topology, now: Wall, writes: &mut Vec<Write>) {
     let Some(view) = topo.view.as_ref().filter(|_| topo.settings.change_feed) else {
         return;

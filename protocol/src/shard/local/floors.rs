@@ -23,28 +23,27 @@ mod expiry;
 
 pub(crate) use self::ages::Ages;
 
-/// Keys that one rebuild may drop.
+/// Maximum number of keys that one rebuild may drop.
 pub(crate) const DOOMED_MAX: usize = 262_144;
 
-/// Keys that may be written to while a copy is watched; more end the watch.
+/// Maximum number of written keys tracked during a collection or rebuild. More invalidate the tracking.
 const TOUCHED_MAX: usize = 65_536;
 /// Length of an encoded [`Mark`].
 const MARK_LEN: usize = 24;
 
-/// What a node must not forget about a bucket's partition: three timestamps that only rise as long as it
-/// owns the partition.
+/// The durable GC state of a bucket's partition: three timestamps that only rise while the node is a replica of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// Everything dead up to here has been collected. 0 where the node is no owner.
+    /// All dead records up to this timestamp are collected. 0 if the node is not a replica.
     pub floor: Hlc,
-    /// Versions up to here come only from other owners.
+    /// Versions up to this timestamp are accepted only from other replicas.
     pub close: Hlc,
-    /// No counted hint up to here is held, created or taken.
+    /// The node holds, creates and accepts no counted hint up to this timestamp.
     pub promise: Hlc,
 }
 
 impl Mark {
-    /// For the disk: three numbers, big endian.
+    /// Encodes the mark for storage, as three big-endian integers.
     #[must_use]
     pub fn encode(self) -> Bytes {
         let mut out = BytesMut::with_capacity(MARK_LEN);
@@ -54,7 +53,7 @@ impl Mark {
         out.freeze()
     }
 
-    /// What [`Self::encode`] made; `None` for anything else.
+    /// Decodes the output of [`Self::encode`]; returns `None` for any other length.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; MARK_LEN] = bytes.try_into().ok()?;
@@ -71,16 +70,16 @@ impl Mark {
     }
 }
 
-/// Why a session is held for a floor.
+/// The purpose of a repair session that GC requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Why {
-    /// That comparison of a raise to this timestamp: both sides get what they lack up to there.
+    /// The compare step of a raise to this timestamp: both sides get the records up to it that they lack.
     Raise(OpId, Hlc),
-    /// This side has a lower floor than the other, and wants to know what to drop.
+    /// This replica has a lower floor than its peer, and needs to find the records to drop.
     Rebuild(Hlc),
 }
 
-/// A session that is wanted, or over.
+/// A repair session that GC has requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Wanted {
     pub(crate) why: Why,
@@ -88,39 +87,39 @@ pub(crate) struct Wanted {
     pub(crate) peer: NodeId,
 }
 
-/// A record up to the new floor that the owner with the higher floor does not hold.
+/// A record up to the new floor that the replica with the higher floor does not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Doomed {
     pub(crate) digest: Digest,
-    /// What that owner holds instead.
+    /// The record that the other replica holds instead.
     pub(crate) instead: Option<Record>,
 }
 
-/// What a rebuild will drop, by key.
+/// The records that a rebuild will drop, by key.
 pub(crate) type Doom = BTreeMap<Cursor, Doomed>;
 
-/// A session for a floor that is over; with what it found, if all went well.
+/// A finished GC session; `found` is `None` if it failed.
 #[derive(Debug)]
 pub(crate) struct Over {
     pub(crate) wanted: Wanted,
     pub(crate) found: Option<Doom>,
 }
 
-/// What a shard knows about floors; shared by its machines.
+/// A shard's floor state, shared by its components.
 #[derive(Debug, Default)]
 pub(crate) struct Floors {
     places: BTreeMap<TreeId, Place>,
     /// Partitions for which another replica has reported a higher floor: the highest, and that replica.
     behind: BTreeMap<TreeId, (Hlc, NodeId)>,
-    /// Gained partitions of which the closes of the owners before are not known yet: nothing of them is
-    /// complete.
+    /// Gained partitions that have not inherited the previous replicas' close yet. Their transfer is not
+    /// complete until they have.
     pub(crate) inheriting: BTreeSet<TreeId>,
-    /// Copies that a session of a ring change brings something to now. None of them is rebuilt meanwhile, and
-    /// none that is rebuilt is covered: what a rebuild refuses would count as covered.
+    /// Partitions that are receiving a transfer. A transfer and a rebuild of one partition exclude each
+    /// other, because records that the rebuild refuses would count as transferred.
     pub(crate) covering: BTreeSet<TreeId>,
-    /// Sessions that somebody should hold.
+    /// Sessions for the repair component to start.
     pub(crate) wanted: VecDeque<Wanted>,
-    /// Sessions that are over.
+    /// Finished sessions, for GC to process.
     pub(crate) over: VecDeque<Over>,
     /// The latest `role_since` of all places.
     newest_role: Hlc,
@@ -131,20 +130,20 @@ pub(crate) struct Floors {
 #[derive(Debug, Default)]
 pub(crate) struct Place {
     pub(crate) mark: Mark,
-    /// Versions up to here are taken only from owners with at least such a floor: the floor, or the one that
-    /// a rebuild is going to have.
+    /// Versions up to this timestamp are accepted only from replicas with at least this floor. It equals
+    /// the floor, or the target floor during a rebuild.
     intake: Hlc,
     rebuilding: bool,
-    /// This node has been able to stand in for an owner since then.
+    /// The time at which this node became a fallback replica of the partition.
     role_since: Hlc,
-    /// It can stand in, and has not asked the owners yet how far they had closed before it could.
+    /// This node is a new fallback replica, and has not inherited the replicas' close yet.
     role_unasked: bool,
-    /// Keys that were written to since the watch began, with the greatest version.
+    /// Keys written since tracking began, each with its highest version.
     watch: Option<Watch>,
     pub(crate) dying: Dying,
-    /// When the records that were counted are dead.
+    /// The times at which the counted records become collectable.
     pub(crate) ages: Ages,
-    /// The same of the last look, while the records are looked at anew.
+    /// The previous scan's histogram, kept while a new scan runs.
     pub(crate) ages_before: Option<Ages>,
     no_room: Option<NoRoom>,
 }
@@ -153,7 +152,7 @@ pub(crate) struct Place {
 #[derive(Clone, Copy, Debug)]
 struct NoRoom {
     since: Mono,
-    /// The least of their versions: this copy may lack some from there on.
+    /// The lowest refused version. This replica may lack records from there on.
     oldest: Hlc,
 }
 
@@ -163,12 +162,12 @@ struct Watch {
     overflowed: bool,
 }
 
-/// What is known of records that will be dead at some floor.
+/// A summary of the records that will become collectable at some floor.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Dying {
-    /// Everything that was stored before has been looked at.
+    /// Whether a scan has covered all previously stored records.
     pub(crate) known: bool,
-    /// The least floor at which one of them is dead; `None` when there are none.
+    /// The lowest floor at which one of them is dead; `None` if there are none.
     pub(crate) earliest: Option<Hlc>,
 }
 
@@ -189,7 +188,7 @@ impl Floors {
         self.mark(tree).floor
     }
 
-    /// The floor that a sender must have for versions up to it.
+    /// Returns the floor that a sender must have for its versions up to that floor to be accepted.
     pub(crate) fn intake(&self, tree: TreeId) -> Hlc {
         self.place(tree).map_or(Hlc(0), |place| {
             assert!(
@@ -210,7 +209,7 @@ impl Floors {
             .unwrap_or_default()
     }
 
-    /// Takes over what an earlier life has stored.
+    /// Restores a mark that was persisted before the restart.
     pub(crate) fn restore(&mut self, tree: TreeId, mark: Mark) {
         self.behind.remove(&tree);
         let place = self.place_mut(tree);
@@ -218,7 +217,7 @@ impl Floors {
         place.intake = mark.floor;
     }
 
-    /// An owner has said which floor it has.
+    /// Records the floor that another replica has reported.
     pub(crate) fn hear(&mut self, tree: TreeId, from: NodeId, floor: Hlc) {
         if floor > self.floor(tree) {
             let known = self.behind.entry(tree).or_insert((floor, from));
@@ -228,12 +227,12 @@ impl Floors {
         }
     }
 
-    /// Whether a state is to be left out of what is read.
+    /// Whether a record is collected at the current floor, and must be hidden from reads.
     pub(crate) fn is_dead(&self, tree: TreeId, dead_at: Option<Hlc>) -> bool {
         dead_at.is_some_and(|at| at <= self.floor(tree))
     }
 
-    // ---- what changes
+    // ---- updates
 
     /// Returns the trees with any state whose bucket the latest config moved or deleted.
     pub(crate) fn changed_trees(&self, placement: &Placement) -> BTreeSet<TreeId> {
@@ -246,7 +245,7 @@ impl Floors {
         self.unhear(tree);
     }
 
-    /// The node does not own it any more, or may lack records of it: answers whether it had a floor.
+    /// Resets the floor, when the node is no longer a replica or may have lost records. Returns whether it had one.
     pub(crate) fn fall(&mut self, tree: TreeId) -> bool {
         self.unhear(tree);
         let place = self.place_mut(tree);
@@ -264,7 +263,7 @@ impl Floors {
         self.newest_role = self.newest_role.max(since);
     }
 
-    /// Roles that are said to begin later than `latest` were taken while the clock was ahead: they begin `now`.
+    /// Resets fallback start times after `latest` to `now`: they were recorded while the clock was ahead.
     pub(crate) fn mend_roles(&mut self, now: Hlc, latest: Hlc) {
         if self.newest_role <= latest {
             return;
@@ -281,7 +280,7 @@ impl Floors {
         self.newest_role = latest.max(now);
     }
 
-    /// Whether this node has to ask how far the owners have closed before it may stand in.
+    /// Whether this node must inherit the replicas' close before it may act as a fallback replica.
     pub(crate) fn is_role_unasked(&self, tree: TreeId) -> bool {
         self.place(tree).is_some_and(|place| place.role_unasked)
     }
@@ -308,7 +307,7 @@ impl Floors {
         }
     }
 
-    /// Partitions of which another owner has a higher floor.
+    /// Returns the partitions for which another replica has a higher floor.
     pub(crate) fn behind(&self) -> Vec<(TreeId, (Hlc, NodeId))> {
         let behind = self.behind.iter();
         behind
@@ -342,7 +341,7 @@ impl Floors {
         place.intake = place.mark.floor;
     }
 
-    /// These partitions, and no others, wait for the closes of other owners.
+    /// Replaces the set of partitions that wait to inherit a close.
     pub(crate) fn inherit_only(&mut self, trees: BTreeSet<TreeId>) {
         self.inheriting = trees;
     }
@@ -354,12 +353,12 @@ impl Floors {
         }
     }
 
-    /// What others have said of their floors belongs to an older ring.
+    /// Forgets the floors that peers reported under an older ring.
     pub(crate) fn unhear_all(&mut self) {
         self.behind.clear();
     }
 
-    /// What will be dead one day is counted from here on, while the records are looked at.
+    /// Resets the count of collectable records at the start of a scan.
     pub(crate) fn begin_count(&mut self, tree: TreeId) {
         let place = self.place_mut(tree);
         place.dying = Dying::default();
@@ -367,7 +366,7 @@ impl Floors {
         place.ages_before.get_or_insert(ages);
     }
 
-    /// The looking has ended early.
+    /// Marks the count as incomplete after an aborted scan.
     pub(crate) fn uncounted(&mut self, tree: TreeId) {
         self.place_mut(tree).dying.known = false;
     }
@@ -382,7 +381,7 @@ impl Floors {
         dying.earliest = both.into_iter().flatten().min();
     }
 
-    // ---- watching what is written
+    // ---- write tracking
 
     pub(crate) fn watch(&mut self, tree: TreeId) {
         self.place_mut(tree).watch = Some(Watch::default());
@@ -392,14 +391,14 @@ impl Floors {
         self.place_mut(tree).watch = None;
     }
 
-    /// What was written to since the watch began; `None` when too much was.
+    /// Returns the keys written since tracking began, or `None` if there were too many.
     pub(crate) fn touched(&self, tree: TreeId) -> Option<&BTreeMap<Cursor, Hlc>> {
         let watch = self.place(tree)?.watch.as_ref()?;
         assert!(watch.touched.len() <= TOUCHED_MAX, "a watch is bounded");
         (!watch.overflowed).then_some(&watch.touched)
     }
 
-    /// A record is about to be written: every way of writing records comes by here.
+    /// Tracks a record that is about to be written. Every write path must call this.
     pub(crate) fn touch(&mut self, tree: TreeId, key: &RecordKey, record: &Record) {
         let dead_at = self.dead_at(record);
         let place = self.place_mut(tree);
@@ -425,13 +424,13 @@ impl Floors {
 }
 
 impl LocalCx<'_> {
-    /// The record, unless it is dead by the floor.
+    /// Returns the record, unless it is collected at the current floor.
     pub(crate) fn alive(&self, tree: TreeId, record: Option<Record>) -> Option<Record> {
         record.filter(|record| !self.floors.is_dead(tree, self.floors.dead_at(record)))
     }
 
-    /// Merges a sibling set that was read at `floor` into the stored one, without the values that were
-    /// collected here. `None` during a rebuild that cannot tell yet whether a value was.
+    /// Merges a sibling set that was read at `floor` into the stored one, without the values that were collected here.
+    /// Returns `None` during a rebuild if it is not yet known whether a value was collected.
     pub(crate) fn merge_siblings(
         &self,
         tree: TreeId,
@@ -452,7 +451,7 @@ impl LocalCx<'_> {
         is_certain.then_some(merged)
     }
 
-    /// Stores the mark of a partition as it is now in memory.
+    /// Persists the partition's current in-memory mark.
     pub(crate) fn store_mark(&mut self, tree: TreeId) -> CommitId {
         self.store_mark_as(tree, self.floors.mark(tree), Vec::new())
     }
@@ -471,10 +470,10 @@ impl LocalCx<'_> {
         self.commit(Owner::Gc, writes, Sync::Fsync)
     }
 
-    /// Whether a version may be taken that comes this way, with that floor.
+    /// Checks whether a version may be accepted for `purpose` from a sender at `floor`.
     ///
     /// # Errors
-    /// Says why not.
+    /// Returns the reason for refusing it.
     pub(crate) fn admit_version(
         &self,
         tree: TreeId,
@@ -501,13 +500,13 @@ impl LocalCx<'_> {
         Ok(())
     }
 
-    /// Whether a version that an owner with that floor holds may be taken.
+    /// Whether a version may be accepted from a replica at `floor`.
     pub(crate) fn takes(&self, tree: TreeId, version: Version, floor: Hlc) -> bool {
         let intake = self.intake(tree);
         version.hlc > intake || floor >= intake
     }
 
-    /// Versions up to it are taken only from owners whose floor is at least as high.
+    /// Returns the timestamp up to which versions are accepted only from replicas with at least that floor.
     pub(crate) fn intake(&self, tree: TreeId) -> Hlc {
         if self.topo.has(Mutant::LowerFloorTrusted) {
             return Hlc(0);
@@ -515,15 +514,15 @@ impl LocalCx<'_> {
         self.floors.intake(tree)
     }
 
-    /// Whether this node may take a counted hint of that version.
+    /// Whether this node may accept a counted hint with this version.
     pub(crate) fn may_promise(&self, tree: TreeId, version: Version) -> bool {
         let role = self.floors.place(tree).map_or(Hlc(0), |p| p.role_since);
         version.hlc > self.floors.mark(tree).promise.max(role)
     }
 
-    /// The greatest timestamp that this node would close in that partition now, by its own clock. A copy on a full
-    /// disk lacks what was refused, and cannot take it: but what was deleted or has expired before that can go, and
-    /// makes room.
+    /// Returns the highest timestamp that this node would close in the partition now, by its own clock. On
+    /// a full disk the limit stays below the refused records, which the replica lacks and cannot store.
+    /// Older tombstones and expired values can still be collected, which frees space.
     pub(crate) fn limit(&self, tree: TreeId) -> Hlc {
         let limit = limit_of(self.topo, self.now, self.floors.place(tree));
         let bucket = self.topo.view.as_ref().and_then(|view| view.bucket(tree.0));
@@ -535,7 +534,7 @@ impl LocalCx<'_> {
         Hlc::from_micros(limit.micros().saturating_sub(leap))
     }
 
-    /// There was no room for a record of that version.
+    /// Records that a write of `version` was refused because the disk is full.
     pub(crate) fn note_full(&mut self, tree: TreeId, version: Hlc) {
         let known = self.floors.place(tree).and_then(|place| place.no_room);
         let new = NoRoom {
@@ -558,8 +557,8 @@ pub(crate) fn limit_of(topo: &Topology, now: Now, place: Option<&Place>) -> Hlc 
     Hlc::from_micros(upto.saturating_sub(topo.settings.floor_margin))
 }
 
-/// Whether it says anything still. What was refused long ago may have come since, and then a raise must not wait
-/// for it; if it has not, the raise fails, and says so anew.
+/// Whether a disk-full refusal is recent enough to limit the floor. An old one may have been repaired
+/// since, and must not block a raise; if it has not, the raise fails and records the refusal again.
 fn is_of_late(topo: &Topology, now: Now, full: &NoRoom) -> bool {
     now.mono.since(full.since) <= 2 * topo.settings.floor_interval
 }

@@ -1,8 +1,7 @@
-//! What a replica knows of stored versions without reading: a bound from above for each hash of a key.
+//! Upper bounds on the stored versions, per key hash, so that a replica can write without reading first.
 //!
-//! Invariant: no record is stored whose version is above the bound that is on disk with it, so that the next life
-//! knows one. The store relies on these bounds: a record above its own takes the place of whatever is there, instead
-//! of being merged.
+//! Invariant: no stored record has a version above the bound persisted with it, so a bound is known after a restart.
+//! The store relies on these bounds: a record above its key's bound overwrites the stored one instead of being merged.
 
 use crate::conflict;
 use crate::io::store::CommitId;
@@ -13,27 +12,27 @@ use crate::types::record::Record;
 use crate::types::time::Now;
 use crate::wire::message::RecordKey;
 
-/// Number of bounds in a [`Newest`], in rows of so many; powers of two.
+/// Number of bounds in a [`Newest`], and per row; both powers of two.
 const SLOTS: usize = 1 << 14;
 const ROW: usize = 1 << 7;
-/// How far above the greatest version the bound on disk is put, in microseconds. It is put there again when half of
-/// that is used up, so that it is always above the clock's own bound ([`SLOW_AHEAD_MAX`]).
+/// Lead of the persisted bound over the highest version, in microseconds. The bound is renewed when half of
+/// the lead is used up, so that it is always above the clock's own bound ([`SLOW_AHEAD_MAX`]).
 const AHEAD: u64 = FUTURE_MARGIN;
 const _: () = assert!(AHEAD / 2 > SLOW_AHEAD_MAX);
 
-/// For each hash of a key the greatest version that may be stored. A row begins when something is written there: until
-/// then all of it has the bound of the earlier life.
+/// The highest version that may be stored, per key hash. A row is allocated on first use; until then all
+/// its slots have the bound from the previous run.
 #[derive(Debug)]
 pub(crate) struct Newest {
     earlier: Hlc,
     rows: Vec<Vec<Hlc>>,
-    /// A bound that is on disk.
+    /// A bound that is known to be on disk.
     durable: Hlc,
-    /// The greatest one that was put there. It goes along with each commit that needs it until the first of these has
-    /// ended: that one may fail, and others not.
+    /// The highest bound submitted to disk. Every commit that needs it carries it until the first of them
+    /// has succeeded, because that one may fail while later ones succeed.
     asked: Hlc,
     first: Option<(CommitId, Hlc)>,
-    /// At most [`AHEAD`] above the greatest stored version. Unlike the bounds above, it is never a guess.
+    /// At most [`AHEAD`] above the highest stored version. Unlike the bounds above, it is never a guess.
     stored: Hlc,
 }
 
@@ -43,8 +42,8 @@ impl Newest {
         if settings.store_empty {
             return Self::new(Hlc(0));
         }
-        // Without a bound, or with one from before a life that knew of none: what was taken came from clocks within
-        // the drift of others that were within the drift of this one.
+        // If the bound is missing, or predates a run that did not maintain it, assume twice the maximum drift: accepted
+        // versions came from clocks within the drift of others that were within the drift of this one.
         // The clock is not verified yet, so it counts only where no bound was ever stored.
         let latest = match settings.durable_bound {
             Hlc(0) => now.wall.0,
@@ -75,12 +74,12 @@ impl Newest {
         self.stored
     }
 
-    /// Whether the record is certainly newer than whatever is stored of the key. Siblings have to be merged.
+    /// Whether the record is certainly newer than the key's stored one. False for siblings, which must be merged.
     pub(crate) fn is_above(&mut self, key: &RecordKey, record: &Record) -> bool {
         record.version().hlc > *self.of(key) && conflict::greatest_wins(record)
     }
 
-    /// The bound for that key, which may be raised.
+    /// Returns the key's bound, for the caller to read or raise.
     pub(crate) fn of(&mut self, key: &RecordKey) -> &mut Hlc {
         let slot = (key.token.0 as usize) & (SLOTS - 1);
         let row = &mut self.rows[slot / ROW];
@@ -90,7 +89,7 @@ impl Newest {
         &mut row[slot % ROW]
     }
 
-    /// The bound that has to be stored together with records up to that version, if any.
+    /// Returns the bound, if any, that must be persisted together with records up to version `greatest`.
     pub(crate) fn bound(&mut self, id: CommitId, greatest: Hlc) -> Option<Hlc> {
         if greatest == Hlc(0) {
             return None;
@@ -134,7 +133,7 @@ mod tests {
     use crate::types::time::SECOND;
 
     #[test]
-    fn a_bound_goes_with_every_record_above_the_one_on_disk() {
+    fn bound_accompanies_commits_until_durable() {
         let at = |seconds: u64| Hlc::from_micros(seconds * SECOND);
         let mut newest = Newest::new(at(5));
         let commit = CommitId;
@@ -142,7 +141,7 @@ mod tests {
         assert_eq!(newest.bound(commit(2), at(18)), Some(at(24)));
         assert_eq!(newest.bound(commit(3), at(15)), Some(at(24)));
         newest.on_committed(commit(2), false);
-        // The third one is on disk with its record: the bound there must not fall.
+        // The third commit stored its record, so the bound on disk must not decrease.
         assert_eq!(newest.bound(commit(4), at(9)), Some(at(24)));
         newest.on_committed(commit(4), true);
         assert_eq!(newest.bound(commit(5), at(21)), None);
@@ -150,23 +149,23 @@ mod tests {
     }
 
     #[test]
-    fn only_a_version_above_all_of_its_hash_is_certainly_the_newest() {
+    fn only_versions_above_the_bound_are_newest() {
         let mut newest = Newest::new(Hlc(10));
         let is_above =
             |newest: &mut Newest, token, hlc| newest.is_above(&key_at(token), &tombstone(hlc));
         assert!(!is_above(&mut newest, 1, 9));
-        assert!(!is_above(&mut newest, 1, 10), "that may be what is stored");
+        assert!(!is_above(&mut newest, 1, 10), "equal to the bound");
         assert!(is_above(&mut newest, 1, 11));
         *newest.of(&key_at(1)) = Hlc(20);
         assert!(!is_above(&mut newest, 1, 11));
-        // Other hashes, in the same row and in another, do not suffer.
+        // Other hashes, in the same row or another, are unaffected.
         for token in [0, 2, ROW as u64, ROW as u64 + 1, 5 * ROW as u64 + 1] {
             assert!(is_above(&mut newest, token, 11), "{token}");
         }
     }
 
     #[test]
-    fn a_bound_that_is_asked_for_is_as_high_as_the_next_one_needs() {
+    fn pending_bound_is_reused_by_later_commits() {
         let at = |seconds: u64| Hlc::from_micros(seconds * SECOND);
         let mut newest = Newest::new(at(5));
         assert_eq!(newest.bound(CommitId(1), at(18)), Some(at(24)));
@@ -175,7 +174,7 @@ mod tests {
         assert_eq!(
             newest.bound(CommitId(3), at(21)),
             Some(at(24)),
-            "the first of them has not ended"
+            "the first commit with this bound is still in flight"
         );
         newest.on_committed(CommitId(1), true);
         assert_eq!(newest.bound(CommitId(4), at(21)), None);

@@ -1,10 +1,10 @@
-//! The hash trees of a shard's partitions: marked by every write, read anew when they are next compared.
+//! The Merkle trees of a shard's partitions. Writes mark leaves dirty, which are reread before the next comparison.
 //!
-//! Invariants: each commit of a record marks its leaf when it has ended, whatever way the record came; a
-//! refresh reads each leaf that was dirty when it was asked for at least once after that. A leaf that is
-//! written to while it is read keeps the sum of some moment of that reading and stays dirty.
-//! Bounds: a page of [`DIGESTS_MAX`] keys for each reading, [`READS_MAX`] readings at a time, and
-//! about `tree_bytes_max` for all trees: the more of them there are, the fewer leaves has each.
+//! Invariants: every finished commit of a record marks its leaf, whatever the write path; a refresh reads
+//! each leaf that was dirty at the time of the request at least once afterwards. A leaf that is written
+//! while it is being read keeps a sum from some point during that read, and stays dirty.
+//! Bounds: [`DIGESTS_MAX`] keys per read, [`READS_MAX`] reads in flight, and about `tree_bytes_max` for all
+//! trees: the more trees there are, the fewer leaves each has.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,25 +23,25 @@ use crate::types::version::Digest;
 use crate::wire::message::RecordKey;
 use crate::wire::sync::{DIGESTS_MAX, Root};
 
-/// Pages that may be read at a time where nothing limits the rate; one where something does.
+/// Maximum number of page reads in flight without a rate limit. With a limit it is one.
 const READS_MAX: usize = 4;
-/// Least depth of trees where there is no room for more.
+/// Minimum tree depth when memory is short.
 const DEPTH_CRAMPED: u8 = 2;
-/// Depth of trees of partitions that are about to be filled: how many keys will come is not known.
+/// Tree depth for a partition that is about to be transferred, whose key count is not known yet.
 const DEPTH_BLANK: u8 = 5;
 
-/// The trees, as far as they are known.
+/// The Merkle trees that have been built or restored.
 #[derive(Debug, Default)]
 pub(crate) struct Trees {
     slots: BTreeMap<TreeId, Slot>,
     weight: usize,
-    /// Key of the hashes; known from the first config on.
+    /// The hash key; set by the first config.
     pub(crate) key: Option<TreeKey>,
 }
 
 #[derive(Debug)]
 enum Slot {
-    /// Read, and no key was there.
+    /// The partition was read and has no keys.
     Empty,
     /// Empty, and about to be filled by a transfer. The first record makes it a [`Tree::blank`].
     Blank,
@@ -58,7 +58,7 @@ impl Slot {
 }
 
 impl Trees {
-    /// A record of that key was, or may have been, stored.
+    /// Marks a key's leaf dirty after a record was, or may have been, stored.
     pub(crate) fn mark(&mut self, key: &RecordKey, bits: u8) {
         let partition = key.token.partition(bits);
         match self.slots.get_mut(&(key.bucket, partition)) {
@@ -76,7 +76,7 @@ impl Trees {
         }
     }
 
-    /// Whoever filled the copy was interrupted: the same records may come again.
+    /// Stops adding transferred records to the sums directly, since the same records may now arrive again.
     pub(crate) fn stop_counting(&mut self, id: TreeId) {
         match self.slots.get_mut(&id) {
             Some(Slot::Full(tree)) => tree.stop_counting(),
@@ -85,14 +85,14 @@ impl Trees {
         }
     }
 
-    /// Makes the next reading of the leaf a reading from disk, whether or not it was written to.
+    /// Marks a leaf dirty, so that the next refresh rereads it from disk even if it was not written.
     pub(crate) fn distrust(&mut self, id: TreeId, leaf: usize) {
         if let Some(Slot::Full(tree)) = self.slots.get_mut(&id) {
             tree.mark(leaf);
         }
     }
 
-    /// Number of leaves; 0 where nothing is known or nothing is stored.
+    /// Returns the number of leaves; 0 if the tree is unknown or empty.
     pub(crate) fn leaves(&self, id: TreeId) -> usize {
         match self.slots.get(&id) {
             Some(Slot::Full(tree)) => tree.leaves(),
@@ -120,7 +120,7 @@ impl Trees {
         self.slots.contains_key(&id)
     }
 
-    /// As it was last read; `None` when it never was.
+    /// Returns the root as of the last refresh; `None` if the tree was never read.
     pub(crate) fn root(&self, id: TreeId) -> Option<Root> {
         Some(match self.slots.get(&id)? {
             Slot::Empty | Slot::Blank => Root {
@@ -140,7 +140,7 @@ impl Trees {
         })
     }
 
-    /// The sum of a node; `None` where there is none such.
+    /// Returns the sum of a tree node; `None` if there is no such node.
     pub(crate) fn sum(&self, id: TreeId, depth: u8, at: usize) -> Option<u128> {
         match self.slots.get(&id)? {
             Slot::Empty | Slot::Blank => (depth == 0 && at == 0).then_some(0),
@@ -157,7 +157,7 @@ impl Trees {
         }
     }
 
-    /// All trees for the disk.
+    /// Encodes all trees for storage.
     pub(crate) fn encode(&self) -> impl Iterator<Item = (TreeId, Bytes)> {
         self.slots.iter().filter_map(|(&id, slot)| match slot {
             Slot::Empty | Slot::Blank => Some((id, Bytes::new())),
@@ -165,7 +165,7 @@ impl Trees {
         })
     }
 
-    /// Takes over a tree that an earlier life wrote down when it stopped; one that is malformed is not there.
+    /// Restores a tree saved at the last graceful shutdown. A malformed one is ignored.
     pub(crate) fn restore(&mut self, id: TreeId, bytes: Bytes) {
         if bytes.is_empty() {
             self.put(id, Slot::Empty);
@@ -188,35 +188,35 @@ impl Trees {
     }
 }
 
-/// Brings trees up to date.
+/// Recomputes dirty leaves by reading them from disk.
 #[derive(Debug, Default)]
 pub(crate) struct Refresher {
     jobs: BTreeMap<TreeId, Job>,
     /// Jobs whose next page waits to be read.
     queue: VecDeque<TreeId>,
-    /// Which tree each read is for, and in which round.
+    /// The tree and round of each read in flight.
     reads: BTreeMap<ReadId, (TreeId, u64)>,
     rounds: u64,
     ended: Vec<Ended>,
 }
 
-/// One round of bringing a tree up to date is over.
+/// A finished refresh round of one tree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ended {
     pub(crate) id: TreeId,
     pub(crate) round: u64,
     pub(crate) ok: bool,
-    /// Bytes that were read for it.
+    /// Bytes read from disk.
     pub(crate) bytes: u64,
 }
 
 #[derive(Debug)]
 struct Job {
     round: u64,
-    /// Somebody asked while it was running: another round follows.
+    /// The round that follows, if a refresh was requested while this one was running.
     next: Option<u64>,
     started: bool,
-    /// The leaf that is being read, and the last one of its row.
+    /// The leaf being read, and the last leaf of its run of dirty leaves.
     leaf: usize,
     last: Option<usize>,
     sum: u128,
@@ -240,7 +240,7 @@ impl Job {
         }
     }
 
-    /// The leaf that is being read has come to its end; those between it and `end` are empty.
+    /// Stores the sum of the current leaf, and marks the leaves between it and `end` as empty.
     fn finish_until(&mut self, tree: &mut Tree, end: usize) {
         if self.leaf < end {
             tree.set(self.leaf, self.sum, self.keys);
@@ -251,7 +251,7 @@ impl Job {
 }
 
 impl Refresher {
-    /// Asks for a tree without dirty leaves; `None` when it is so already, else the round to wait for.
+    /// Requests a refresh of all dirty leaves. Returns the round to wait for, or `None` if the tree is clean.
     pub(crate) fn refresh(&mut self, cx: &mut LocalCx<'_>, id: TreeId) -> Option<u64> {
         if cx.trees.is_fresh(id) && !self.jobs.contains_key(&id) {
             return None;
@@ -276,14 +276,14 @@ impl Refresher {
         Some(self.rounds)
     }
 
-    /// Reads the next pages, as far as the budget allows; answers how long it has to wait otherwise.
+    /// Reads further pages while the budget allows. Returns the wait in microseconds if the budget is exhausted.
     pub(crate) fn pump(&mut self, cx: &mut LocalCx<'_>, budget: &Budget) -> Option<u64> {
         let reads_max = if budget.is_limited() { 1 } else { READS_MAX };
         while self.reads.len() < reads_max {
             if self.queue.is_empty() {
                 return None;
             }
-            // As pages of a transfer do, which would always be before it otherwise.
+            // Use the same check as transfer pages, which would otherwise starve these reads.
             if !budget.is_free(cx.now.mono) {
                 return Some(budget.wait(cx.now.mono));
             }
@@ -294,8 +294,8 @@ impl Refresher {
         None
     }
 
-    /// Gives up what is being read for trees that are gone. The node may own the partition again before the disk
-    /// answers, and would take what it had once for what it has.
+    /// Aborts the refreshes of dropped trees. The node may regain the partition before a read completes,
+    /// and would then mistake the old contents for the current ones.
     pub(crate) fn drop_others(&mut self, trees: &Trees) {
         let gone = |id: &TreeId| !trees.contains(*id);
         self.queue.retain(|id| !gone(id));
@@ -316,7 +316,7 @@ impl Refresher {
         });
     }
 
-    /// What has come to an end since it was last asked.
+    /// Returns the rounds that have finished since the last call.
     pub(crate) fn take_ended(&mut self) -> Vec<Ended> {
         std::mem::take(&mut self.ended)
     }
@@ -339,7 +339,7 @@ impl Refresher {
             (job.leaf, job.last) = (first, Some(last));
         }
         let last = job.last.unwrap_or(job.leaf);
-        // A leaf of which a part has been read goes on being watched since its beginning.
+        // A partly read leaf keeps tracking writes from the start of its first page.
         let unread = job.leaf + usize::from(job.after.is_some());
         tree.begin(unread, last);
         let (first, last) = span.tokens(tree.depth(), job.leaf, last);
@@ -354,7 +354,7 @@ impl Refresher {
         self.reads.insert(read, (id, round));
     }
 
-    /// The disk answered; answers how many bytes it read, or `None` when it was no question of ours.
+    /// Handles a read's result. Returns the bytes read, or `None` if the read is not the refresher's.
     pub(crate) fn on_read(
         &mut self,
         cx: &mut LocalCx<'_>,
@@ -363,7 +363,7 @@ impl Refresher {
     ) -> Option<u64> {
         let (id, round) = self.reads.remove(&read)?;
         if self.jobs.get(&id).is_none_or(|job| job.round != round) {
-            // Of a copy that was dropped meanwhile.
+            // The partition was dropped during the read.
             return Some(0);
         }
         let Ok(Found::Digests {
@@ -403,7 +403,7 @@ impl Refresher {
         Some(*bytes)
     }
 
-    /// All dirty leaves have been read: gives the tree the leaves that its keys need.
+    /// Finishes a round once all dirty leaves are read, resizing the tree to fit its key count.
     fn complete(&mut self, cx: &mut LocalCx<'_>, id: TreeId) {
         let depth_max = depth_max(cx);
         let Some(tree) = cx.trees.full(id) else {
@@ -469,8 +469,8 @@ fn span(cx: &LocalCx<'_>, id: TreeId) -> Span {
     }
 }
 
-/// Half of the memory is for those that come first, so that few large partitions have all the leaves that they need.
-/// All others have an equal share of the other half.
+/// Returns the maximum depth of a new tree. Half of the memory is first come, first served, so that a few
+/// large partitions get all the leaves that they need. The remaining trees share the other half equally.
 fn depth_max(cx: &LocalCx<'_>) -> u8 {
     let half = cx.topo.settings.tree_bytes_max / 2;
     if cx.trees.weight < half {
@@ -480,7 +480,7 @@ fn depth_max(cx: &LocalCx<'_>) -> u8 {
     }
 }
 
-/// Greatest depth at which that many trees fit into `bytes`; at least [`DEPTH_CRAMPED`].
+/// Returns the maximum depth at which `trees` trees fit into `bytes`; at least [`DEPTH_CRAMPED`].
 fn fair_depth(bytes: usize, trees: usize) -> u8 {
     let fits = |&depth: &u8| Tree::weight_at(depth).saturating_mul(trees) <= bytes;
     (DEPTH_CRAMPED..=DEPTH_MAX)
@@ -489,7 +489,7 @@ fn fair_depth(bytes: usize, trees: usize) -> u8 {
         .unwrap_or(DEPTH_CRAMPED)
 }
 
-/// This copy holds nothing, and is about to be filled.
+/// Marks a partition as empty and about to be filled by a transfer.
 pub(crate) fn expect(cx: &mut LocalCx<'_>, id: TreeId) {
     cx.trees.slots.entry(id).or_insert(Slot::Blank);
 }
@@ -503,7 +503,7 @@ fn allocate_blank(cx: &mut LocalCx<'_>, key: &RecordKey) {
     }
 }
 
-/// A write has ended: every way of writing records comes by here, but for [`filled`].
+/// Marks a key's leaf dirty after a commit. Every write path must call this, or [`filled`].
 pub(crate) fn wrote(cx: &mut LocalCx<'_>, key: &RecordKey) {
     if cx.topo.has(Mutant::LeafForgotten) {
         return;
@@ -515,7 +515,7 @@ pub(crate) fn wrote(cx: &mut LocalCx<'_>, key: &RecordKey) {
     cx.trees.mark(key, bits);
 }
 
-/// A record has come with all others of its partition, each once, from the copy of another owner.
+/// Adds a record to its leaf's sum during a bulk transfer, in which each record arrives exactly once.
 pub(crate) fn filled(cx: &mut LocalCx<'_>, key: &RecordKey, digest: &Digest) {
     let bits = cx.topo.partition_bits();
     let partition = key.token.partition(bits);

@@ -1,12 +1,12 @@
-//! When which partition is compared with which other owner: continuously, the newest doubt first, then what
-//! has been unverified for longest. One of a few sessions goes to the latter, or to the oldest doubt, whatever
-//! new doubts there are.
+//! The anti-entropy schedule. It runs continuously and picks the newest doubt first, then the pair that has
+//! been unverified longest. Every few sessions, one goes to the latter or to the oldest doubt, so that new
+//! doubts cannot starve them.
 //!
-//! A pair is a partition and another owner of it; a session compares all buckets that the two share there.
-//! Pairs are spread over time so that a round of all of them takes a fraction of the age that is aimed at;
-//! doubts (a dropped hint, a node that came back, a finished ring change, somebody's wish) do not wait.
-//! Bounds: one entry for each pair; [`NOTICES_MAX`] notices for other nodes, beyond which the oldest is
-//! given up (the round finds what it spoke of); a slow scan makes one leaf after the other be read anew.
+//! A pair is a partition and another replica of it; a session compares all buckets that the two share
+//! there. Pairs are spread over time so that a full round takes a fraction of the target age. A doubt is a
+//! reason to suspect a difference (a dropped hint, a returning node, a restart, a repair request), and is
+//! not paced. Bounds: one entry per pair; [`NOTICES_MAX`] notices for other nodes, beyond which one is
+//! dropped (the regular round covers it). A slow scrub also rereads all leaves, one after another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,44 +23,44 @@ use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::message::{OpId, PeerBody};
 use crate::wire::sync::{SyncAsk, SyncBody, SyncMessage};
 
-/// A round of all pairs takes the aimed-at age divided by this, when nothing is in doubt.
+/// Full rounds per target age, when nothing is in doubt.
 const ROUNDS: u64 = 4;
-/// After a failed session the pair waits so long, doubled each time up to the greatest, in microseconds.
+/// Initial and maximum backoff after a failed session, in microseconds. It doubles with each failure.
 const BACKOFF: u64 = SECOND / 2;
 const BACKOFF_MAX: u64 = 30 * SECOND;
-/// Of so many sessions one is for what has waited longest.
+/// One session in this many goes to the pair that has waited longest.
 const TURNS: u32 = 4;
-/// How long a node that has started waits for its peers to compare, in microseconds.
+/// How long a newly started node waits for its peers to start comparing, in microseconds.
 const START_PATIENCE: u64 = 5 * SECOND;
-/// Notices to other nodes that wait for an answer.
+/// Maximum number of unacknowledged notices to other nodes.
 const NOTICES_MAX: usize = 4_096;
-/// A notice is repeated after so long, in microseconds, and given up after so many times.
+/// Resend interval of a notice in microseconds, and the maximum number of attempts.
 const NOTICE_EVERY: u64 = 5 * SECOND;
 const NOTICE_TRIES: u32 = 60;
-/// Notices that are sent in one go.
+/// Maximum number of notices sent per housekeeping tick.
 const NOTICES_AT_ONCE: usize = 64;
-/// How often the age is told, in microseconds.
+/// Interval between reports of the agreement age, in microseconds.
 const REPORT_EVERY: u64 = SECOND;
-/// Leaves that the slow scan has read anew in one go.
+/// Leaves that the scrub rereads per step.
 const SCRUB_LEAVES: usize = 16;
-/// A round of the slow scan takes at least so many times the aimed-at age, however little there is to read.
+/// Minimum duration of a scrub round, as a multiple of the target age, however little data there is.
 const SCRUB_ROUND: u64 = 6;
 
-/// Another owner of a partition.
+/// A partition and another replica of it.
 pub(crate) type PairId = (PartitionId, NodeId);
 
 #[derive(Debug)]
 pub(crate) struct Schedule {
     pairs: BTreeMap<PairId, Pair>,
-    /// Partitions of which a session is held: two at a time would bring over the same keys twice.
+    /// Partitions with a running session. Two at once would transfer the same keys twice.
     busy: BTreeSet<PartitionId>,
-    /// Doubts by time, the newest last, so that it is found at once.
+    /// Doubts ordered by time, so that the newest is found quickly.
     doubts: BTreeSet<(Mono, PairId)>,
     notices: BTreeMap<(PartitionId, NodeId, NodeId), Notice>,
     /// Replicas for which a hint was dropped since the last housekeeping.
     pub(super) dropped_hints: BTreeSet<PairId>,
     last_start: Mono,
-    /// Sessions so far.
+    /// The number of sessions started.
     turn: u32,
     reported: Mono,
     scrub: Scrub,
@@ -68,14 +68,14 @@ pub(crate) struct Schedule {
 
 #[derive(Clone, Copy, Debug)]
 struct Pair {
-    /// Both copies are known to have agreed at that moment.
+    /// The last time at which both replicas are known to have agreed.
     verified: Mono,
     doubt: Option<Mono>,
     not_before: Mono,
     failures: u32,
 }
 
-/// Tells an owner that another one's copy may lack writes.
+/// Tells a replica that another one may lack writes.
 #[derive(Clone, Copy, Debug)]
 struct Notice {
     session: OpId,
@@ -114,8 +114,7 @@ impl Schedule {
         }
     }
 
-    /// Takes over the pairs of the present config. In a ring change, partitions that move are left to its
-    /// coverage.
+    /// Recomputes the pairs for the current config. Moving partitions are left to the ring change's transfer.
     pub(crate) fn rebuild(&mut self, cx: &LocalCx<'_>) {
         let Some(view) = cx.topo.view.as_ref() else {
             return;
@@ -148,8 +147,8 @@ impl Schedule {
 
     // ---- doubts
 
-    /// The two copies may differ. Where comparing them has failed of late, it is not tried any sooner: a node that
-    /// goes on missing writes and cannot take them would keep all others waiting.
+    /// Marks a pair as possibly different. The backoff of a recent failure still applies: otherwise a node
+    /// that keeps missing writes and cannot store them would starve all others.
     pub(crate) fn doubt(&mut self, now: Now, id: PairId) {
         let Some(pair) = self.pairs.get_mut(&id) else {
             return;
@@ -160,7 +159,7 @@ impl Schedule {
         self.doubts.insert((now.mono, id));
     }
 
-    /// The node was away, and may have missed anything.
+    /// Marks all pairs with `node` as in doubt, since it may have missed any write while it was down.
     pub(crate) fn doubt_node(&mut self, now: Now, node: NodeId) {
         self.doubt_where(now, |(_, peer)| peer == node);
     }
@@ -169,9 +168,9 @@ impl Schedule {
         self.doubt_where(now, |_| true);
     }
 
-    /// This node has started. A crash takes along writes that were on their way, and the hints that would have made
-    /// up for them. Peers that have missed this node compare at once; where all went down together, nobody has
-    /// missed anybody, and then one of each two begins.
+    /// Marks all pairs as in doubt at startup: a crash loses writes in flight, and the hints that would
+    /// have repaired them. Peers that saw this node down compare at once. If all nodes went down together,
+    /// none saw another down, so after a delay one node of each pair starts.
     pub(crate) fn doubt_at_start(&mut self, cx: &LocalCx<'_>) {
         self.doubt_all(cx.now);
         for ((_, peer), pair) in &mut self.pairs {
@@ -190,7 +189,7 @@ impl Schedule {
         }
     }
 
-    /// The other side has compared.
+    /// Records a comparison that the peer has run.
     pub(crate) fn verified(&mut self, cx: &LocalCx<'_>, id: PairId, age_us: u64) {
         let since = Mono(cx.now.mono.0.saturating_sub(age_us));
         self.settle(id, since);
@@ -201,7 +200,7 @@ impl Schedule {
             return;
         };
         pair.verified = pair.verified.max(since);
-        // A doubt that came up after the session had begun stays.
+        // A doubt raised after the session began remains.
         if let Some(doubt) = pair.doubt.filter(|&doubt| doubt <= since) {
             pair.doubt = None;
             self.doubts.remove(&(doubt, id));
@@ -210,7 +209,7 @@ impl Schedule {
 
     // ---- sessions
 
-    /// The pair that is to be compared next, and the buckets that both own there.
+    /// Returns the next pair to compare, and the buckets that both nodes replicate in its partition.
     pub(crate) fn next(&mut self, cx: &LocalCx<'_>) -> Option<(PairId, Vec<BucketId>)> {
         let now = cx.now.mono;
         let may = |id: PairId, pair: &Pair| {
@@ -234,7 +233,7 @@ impl Schedule {
         Some((id, buckets))
     }
 
-    /// Time between two sessions that spreads a round, in microseconds.
+    /// Returns the interval between sessions that spreads a round evenly, in microseconds.
     fn pace(&self, cx: &LocalCx<'_>) -> u64 {
         cx.topo.settings.antientropy_age_target / ROUNDS / (self.pairs.len() as u64 + 1)
     }
@@ -254,7 +253,7 @@ impl Schedule {
             .pairs
             .iter()
             .filter(|&(&id, pair)| {
-                // The greater of the two begins only what the lesser has not.
+                // The node with the higher id waits longer, so it starts only if the other has not.
                 let patience = if cx.topo.node() < id.1 { 4 } else { 2 };
                 now.since(pair.verified) >= target / patience && may(id, pair)
             })
@@ -262,7 +261,7 @@ impl Schedule {
         Some(id)
     }
 
-    /// A session ended; `started` when both sides agree since then.
+    /// Records the end of a session. `started` is its start time if it succeeded, and `None` if it failed.
     pub(crate) fn ended(&mut self, cx: &LocalCx<'_>, id: PairId, started: Option<Mono>) {
         self.busy.remove(&id.0);
         if let Some(pair) = self.pairs.get_mut(&id) {
@@ -279,7 +278,7 @@ impl Schedule {
         }
     }
 
-    // ---- from time to time
+    // ---- periodic work
 
     pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
         self.take_doubts(cx);
@@ -297,7 +296,7 @@ impl Schedule {
         });
     }
 
-    /// Hints were dropped: the copy of their target is compared with each other owner's.
+    /// Has the target of each dropped hint compared with every other replica of the partition.
     fn take_doubts(&mut self, cx: &mut LocalCx<'_>) {
         let Some(view) = cx.topo.view.clone() else {
             return;
@@ -365,16 +364,16 @@ impl Schedule {
         }
     }
 
-    /// An owner has taken note.
+    /// Handles a replica's acknowledgement of a notice.
     pub(crate) fn noted(&mut self, session: OpId, from: NodeId) {
         self.notices
             .retain(|&(_, _, owner), notice| (notice.session, owner) != (session, from));
     }
 
-    // ---- the slow scan
+    // ---- scrub
 
-    /// Has the next leaves read from disk although nothing was written to them: what is lost or rotten there
-    /// shows in the sums, or as an error.
+    /// Rereads the next leaves from disk even if they are clean, so that lost or corrupt data shows up as a
+    /// different sum or a read error.
     pub(crate) fn scrub(&mut self, cx: &mut LocalCx<'_>, refresher: &mut Refresher) {
         let scrub = &mut self.scrub;
         if !scrub.on
@@ -405,7 +404,7 @@ impl Schedule {
         scrub.reading = refresher.refresh(cx, id).map(|round| (id, round));
     }
 
-    /// A tree was brought up to date.
+    /// Handles a finished tree refresh.
     pub(crate) fn on_tree(&mut self, cx: &LocalCx<'_>, ended: &Ended) {
         if self
             .scrub
@@ -446,7 +445,7 @@ mod tests {
         schedule
     }
 
-    /// The next pair, whose session then ends well.
+    /// Takes the next pair, and ends its session successfully.
     fn compared(schedule: &mut Schedule, cx: &LocalCx<'_>) -> Option<PairId> {
         let (id, _) = schedule.next(cx)?;
         schedule.ended(cx, id, Some(cx.now.mono));
@@ -454,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pair_is_a_partition_that_two_nodes_own() {
+    fn pairs_cover_the_shared_partitions() {
         assert_eq!(schedule(&local_cx(3)).pairs.len(), 4 * 2);
         let cx = local_cx(5);
         let mut schedule = schedule(&cx);
@@ -466,16 +465,16 @@ mod tests {
         assert_eq!(schedule.pairs.len(), (0..4).filter(owned).count() * 2);
         schedule.doubt_all(cx.now);
         while let Some((id, buckets)) = schedule.next(&cx) {
-            assert_eq!(buckets, [BucketId(1)], "the other bucket has one owner");
+            assert_eq!(buckets, [BucketId(1)], "the other bucket has n = 1");
             schedule.ended(&cx, id, Some(cx.now.mono));
         }
     }
 
     #[test]
-    fn the_newest_doubt_comes_first_and_every_fourth_time_the_oldest() {
+    fn newest_doubt_first_but_every_fourth_oldest() {
         let mut cx = local_cx(3);
         let mut schedule = schedule(&cx);
-        assert_eq!(schedule.next(&cx), None, "all is well");
+        assert_eq!(schedule.next(&cx), None, "nothing is in doubt");
         let pairs: Vec<PairId> = schedule.pairs.keys().copied().collect();
         for &pair in &pairs {
             cx.now.mono = cx.now.mono.plus(1);
@@ -488,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_spread_over_time_and_the_lesser_node_begins() {
+    fn round_is_paced_and_lower_id_starts() {
         let mut cx = local_cx(3);
         let mut schedule = schedule(&cx);
         let pace = TARGET / ROUNDS / 9;
@@ -502,7 +501,7 @@ mod tests {
                 assert_eq!(id.1, peer);
                 found.push(id);
                 cx.now.mono = cx.now.mono.plus(pace - 1);
-                // Each fourth one waits for no turn.
+                // Every fourth session is not paced.
                 if schedule.turn % TURNS != TURNS - 1 {
                     assert_eq!(schedule.next(&cx), None, "not so soon");
                 }
@@ -514,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn after_each_failure_a_pair_waits_twice_as_long() {
+    fn backoff_doubles_after_each_failure() {
         let mut cx = local_cx(3);
         let mut schedule = schedule(&cx);
         let pair = (PartitionId(0), NodeId(3));
@@ -529,20 +528,20 @@ mod tests {
     }
 
     #[test]
-    fn what_the_other_side_has_compared_is_in_doubt_no_more() {
+    fn peer_comparison_clears_earlier_doubt() {
         let mut cx = local_cx(3);
         let mut schedule = schedule(&cx);
         let pair = (PartitionId(0), NodeId(3));
         schedule.doubt(cx.now, pair);
         cx.now.mono = cx.now.mono.plus(SECOND);
         schedule.verified(&cx, pair, SECOND + 1);
-        assert_eq!(schedule.doubts.len(), 1, "that was before the doubt");
+        assert_eq!(schedule.doubts.len(), 1, "it predates the doubt");
         schedule.verified(&cx, pair, SECOND);
         assert_eq!(schedule.next(&cx), None);
     }
 
     #[test]
-    fn a_node_that_has_started_waits_for_its_peers_and_longer_for_the_lesser() {
+    fn startup_delay_is_longer_for_higher_id() {
         let mut cx = local_cx(3);
         let mut schedule = schedule(&cx);
         schedule.doubt_at_start(&cx);
@@ -557,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_is_told_every_second() {
+    fn agreement_age_is_reported_every_second() {
         let mut cx = local_cx(3);
         let mut schedule = schedule(&cx);
         let mut told = Vec::new();
@@ -574,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_told_of_a_dropped_hint_until_they_have_taken_note() {
+    fn dropped_hint_notice_is_resent_until_acked() {
         let mut cx = local_cx(5);
         let mut schedule = schedule(&cx);
         let view = cx.topo.view.clone().expect("a config");
@@ -586,7 +585,7 @@ mod tests {
         schedule
             .dropped_hints
             .insert((PartitionId(index as u16), owners[0]));
-        // Who was told, and in which exchange.
+        // Returns the recipient and session id of each notice sent.
         let tell = |schedule: &mut Schedule, cx: &mut LocalCx<'_>, after: u64| {
             cx.now.mono = cx.now.mono.plus(after);
             schedule.housekeeping(cx);
@@ -607,7 +606,7 @@ mod tests {
         assert!(first.iter().map(|(to, _)| *to).eq(expected));
         assert_eq!(tell(&mut schedule, &mut cx, NOTICE_EVERY - 1), []);
         assert_eq!(tell(&mut schedule, &mut cx, 1), first, "again");
-        // One of them takes note; the other one never does.
+        // One of them acknowledges; the other never does.
         schedule.noted(first[0].1, first[0].0);
         for _ in 2..NOTICE_TRIES {
             assert_eq!(tell(&mut schedule, &mut cx, NOTICE_EVERY), first[1..]);

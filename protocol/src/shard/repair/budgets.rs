@@ -1,12 +1,12 @@
-//! What comparing copies and moving them may use, in bytes per second.
+//! Rate limits for anti-entropy and transfers, in bytes per second.
 
 use super::Purpose;
 use crate::shard::budget::{Budget, LEAST};
 use crate::shard::foreground::Foreground;
 use crate::shard::local::LocalCx;
 
-/// While partitions move, so many bytes may be read to compare them for each one that may be moved: what is read is
-/// neither sent nor written.
+/// While partitions move, the read rate for comparisons is this multiple of the transfer rate, because
+/// those bytes are neither sent nor written.
 const READ_OF_MOVED: u64 = 8;
 
 #[derive(Debug)]
@@ -15,18 +15,18 @@ pub(super) struct Budgets {
     repair: Budget,
     /// Received in transfers.
     taken: Budget,
-    /// Handed out in transfers.
+    /// Sent in transfers.
     given: Budget,
-    /// Read to compare copies while partitions move.
+    /// Read for comparisons while partitions move.
     read: Budget,
     /// Client latency, which throttles transfers.
     pub(super) foreground: Foreground,
 }
 
 impl Budgets {
-    /// With these rates, in bytes per second; 0 for no limit.
+    /// Creates budgets with these rates, in bytes per second; 0 for no limit.
     pub(super) fn new(repair_rate: u64, transfer_rate: u64) -> Self {
-        // Whoever asks for a tree waits for it only so long: a change reads no slower than comparisons do.
+        // Requests for a tree time out, so reads during a ring change must be no slower than for anti-entropy.
         let read_least = match repair_rate {
             0 => u64::MAX,
             rate => rate.max(LEAST * READ_OF_MOVED),
@@ -40,7 +40,7 @@ impl Budgets {
         }
     }
 
-    /// Sees how clients are served, and what that leaves for a transfer.
+    /// Updates the transfer budgets' share from client latency.
     pub(super) fn keep_pace(&mut self, cx: &mut LocalCx<'_>) {
         let now = cx.now.mono;
         self.foreground.set_moving(now, cx.topo.is_moving());
@@ -50,7 +50,7 @@ impl Budgets {
         }
     }
 
-    /// For what this side of a session asks and sends.
+    /// Returns the budget for the data that a local session requests and sends.
     pub(super) fn of(&mut self, purpose: Purpose) -> &mut Budget {
         match purpose {
             Purpose::Compare | Purpose::Floor(_) => &mut self.repair,
@@ -58,7 +58,7 @@ impl Budgets {
         }
     }
 
-    /// For what this node reads to compare copies.
+    /// Returns the budget for local reads in comparisons.
     pub(super) fn reading(&mut self, cx: &LocalCx<'_>) -> &mut Budget {
         if cx.topo.is_moving() {
             &mut self.read
@@ -67,7 +67,7 @@ impl Budgets {
         }
     }
 
-    /// For what this node answers others.
+    /// Returns the budget for responses to peers.
     pub(super) fn handing_out(&mut self, cx: &LocalCx<'_>) -> &mut Budget {
         if cx.topo.is_moving() {
             &mut self.given

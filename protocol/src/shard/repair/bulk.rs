@@ -1,4 +1,4 @@
-//! Taking all records of another owner's copy, page by page: one is stored while the next one is on its way.
+//! Bulk transfer of a whole partition from another replica. One page is stored while the next is in flight.
 
 use torc_ring::BucketId;
 
@@ -11,16 +11,16 @@ use crate::wire::sync::{SyncAsk, SyncEntry};
 #[derive(Debug)]
 pub(super) struct Bulk {
     pub(super) bucket: BucketId,
-    /// Whether nobody else has taken records of this copy, so that each comes once and can be counted as it comes.
+    /// Whether this is the partition's first session: each record arrives once, and is added to the tree directly.
     pub(super) counts: bool,
     storing: bool,
     held: Option<(Hlc, Vec<SyncEntry>)>,
-    /// Where the next page begins; `None` when there is none.
+    /// The start of the next page; `None` if there is none.
     after: Option<Cursor>,
 }
 
 impl Session {
-    /// The bucket whose records are being counted as they come.
+    /// Returns the bucket whose records are being added to its tree directly.
     pub(super) fn fills(&self) -> Option<BucketId> {
         match &self.stage {
             Stage::Bulk(bulk) if bulk.counts => Some(bulk.bucket),
@@ -55,8 +55,8 @@ impl Session {
         let Stage::Bulk(bulk) = &mut self.stage else {
             return Flow::Failed("peer");
         };
-        // A page that does not get further would be asked for for ever. One that holds only what is dead is
-        // empty and gets further all the same.
+        // A page that makes no progress would be requested forever. A page of only dead records is empty,
+        // but still advances the cursor.
         if reached.is_some() && reached <= bulk.after {
             return Flow::Failed("peer");
         }
@@ -97,7 +97,7 @@ impl Session {
         match bulk.held.take() {
             Some((floor, entries)) => self.store_page(cx, floor, entries),
             None if bulk.after.is_none() => {
-                // Whatever comes from now on may be here already.
+                // Records that arrive from now on may already be stored.
                 let tree = (bulk.bucket, self.partition);
                 cx.local.trees.stop_counting(tree);
                 self.next_bucket(cx)

@@ -1,4 +1,4 @@
-//! Comparing keys and digests of two owners, range by range, both sides page by page.
+//! Compares the keys and digests of two replicas, range by range and page by page.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,15 +16,15 @@ use crate::wire::Blob;
 use crate::wire::message::{Cursor, OpId, RecordKey};
 use crate::wire::sync::{DIGESTS_MAX, SYNC_BYTES_MAX, SyncAsk, SyncEntry};
 
-/// Keys that are pulled or pushed in one go.
+/// Maximum number of keys per pull or push.
 const BATCH: usize = 256;
 
-/// What is to be done next.
+/// The next action of a comparison.
 #[derive(Debug)]
 pub(super) enum Next {
-    /// Something is under way.
+    /// Wait for an operation in flight.
     Wait,
-    /// Ask the other side.
+    /// Send a request to the peer.
     Ask(SyncAsk),
     /// All ranges are equal.
     Done,
@@ -34,47 +34,47 @@ pub(super) enum Next {
 pub(super) struct Diff {
     pub(super) bucket: BucketId,
     ranges: VecDeque<(Token, Token)>,
-    /// Where states differ, each side may hold a part of the merged one (siblings).
+    /// Where states differ, each side may hold part of the merged state (siblings).
     both: bool,
-    /// The other side gets what it lacks, too.
+    /// Whether records that the peer lacks are pushed to it.
     push_too: bool,
     ours: Side,
     theirs: Side,
-    /// What has to be equal in the end.
+    /// Differences that must be repaired.
     needed: Lacking,
-    /// Newer versions than a raise is about. It goes on without them where there is no room.
+    /// Differences in versions newer than the raise's target. They are skipped if a disk is full.
     extra: Lacking,
-    /// The ways on which such a one was refused.
+    /// The directions in which an `extra` record was refused.
     full: Vec<Way>,
     moving: Moving,
     floors: Floors,
-    /// In a rebuild: what the other side does not hold.
+    /// In a rebuild: the local records that the peer does not hold.
     pub(super) doom: Doom,
-    /// There is more of that than can be remembered.
+    /// Whether `doom` has exceeded its limit.
     pub(super) overflowed: bool,
 }
 
 /// The floors of the two sides.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Floors {
-    /// Up to here this side takes versions only from owners that have such a floor.
+    /// Up to this timestamp, versions are accepted only from a replica with at least this floor.
     pub(super) intake: Hlc,
     pub(super) theirs: Hlc,
     pub(super) ours: Hlc,
-    /// The floor that this side will have.
+    /// The target floor of a rebuild.
     pub(super) rebuild: Option<Hlc>,
-    /// Newer versions go only to a side that holds an older one: what they have taken the place of there may have
-    /// been a deletion of that.
+    /// Newer versions are sent only to a side that holds an older one, because they may have overwritten a
+    /// tombstone for that older version.
     pub(super) upto: Hlc,
 }
 
 impl Floors {
-    /// Whether this side takes that version from the other one; `holds` if it has an older one.
+    /// Whether this side accepts `version` from the peer; `holds` is true if it has an older one.
     fn takes(&self, version: Hlc, holds: bool) -> bool {
         (version <= self.upto || holds) && (version > self.intake || self.theirs >= self.intake)
     }
 
-    /// Whether the other side would take that version from this one; `holds` if it has an older one.
+    /// Whether the peer would accept `version` from this side; `holds` is true if it has an older one.
     fn gives(&self, version: Hlc, holds: bool) -> bool {
         (version <= self.upto || holds) && (version > self.theirs || self.ours >= self.theirs)
     }
@@ -84,7 +84,7 @@ impl Floors {
     }
 }
 
-/// Keys that the other side has newer, and that this side has newer, in order.
+/// Keys that are newer on the peer (`pull`) and newer here (`push`), in order.
 #[derive(Debug, Default)]
 struct Lacking {
     pull: VecDeque<Cursor>,
@@ -99,18 +99,18 @@ impl Lacking {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
-    /// From the other side.
+    /// From the peer.
     Pull,
-    /// To it.
+    /// To the peer.
     Push,
 }
 
-/// Records that are under way.
+/// The batch of records in flight.
 #[derive(Debug)]
 enum Moving {
     Nothing,
-    /// So many from the front of those keys were asked for, here or there; when they came, `done` of them are being
-    /// stored.
+    /// The first `asked` keys of the queue were requested, from the peer or the local disk. Once the
+    /// records arrive, the first `done` of them are being stored.
     Keys {
         way: Way,
         extra: bool,
@@ -119,10 +119,10 @@ enum Moving {
     },
 }
 
-/// One side's keys in the present range, as far as they were read and not yet compared.
+/// One side's keys in the current range that were read but not yet compared.
 #[derive(Debug, Default)]
 struct Side {
-    /// With the floor at which each is dead, on this side.
+    /// Local entries include the floor at which each is dead.
     entries: VecDeque<(Cursor, Digest, Option<Hlc>)>,
     after: Option<Cursor>,
     /// The range was read to its end.
@@ -168,18 +168,18 @@ impl Diff {
         }
     }
 
-    /// Whether this side has that floor since the comparison began.
+    /// Whether the local floor was `floor` when the comparison began.
     pub(super) fn is_at(&self, floor: Hlc) -> bool {
         self.floors.ours == floor
     }
 
-    /// The other side's floor, as it is now.
+    /// Records the peer's floor, keeping the lowest one reported.
     pub(super) fn hear(&mut self, theirs: Hlc) {
         self.floors.theirs = self.floors.theirs.min(theirs);
     }
 
     pub(super) fn on_theirs(&mut self, entries: Vec<(Cursor, Digest)>, reached: Option<Cursor>) {
-        // A page that does not get further ends the range: another session will look again.
+        // A page that makes no progress ends the range; a later session will retry.
         let reached = reached.filter(|at| Some(at) > self.theirs.after.as_ref());
         let entries = entries.into_iter().map(|(at, digest)| (at, digest, None));
         self.theirs.take(entries, reached);
@@ -193,7 +193,7 @@ impl Diff {
         self.ours.take(entries, reached);
     }
 
-    /// Compares as far as both sides are known.
+    /// Compares the keys that both sides have loaded.
     fn compare(&mut self) {
         while self.needed.has_room() && self.extra.has_room() {
             let order = match (self.ours.entries.front(), self.theirs.entries.front()) {
@@ -244,7 +244,7 @@ impl Diff {
                 self.overflowed |= self.doom.len() >= DOOMED_MAX;
                 let instead = None;
                 if !self.overflowed {
-                    // Kept for long: it must not hold on to the page that it came with.
+                    // Copy the key, so that a long-lived entry does not keep its whole page in memory.
                     let at = cursor(at.token, Bytes::copy_from_slice(&at.key.0));
                     self.doom.insert(at, Doomed { digest, instead });
                 }
@@ -264,7 +264,7 @@ impl Diff {
         }
     }
 
-    /// What comes next; asks this side's disk itself.
+    /// Returns the next action. Issues local disk reads itself.
     pub(super) fn next(&mut self, cx: &mut SessionCx<'_, '_>, session: OpId) -> Next {
         if !matches!(self.moving, Moving::Nothing) {
             return Next::Wait;
@@ -291,7 +291,7 @@ impl Diff {
         }
     }
 
-    /// The next keys whose records are to be moved: as soon as there are enough for one go, or no more will come.
+    /// Returns the next batch of keys to transfer, once it is full or the range is finished.
     fn take_up(&mut self, over: bool) -> Option<(Way, Vec<Cursor>)> {
         for extra in [false, true] {
             for way in [Way::Pull, Way::Push] {
@@ -329,7 +329,7 @@ impl Diff {
         self.ranges.is_empty() || (side(&self.ours) && side(&self.theirs))
     }
 
-    /// The next page of each side that has been used up.
+    /// Requests the next page for each side that has run out of keys.
     fn read_on(&mut self, cx: &mut SessionCx<'_, '_>, session: OpId) -> Next {
         let Some(&(first, last)) = self.ranges.front() else {
             return Next::Done;
@@ -368,7 +368,7 @@ impl Diff {
         cx.shared.reads.insert(read, Reader::Push(session));
     }
 
-    /// The records of the keys up to `reached` came, or of all that were asked for.
+    /// Notes that records have arrived for the keys up to `reached`, or for the whole batch if it is `None`.
     pub(super) fn on_records(&mut self, reached: Option<&Cursor>) {
         if let Moving::Keys {
             way, extra, asked, ..
@@ -406,8 +406,8 @@ impl Diff {
             .collect()
     }
 
-    /// Keeps what will take the place of a greater state that is to be dropped, until that is dropped: a merge
-    /// would change nothing, and look as if somebody else had written to the key. Answers the rest.
+    /// Holds back the records that will replace a higher, doomed state until that is dropped: merging them now would
+    /// change nothing, and would look like a concurrent write to the key. Returns the other entries.
     pub(super) fn keep_replacements(&mut self, mut entries: Vec<SyncEntry>) -> Vec<SyncEntry> {
         entries.retain(|entry| match self.doom.get_mut(&entry.at) {
             Some(doomed) if entry.record.digest() <= doomed.digest => {
@@ -419,7 +419,7 @@ impl Diff {
         entries
     }
 
-    /// What was moved that way is stored, on the side that lacked it.
+    /// Completes the batch in the given direction, once the receiving side has stored it.
     pub(super) fn on_stored(&mut self, that: Way) {
         if let Moving::Keys {
             way, extra, done, ..
@@ -432,7 +432,7 @@ impl Diff {
         }
     }
 
-    /// What was moved could not be stored; answers whether it goes on without.
+    /// Handles a batch that could not be stored. Returns whether the comparison continues without it.
     pub(super) fn on_refused(&mut self) -> bool {
         let Moving::Keys {
             way, extra: true, ..
@@ -447,7 +447,7 @@ impl Diff {
     }
 }
 
-/// How many of the first `asked` keys are not behind `reached`: at least one, so that it goes on.
+/// Counts the keys up to `reached` among the first `asked`; at least one, to guarantee progress.
 fn upto(keys: &VecDeque<Cursor>, asked: usize, reached: Option<&Cursor>) -> usize {
     match reached {
         None => asked,
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn below_its_floor_a_side_takes_versions_only_from_one_with_such_a_floor() {
+    fn versions_below_floor_need_an_equal_floor() {
         let takes = |theirs, version| floors(10, 0, theirs, 100).takes(Hlc(version), false);
         assert_eq!([takes(9, 10), takes(9, 11)], [false, true]);
         assert_eq!([takes(10, 10), takes(11, 1)], [true, true]);
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_goes_only_where_an_older_one_is() {
+    fn version_above_target_only_replaces_older() {
         let all = floors(0, 0, 0, 50);
         for go in [Floors::takes, Floors::gives] {
             assert!(go(&all, Hlc(50), false) && go(&all, Hlc(51), true));
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_reached_of_a_batch_is_done_and_at_least_one_key() {
+    fn partial_batch_advances_at_least_one_key() {
         let at = |token| cursor(Token(token), Bytes::new());
         let keys: VecDeque<_> = (1..=5).map(at).collect();
         assert_eq!(upto(&keys, 3, None), 3);

@@ -1,4 +1,4 @@
-//! What a session reads of this copy, and how it stores what another owner has.
+//! A session's access to the local replica: reading its records, and storing a peer's.
 
 use bytes::Bytes;
 use torc_ring::{BucketId, ConflictMode, NodeId, PartitionId};
@@ -19,13 +19,13 @@ impl SessionCx<'_, '_> {
         view.bucket(bucket).map(|bucket| bucket.conflict)
     }
 
-    /// Whether this node owns the partition of that bucket, in either ring.
+    /// Whether this node is a replica of the bucket's partition, in either ring.
     pub(super) fn owns(&self, bucket: BucketId, partition: PartitionId) -> bool {
         let view = self.local.topo.view.as_ref();
         view.is_some_and(|view| view.keeps(self.local.topo.node(), bucket, partition))
     }
 
-    /// The root of a tree, with what the other side must know of the copy.
+    /// Returns a tree's root, with the local floor and whether the replica is complete.
     pub(super) fn root(&self, tree: TreeId) -> Option<Root> {
         let mut root = self.local.trees.root(tree)?;
         root.floor = self.local.floors.floor(tree);
@@ -34,7 +34,7 @@ impl SessionCx<'_, '_> {
         Some(root)
     }
 
-    /// What was read, without what is dead by the floor.
+    /// Converts records to sync entries, leaving out those collected at the current floor.
     pub(super) fn entries(&self, tree: TreeId, found: Vec<(RecordKey, Record)>) -> Vec<SyncEntry> {
         let alive = |(_, record): &(RecordKey, Record)| {
             !self
@@ -49,9 +49,9 @@ impl SessionCx<'_, '_> {
         !self.local.topo.closing
     }
 
-    /// Merges records that another owner has. They are fsynced, except in a transfer, which asks for one
-    /// fsync at its end, so that clients' writes do not wait for one fsync a page. [`Step::Done`] when they are
-    /// not of this partition or may not be stored now; nothing is stored then.
+    /// Merges a peer's records. They are fsynced, except in a transfer, which fsyncs once at its end so
+    /// that client writes do not wait behind one fsync per page. Returns [`Step::Done`] and stores nothing
+    /// if a record is invalid for this partition, or the node is shutting down.
     pub(super) fn store(
         &mut self,
         tree: TreeId,
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_has_a_length_within_bounds() {
+    fn key_length_must_be_within_bounds() {
         let of = |len: usize| is_key(&vec![0; len].into());
         assert_eq!(
             [0, 1, KEY_LEN_MAX, KEY_LEN_MAX + 1].map(of),

@@ -1,4 +1,4 @@
-//! Stores sibling sets from an owner with another floor. One set can hold both collected and new
+//! Stores sibling sets from a replica with a different floor. One set can hold both collected and new
 //! values, so each is first compared with the local one.
 
 use torc_ring::{NodeId, RingVersion};
@@ -18,7 +18,7 @@ pub(super) struct Reconcile {
     tree: TreeId,
     peer: NodeId,
     peer_floor: Hlc,
-    /// The local state on which the comparisons rest.
+    /// The local state that the comparisons assume.
     basis: Basis,
     transfer: bool,
     pub(super) then: Then,
@@ -90,7 +90,7 @@ impl Reconcile {
         }
     }
 
-    /// Takes the local state of a key. On failure nothing is stored, and it returns who must be told.
+    /// Handles a key's local state. On failure it stores nothing, and returns the continuation to notify.
     pub(super) fn on_read(
         mut self,
         cx: &mut SessionCx<'_, '_>,

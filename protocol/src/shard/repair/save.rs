@@ -7,18 +7,18 @@ use crate::io::store::{StateKey, Sync, Write};
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 
-/// Bytes of trees in one commit when the node stops.
+/// Bytes of trees per commit at shutdown.
 const SAVE_BYTES: usize = 1 << 20;
 
 impl Repair {
-    /// Nothing comes any more: the trees are written down when no write is on its way.
+    /// Requests that the trees be saved as soon as no write is in flight. No new writes may follow.
     pub(crate) fn save(&mut self) {
         if matches!(self.saving, Saving::No) {
             self.saving = Saving::Wanted;
         }
     }
 
-    /// Whether the trees that were to be written down are not yet.
+    /// Whether a requested save has not finished yet.
     pub(crate) fn is_saving(&self) -> bool {
         matches!(self.saving, Saving::Wanted | Saving::Writing(_))
     }

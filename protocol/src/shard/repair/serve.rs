@@ -1,4 +1,4 @@
-//! The answering side of a session. It remembers a question only until it is answered.
+//! The responder side of a repair session. It keeps no state beyond the requests in progress.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +19,12 @@ use crate::wire::sync::{
     SyncBody, SyncEntry, SyncMessage, SyncRefusal,
 };
 
-/// Questions that may wait for trees; further ones are put off.
+/// Maximum number of requests that wait for tree refreshes. Further ones get `Busy`.
 const WAITERS_MAX: usize = 256;
-/// Questions that may wait for the disk; further ones are put off.
+/// Maximum number of disk operations in flight. Further requests that need the disk get `Busy`.
 const ANSWERS_MAX: usize = 64;
 
-/// A question that waits for trees to be read.
+/// A request that waits for tree refreshes.
 #[derive(Debug)]
 pub(super) struct Waiter {
     asker: Asker,
@@ -38,7 +38,7 @@ impl Waiter {
     }
 }
 
-/// A question in work.
+/// A peer's sync request.
 #[derive(Debug)]
 pub(super) struct Question {
     pub(super) from: NodeId,
@@ -47,7 +47,7 @@ pub(super) struct Question {
     pub(super) ring: RingVersion,
     pub(super) partition: PartitionId,
     pub(super) remaining_us: u32,
-    /// The asking side's floor.
+    /// The sender's floor.
     pub(super) floor: Hlc,
     pub(super) ask: SyncAsk,
 }
@@ -67,7 +67,7 @@ impl Asker {
         }
     }
 
-    /// This side's floor in the bucket that was asked about.
+    /// Returns the local floor in the request's bucket.
     fn floor_now(&self, cx: &LocalCx<'_>) -> Hlc {
         let floor = |bucket| cx.floors.floor((bucket, self.partition));
         self.bucket.map_or(Hlc(0), floor)
@@ -87,7 +87,7 @@ impl Asker {
     }
 }
 
-/// Takes a question; answers a question that has to wait for trees.
+/// Handles a request. One that must wait for tree refreshes is added to `waiters`.
 pub(super) fn on_question(
     cx: &mut SessionCx<'_, '_>,
     waiters: &mut Vec<Waiter>,
@@ -177,7 +177,7 @@ pub(super) fn on_question(
                 asker.answer(cx.local, SyncAnswer::Refused(SyncRefusal::Failed));
             }
         }
-        // The schedule has taken note of these.
+        // The schedule has already handled these.
         SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } => {
             asker.answer(cx.local, SyncAnswer::Noted);
         }
@@ -203,7 +203,7 @@ fn read(cx: &mut SessionCx<'_, '_>, mut asker: Asker, query: Query) {
     cx.shared.reads.insert(id, Reader::Answer(asker));
 }
 
-/// Whether a question is of this ring version, about what this node owns, and can be answered now.
+/// Checks that a request is valid, has this ring version, concerns a local replica, and can be served now.
 fn admit(cx: &mut SessionCx<'_, '_>, question: &Question) -> Result<(), SyncRefusal> {
     if matches!(question.ask, SyncAsk::Doubt { .. }) {
         return Ok(());
@@ -288,7 +288,7 @@ fn answer_roots(cx: &mut SessionCx<'_, '_>, waiter: &Waiter) {
     waiter.asker.answer(cx.local, answer);
 }
 
-/// A tree was brought up to date: answers those who waited for it last.
+/// Handles a finished tree refresh, and responds to the requests that waited for no other tree.
 pub(super) fn on_tree(cx: &mut SessionCx<'_, '_>, waiters: &mut Vec<Waiter>, ended: &Ended) {
     let mut still = Vec::with_capacity(waiters.len());
     for mut waiter in std::mem::take(waiters) {
@@ -317,7 +317,7 @@ pub(super) fn on_tree(cx: &mut SessionCx<'_, '_>, waiters: &mut Vec<Waiter>, end
     *waiters = still;
 }
 
-/// The disk answered.
+/// Responds to a request with the result of its disk read.
 pub(super) fn on_read(
     cx: &mut SessionCx<'_, '_>,
     asker: &Asker,
@@ -344,7 +344,7 @@ pub(super) fn on_read(
         return;
     }
     if asker.floor != asker.floor_now(cx.local) {
-        // What the disk held at the old floor may be dead at the new one.
+        // Records read at the old floor may be dead at the new one.
         asker.answer(cx.local, busy(0));
         return;
     }
@@ -372,7 +372,7 @@ pub(super) fn on_read(
     asker.answer(cx.local, answer);
 }
 
-/// As many as fit into a message.
+/// Builds a response with as many digests as fit into a message.
 fn digests(found: Vec<DigestEntry>, reached: Option<(Token, bytes::Bytes)>) -> SyncAnswer {
     let mut reached = reached.map(|(token, key)| cursor(token, key));
     let count = found.len();
@@ -390,7 +390,7 @@ fn digests(found: Vec<DigestEntry>, reached: Option<(Token, bytes::Bytes)>) -> S
 }
 
 impl Asker {
-    /// Whether the question is still of this ring version and in time.
+    /// Whether the request still has the current ring version and has not expired.
     pub(super) fn is_waiting(&self, cx: &SessionCx<'_, '_>) -> bool {
         self.ring == cx.local.topo.ring_version() && cx.local.now.mono < self.deadline
     }
@@ -405,7 +405,7 @@ mod tests {
     use crate::shard::repair::Repair;
     use crate::wire::Blob;
 
-    /// Why that question about the second of four partitions is refused, while so many others wait for the disk.
+    /// Returns the refusal, if any, of a request for the second of four partitions, with `waiting` reads in flight.
     fn refusal(ask: SyncAsk, waiting: u64) -> Option<SyncRefusal> {
         let mut cx = local_cx(3);
         crate::fixture::edit(&mut cx.topo, |topo| {
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_that_make_no_sense_are_refused() {
+    fn malformed_requests_are_refused() {
         let bucket = BucketId(1);
         let failed = Some(SyncRefusal::Failed);
         let (first, last) = (1 << 62, (2 << 62) - 1);
@@ -458,7 +458,7 @@ mod tests {
             failed,
             "it begins before the partition"
         );
-        assert_eq!(range(first, last + 1), failed, "it ends behind it");
+        assert_eq!(range(first, last + 1), failed, "it ends too late");
         assert_eq!(range(last, first), failed, "it ends before it begins");
         let sums = |count| {
             let (depth, nodes) = (12, vec![0; count]);
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn more_questions_than_the_disk_can_answer_come_again_later() {
+    fn full_disk_queue_responds_busy() {
         let bucket = BucketId(1);
         let page = |waiting| {
             refusal(
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_as_many_digests_as_fit_and_says_how_far_it_got() {
+    fn oversized_digest_page_is_cut_with_cursor() {
         let page = |count: u64| {
             let entry = |token| DigestEntry {
                 token: Token(token),

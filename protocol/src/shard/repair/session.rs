@@ -1,12 +1,12 @@
-//! The asking side of a session: compares this node's copy of a partition with another owner's, and brings
-//! over what is missing.
+//! The initiator side of a repair session: compares the local replica of a partition with a peer's, and
+//! transfers the differences.
 //!
-//! Roots first, then the nodes that differ, level by level, then keys and digests of the leaves that differ,
-//! then records. What either side held when the session began is on this side at its end, fsynced (in a
-//! transfer: when the whole of it has come), and on the other side too when the session is for anti-entropy:
-//! concurrent writes only make it compare more. In a raise of a floor that goes for what is old enough for it;
-//! newer versions may be refused for want of room. One question is open at a time, so that both sides need little
-//! memory; whatever goes wrong ends the session, and another one finds what is left to do.
+//! It compares the roots, then the differing nodes level by level, then the keys and digests of the
+//! differing leaves, and then exchanges records. Everything that either side held at the start is on this
+//! side at the end, fsynced (for a transfer: once the whole transfer is complete), and for anti-entropy on
+//! the peer too; concurrent writes only add comparisons. In a floor raise this holds for versions up to the
+//! new floor; newer ones may be refused by a full disk. One request is in flight at a time, so both sides
+//! need little memory. Any failure ends the session, and a later one finds the remaining differences.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,28 +29,28 @@ use crate::wire::sync::{
     DIGEST_BYTES, Root, SyncAnswer, SyncAsk, SyncBody, SyncEntry, SyncMessage, SyncRefusal,
 };
 
-/// How long an answer may take, in microseconds: the other side may have to read a tree.
+/// Request timeout, in microseconds. The peer may have to read a whole tree.
 const ASK_DEADLINE: u64 = 15 * SECOND;
-/// How long this node's own trees may take, in microseconds; reading goes on in the background after that.
+/// Timeout for refreshing the local trees, in microseconds. The refresh continues in the background afterwards.
 const TREES_DEADLINE: u64 = 60 * SECOND;
-/// Times that the other side may be busy in a row.
+/// Maximum number of consecutive `Busy` responses.
 const PATIENCE: u32 = 100;
-/// Levels of a tree that are gone down at a time.
+/// Tree levels descended per request.
 const LEVELS: u8 = 5;
 
-/// Why a session is held.
+/// The purpose of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
-    /// Anti-entropy: both sides get what they lack.
+    /// Anti-entropy: both sides get the records that they lack.
     Compare,
-    /// A ring change: this side gets what it lacks.
+    /// A transfer: this side gets the records that it lacks.
     Cover,
-    /// For a floor: a raise, in which both sides get what they lack, or a rebuild of this side.
+    /// Tombstone GC: a raise, in which both sides get the records that they lack, or a rebuild of this side.
     Floor(Why),
 }
 
 impl Purpose {
-    /// Up to where copies have to agree at the end.
+    /// Returns the timestamp up to which the replicas must agree at the end.
     fn upto(self) -> Hlc {
         match self {
             Self::Floor(Why::Raise(_, to)) => to,
@@ -66,13 +66,13 @@ impl Purpose {
     }
 }
 
-/// Why a session brings this copy nothing yet: the other side's has a higher floor, which it takes over first.
+/// Failure reason: the peer has a higher floor, which this replica must adopt first.
 pub(crate) const HIGHER_FLOOR: &str = "higher_floor";
 
-/// Why a session brings this copy nothing: there is no room for it.
+/// Failure reason: the local disk is full.
 pub(crate) const FULL: &str = "disk_full";
 
-/// How it went on.
+/// The state of a session after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     Going,
@@ -89,31 +89,31 @@ pub(crate) struct Session {
     pub(super) purpose: Purpose,
     pub(super) started: Mono,
     pub(super) buckets: Vec<BucketId>,
-    /// Those whose trees are compared first.
+    /// The buckets whose trees are compared first.
     compared: Vec<BucketId>,
     pub(super) stage: Stage,
-    /// Buckets that differ, with the other side's root; without one where all records are to come.
+    /// Buckets that differ, each with the peer's root; `None` for a bulk transfer.
     todo: VecDeque<(BucketId, Option<Root>)>,
     number: u32,
-    /// What was asked and is not answered, or waits to be asked.
+    /// The request that is in flight or waiting to be sent.
     open: Option<SyncAsk>,
-    /// The open question waits for a budget, this side's or the other's.
+    /// The open request is delayed by the local or the peer's rate limit.
     waits: bool,
     patience: u32,
-    /// Bytes that the answer was reckoned to have.
+    /// Estimated size of the response, in bytes.
     reckoned: u64,
     timer: Option<Mono>,
-    /// What a rebuild will drop.
+    /// The records that a rebuild will drop.
     pub(super) doom: Doom,
-    /// The two sides have different floors somewhere, so that they need not have become equal.
+    /// The two sides have different floors in some bucket, so they may still differ at the end.
     uneven: bool,
-    /// The greatest floor of the other side in each bucket, while the session lasted.
+    /// The peer's highest floor in each bucket during the session.
     heard: BTreeMap<BucketId, Hlc>,
 }
 
 #[derive(Debug)]
 pub(super) enum Stage {
-    /// This side's trees are being read.
+    /// The local trees are being refreshed.
     Trees(BTreeMap<BucketId, u64>),
     Roots,
     Sums(Descent),
@@ -122,11 +122,11 @@ pub(super) enum Stage {
     Closing,
 }
 
-/// Going down a tree.
+/// The position of a descent through a tree.
 #[derive(Debug)]
 pub(super) struct Descent {
     bucket: BucketId,
-    /// Greatest depth that both trees have.
+    /// The maximum depth that both trees have.
     deepest: u8,
     /// The level that is being compared, and its nodes.
     level: u8,
@@ -134,8 +134,8 @@ pub(super) struct Descent {
 }
 
 impl Session {
-    /// A session about these buckets. Of `young` ones all records are taken, and no tree is asked for: this copy has
-    /// begun empty, and merges what comes with what clients have written since.
+    /// Creates a session for `buckets`. Those in `young` are transferred in bulk without comparing trees:
+    /// the local replica started empty, and merges the incoming records with the client writes since then.
     pub(super) fn new(
         cx: &mut SessionCx<'_, '_>,
         purpose: Purpose,
@@ -182,7 +182,7 @@ impl Session {
         session
     }
 
-    /// Goes on if nothing is missing.
+    /// Starts the comparison if all local trees are refreshed.
     pub(super) fn begin(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         match &self.stage {
             Stage::Trees(_) if self.compared.is_empty() => self.next_bucket(cx),
@@ -195,7 +195,7 @@ impl Session {
         }
     }
 
-    /// A tree of this side was brought up to date.
+    /// Handles a finished refresh of a local tree.
     pub(super) fn on_tree(&mut self, cx: &mut SessionCx<'_, '_>, ended: &Ended) -> Flow {
         let Stage::Trees(missing) = &mut self.stage else {
             return Flow::Going;
@@ -243,7 +243,7 @@ impl Session {
         match (answer, &mut self.stage) {
             (SyncAnswer::Roots(roots), Stage::Roots) => self.on_roots(cx, &roots),
             (SyncAnswer::Sums { depth, sums }, Stage::Sums(_)) => self.on_sums(cx, depth, &sums),
-            // What it says belongs to the floor that the rebuild is for, or it is of no use.
+            // A rebuild can use only responses read at its target floor.
             (SyncAnswer::Digests { .. } | SyncAnswer::Records { .. }, _)
                 if self.purpose.rebuilds().is_some_and(|at| at != floor) =>
             {
@@ -337,8 +337,8 @@ impl Session {
         *heard = floor.max(*heard);
     }
 
-    /// Whether the other side has a higher floor somewhere. What it holds is no whole copy then: deleted
-    /// values of which it has forgotten the tombstones may be here, from another owner.
+    /// Whether the peer has a higher floor in some bucket. Merging its records is then not enough: this replica may
+    /// hold deleted values, received from another one, whose tombstones the peer has already collected.
     fn is_lower(&self, cx: &SessionCx<'_, '_>) -> bool {
         let lower = |(&bucket, &floor): (&BucketId, &Hlc)| {
             floor > cx.local.floors.floor((bucket, self.partition))
@@ -352,7 +352,7 @@ impl Session {
             match self.purpose {
                 Purpose::Cover if self.is_lower(cx) => return Flow::Failed(HIGHER_FLOOR),
                 Purpose::Cover | Purpose::Floor(_) => return Flow::Over,
-                // They agree only as far as the lower floor goes: the side that has it rebuilds.
+                // They agree only up to the lower floor; the side that has it will rebuild.
                 Purpose::Compare if self.uneven => return Flow::Failed("floor"),
                 Purpose::Compare => {}
             }
@@ -379,7 +379,7 @@ impl Session {
         )
     }
 
-    /// The nodes of that level differ: asks for their children, or compares keys if they are leaves.
+    /// Requests the children of the differing nodes, or compares keys if those nodes are leaves.
     fn descend(&mut self, cx: &mut SessionCx<'_, '_>, differing: Descent) -> Flow {
         let Descent {
             bucket,
@@ -401,7 +401,7 @@ impl Session {
             let push_too = self.purpose != Purpose::Cover;
             let floors = diff::Floors {
                 intake: cx.local.intake(tree),
-                // Until it says so.
+                // Unknown until the peer reports it.
                 theirs: Hlc(u64::MAX),
                 ours: cx.local.floors.floor(tree),
                 rebuild: self.purpose.rebuilds(),
@@ -461,7 +461,7 @@ impl Session {
         self.descend(cx, next)
     }
 
-    /// Does what comes next in a comparison of keys.
+    /// Runs the next step of a key comparison.
     fn go_on(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         let Stage::Diff(diff) = &mut self.stage else {
             return Flow::Failed("peer");
@@ -477,7 +477,7 @@ impl Session {
                 self.doom.append(&mut diff.doom);
                 debug_assert!(
                     self.open.is_none(),
-                    "bucket {} has an open question",
+                    "bucket {} has a request in flight",
                     bucket.0
                 );
                 self.next_bucket(cx)
@@ -485,7 +485,7 @@ impl Session {
         }
     }
 
-    /// This side's disk answered.
+    /// Handles the result of a local disk read.
     pub(super) fn on_read(
         &mut self,
         cx: &mut SessionCx<'_, '_>,
@@ -557,7 +557,7 @@ impl Session {
         }
     }
 
-    /// What was received is stored: fsynced, but for a transfer.
+    /// Handles the commit of received records, which is fsynced except in a transfer.
     pub(super) fn on_stored(
         &mut self,
         cx: &mut SessionCx<'_, '_>,
@@ -579,7 +579,7 @@ impl Session {
         }
     }
 
-    /// Whether what one side has refused is needed less than the end of this.
+    /// Skips a refused batch if the session can succeed without it. Returns whether it did.
     fn goes_on_without(&mut self) -> bool {
         match &mut self.stage {
             Stage::Diff(diff) => diff.on_refused(),
@@ -599,12 +599,12 @@ impl Session {
         }
     }
 
-    /// Asks now, or when the budget allows it.
+    /// Sends a request, now or as soon as the budget allows.
     pub(super) fn ask(&mut self, cx: &mut SessionCx<'_, '_>, ask: SyncAsk) -> Flow {
         if let (SyncAsk::Push { .. }, Stage::Diff(diff)) = (&ask, &self.stage)
             && !diff.is_at(self.floor_of(cx, &ask))
         {
-            // What was read for it at the old floor may be dead at the new one.
+            // Records read at the old floor may be dead at the new one.
             return Flow::Failed("floor");
         }
         let now = cx.local.now.mono;
@@ -639,7 +639,7 @@ impl Session {
         Flow::Going
     }
 
-    /// This side's floor in the bucket that the question is about.
+    /// Returns the local floor in the request's bucket.
     fn floor_of(&self, cx: &SessionCx<'_, '_>, ask: &SyncAsk) -> Hlc {
         let floor = |bucket: BucketId| cx.local.floors.floor((bucket, self.partition));
         ask.bucket().map_or(Hlc(0), floor)
@@ -652,13 +652,13 @@ impl Session {
         self.timer = due;
     }
 
-    /// Forgets its timer; to be called when it is over.
+    /// Cancels the timer. Must be called when the session ends.
     pub(super) fn disarm(&mut self, cx: &mut SessionCx<'_, '_>) {
         self.arm(cx, None);
     }
 }
 
-/// Token ranges of nodes in order, neighbours joined.
+/// Returns the token ranges of sorted tree nodes, with adjacent ones merged.
 fn ranges(span: Span, level: u8, nodes: &[u16]) -> VecDeque<(torc_ring::Token, torc_ring::Token)> {
     let mut rows: Vec<(u16, u16)> = Vec::new();
     for &node in nodes {
@@ -677,7 +677,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_are_read_in_one_go() {
+    fn adjacent_nodes_merge_into_one_range() {
         let span = Span {
             partition: PartitionId(0),
             bits: 0,

@@ -1,21 +1,20 @@
-//! What a shard must receive before a ring change may switch: for each partition that it gains or keeps in
-//! the target ring and that moves, a majority of the current owners is covered. And what it must receive before
-//! a node that may have lost records counts again: for each partition that it owns, half of the owners (rounded
-//! up) and none of them itself. Where so many are not sound, because they recover themselves or were given up for
-//! dead, it is all that are there.
+//! Tracks the transfers that a shard needs. Before a ring change may switch, the shard must merge from a
+//! majority of the current replicas, for each moving partition that it gains or keeps in the target ring.
+//! Before a recovering node counts again, it must merge from half of the replicas (rounded up, not counting
+//! itself) of each of its partitions. If too few are healthy, because they are recovering too or are being
+//! removed as dead, it merges from all that remain.
 //!
-//! Invariant: a source counts only after a whole session with it, at this joint ring version, each side
-//! having durably applied and drained it; a node that is a current owner itself counts itself. It counts only
-//! for a copy whose floor is no higher than this one's: a higher one is taken over first, by a rebuild, since
-//! below it absence is information that this copy would not have. A shard is complete when all its copies are,
-//! the closes of the owners before are known, and one fsync has put everything that was received on disk.
-//! Progress is of this ring version only and is not stored: after a crash the trees tell what is still missing.
-//! Source: protocol, section 4, step 3. One source alone may lack acknowledged writes, and so may an owner
-//! that stays.
+//! Invariant: a source counts only after a complete session at this joint ring version, which both sides have durably
+//! applied and drained; a node that is a current replica counts itself. A source counts only if its floor is no higher
+//! than the local one. A higher floor is adopted first, by a rebuild, because below it a missing record means a deleted
+//! one, which this replica would not know. A shard is complete when all its partitions are, the previous replicas'
+//! closes are inherited, and one fsync has made all received data durable. Progress belongs to this ring version and is
+//! not persisted: after a crash the trees show what is still missing.
+//! Source: protocol, section 4, step 3. A single source may lack acknowledged writes, and so may a replica that stays.
 //!
-//! An owner that stays needs no source where the target ring has as many owners or more: of those that have
-//! acknowledged a write, every majority of the target owners holds one that stays, or a new one, which has it. Such
-//! an owner is covered all the same, except when its disk is full: a ring that grows is what makes room there.
+//! A replica that stays needs no source if the target ring has at least as many replicas: every majority of the target
+//! replicas contains one that acknowledged a given write and stays, or a new one, which has the write. It merges from
+//! sources anyway, unless its disk is full, since growing the ring is the way to free space there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,9 +32,9 @@ use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR};
 use crate::shard::topology::{TreeId, placement_groups, shard_partitions};
 use crate::types::time::{Mono, SECOND};
 
-/// After a failed session its source waits so long, in microseconds.
+/// Backoff for a source after a failed session, in microseconds.
 const BACKOFF: u64 = SECOND / 2;
-/// How often progress is told, in microseconds.
+/// Interval between progress reports, in microseconds.
 const REPORT_EVERY: u64 = SECOND;
 
 #[derive(Debug)]
@@ -48,44 +47,44 @@ pub(crate) struct Coverage {
     /// Partitions of buckets that had to be transferred at the start.
     total: u64,
     backoff: BTreeMap<PairId, Mono>,
-    /// Partitions that no session is held about until then, whatever the source.
+    /// Partitions that start no session, with any source, before the given time.
     pauses: BTreeMap<PartitionId, Mono>,
-    /// Received so far.
+    /// Bytes received so far.
     pub(crate) bytes: u64,
     reported: Option<Mono>,
     end: End,
-    /// The disk refused to sync it: it is asked again then.
+    /// The earliest retry of a failed final fsync.
     sync_at: Mono,
 }
 
-/// How far the end of it is.
+/// The completion state of a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
-    /// Something is missing.
+    /// Not complete yet.
     Open,
-    /// All is here; the disk is asked to sync it: what pages brought, and what a comparison found equal, which
-    /// may have come as a write under `interval` or `os`. The former owners are about to drop theirs.
+    /// All data has arrived and is being fsynced. This includes records that a comparison found equal, which may have
+    /// been written under `interval` or `os` durability. The former replicas are about to drop theirs.
     Syncing(CommitId),
-    /// It was said.
+    /// Completion has been reported.
     Announced,
 }
 
 /// A partition that is not complete in a group of buckets.
 #[derive(Debug)]
 struct Item {
-    /// Sources that are still missing.
+    /// The number of sources still needed.
     missing: usize,
-    /// Current owners that are not covered yet, in the order in which they are tried.
+    /// Current replicas not yet merged from, in the order in which they are tried.
     sources: Vec<NodeId>,
-    /// It may stay as it is if there is no room for what is missing.
+    /// The transfer may be skipped if the disk is full.
     may_lack: bool,
-    /// Most target owners are new: each read of the partition asks one that may have nothing yet, and has to mend it.
+    /// Most target replicas are new, so every read of the partition hits one that may be empty and needs read repair.
     urgent: bool,
 }
 
 impl Coverage {
-    /// What there is to do in the present config; `None` when it is not a joint one, and this node lacks
-    /// nothing.
+    /// Plans the transfers for the current config. Returns `None` unless the config is joint or this node
+    /// is recovering.
     pub(crate) fn new(cx: &mut LocalCx<'_>) -> Option<Self> {
         let view = cx.topo.view.clone()?;
         let node = cx.topo.node();
@@ -97,7 +96,7 @@ impl Coverage {
         let groups = placement_groups(&view.config);
         for partition in shard_partitions(&cx.topo.settings, &view) {
             for (group, buckets) in groups.iter().enumerate() {
-                // There are target owners only where it moves.
+                // Only a moving partition has target replicas.
                 let owners = view.ring.owners_of(buckets[0], partition);
                 let gains = owners.target.is_some_and(|target| target.contains(&node));
                 let lacks = recovers && owners.current.contains(&node);
@@ -150,8 +149,8 @@ impl Coverage {
         groups.map(|buckets| buckets.len() as u64).sum()
     }
 
-    /// A config of the same ring version holds: nothing has to come of buckets that are gone. (One that is new
-    /// has had joint quorums from its first write on.)
+    /// Drops deleted buckets after a config with the same ring version. New buckets need no transfer, since
+    /// they have used joint quorums from their first write.
     pub(crate) fn forget_buckets(&mut self, cx: &mut LocalCx<'_>) {
         let Some(view) = cx.topo.view.clone() else {
             return;
@@ -164,8 +163,7 @@ impl Coverage {
         self.announce(cx);
     }
 
-    /// The next session: a partition that none is held about, one of its sources, and the buckets that need
-    /// it.
+    /// Returns the next session: an idle partition, one of its sources, and the buckets that need that source.
     pub(crate) fn next(
         &self,
         cx: &LocalCx<'_>,
@@ -232,7 +230,7 @@ impl Coverage {
             let again = cx.now.mono.plus(BACKOFF);
             self.backoff.insert(pair, again);
             if reason == HIGHER_FLOOR {
-                // A rebuild comes first, and begins only when nobody brings anything to this copy.
+                // A rebuild must come first, and it starts only while no transfer into this partition is running.
                 self.pauses.insert(partition, again);
             }
             return;
@@ -252,10 +250,10 @@ impl Coverage {
         self.announce(cx);
     }
 
-    /// Says once that everything is here, when it is on disk for good.
+    /// Reports completion, once, when all data has arrived and is durable.
     pub(crate) fn announce(&mut self, cx: &mut LocalCx<'_>) {
-        // A write that counted because of a hint may be at no owner: it is delivered, to the target owners
-        // too, before any of them calls itself complete by what the others have, and before a leaver goes.
+        // A write acknowledged through a counted hint may be on no replica. It must be delivered, to the target
+        // replicas too, before the transfer counts as complete and before a decommissioned node exits.
         if self.end != End::Open || cx.now.mono < self.sync_at {
             return;
         }
@@ -277,7 +275,7 @@ impl Coverage {
         cx.fx.emit(Output::Covered(self.ring));
     }
 
-    /// A commit ended; answers whether it was the one that ends this.
+    /// Handles a commit's result. Returns whether it was the transfer's final fsync.
     pub(crate) fn on_committed(&mut self, cx: &mut LocalCx<'_>, id: CommitId, ok: bool) -> bool {
         if self.end != End::Syncing(id) {
             return false;
@@ -313,7 +311,7 @@ impl Coverage {
 }
 
 impl Item {
-    /// `None` when nothing has to come.
+    /// Returns `None` if the partition needs no transfer.
     fn new(cx: &LocalCx<'_>, owners: Owners<'_>, config: &Config, rotation: usize) -> Option<Self> {
         let node = cx.topo.node();
         let (current, target) = (owners.current, owners.target.unwrap_or_default());
@@ -328,12 +326,12 @@ impl Item {
         let mut missing = match (retained, counts(node)) {
             (false, _) => current.len() / 2 + 1,
             (true, true) => current.len() / 2,
-            // Of what a majority has acknowledged, this node among them, every half of the owners holds a copy.
+            // If a majority including this node acknowledged a write, any ⌈n/2⌉ other replicas include one that has it.
             (true, false) => current.len().div_ceil(2),
         };
         let mut sources: Vec<NodeId> = others().copied().filter(|&o| counts(o)).collect();
         if sources.len() < missing {
-            // Too few are sound: whatever is left of an acknowledged write is at one of those that are there.
+            // Too few are healthy. If an acknowledged write survives at all, one of the remaining replicas has it.
             sources = others().copied().collect();
             missing = sources.len();
         }
@@ -357,18 +355,18 @@ impl Item {
     }
 }
 
-/// Copies that began empty with a config of this life, and of which no other owner was asked for all records yet.
+/// Partitions that were gained empty during this run, and whose bulk transfer has not started yet.
 #[derive(Debug, Default)]
 pub(crate) struct Young {
     trees: BTreeMap<BucketId, BTreeSet<PartitionId>>,
-    /// An earlier life may have served under the next config already, and not have stored that it applied it: what
-    /// is gained by it may hold records.
+    /// The previous run may have served under the next config without persisting that it had applied it, so
+    /// the partitions gained by that config may already hold records.
     begun: bool,
 }
 
 impl Young {
-    /// Another config holds than `before`. What this node gains by it holds nothing: it dropped everything that it did
-    /// not own before it applied it.
+    /// Applies a new config; `before` is the previous one. Gained partitions are empty, because the node
+    /// dropped all data that it did not own before applying it.
     pub(crate) fn on_config(
         &mut self,
         cx: &mut LocalCx<'_>,
@@ -381,7 +379,7 @@ impl Young {
         let begun =
             std::mem::replace(&mut self.begun, found) && !cx.topo.has(Mutant::BlankAfterCrash);
         if view.config.target.is_none() {
-            // Of a bucket that was made while the ring changed nothing had to be copied.
+            // Entries can be left over for a bucket created during the ring change, which needed no transfer.
             self.trees.clear();
             return;
         }
@@ -400,8 +398,8 @@ impl Young {
         }
     }
 
-    /// Those of the buckets of which the next session is to take all records. Only once: what a session that failed
-    /// has brought need not come again.
+    /// Returns those of `buckets` that the next session transfers in bulk. Each is returned only once, so
+    /// that records from a failed session are not sent again.
     pub(crate) fn take(
         &mut self,
         partition: PartitionId,
@@ -421,7 +419,7 @@ mod tests {
 
     use crate::fixture::{START, events, local_cx};
 
-    /// Partition, bucket, where it may come from, and whether it is urgent.
+    /// Builds a coverage from tuples of partition, bucket, source node and urgency.
     fn coverage(items: &[(u16, u32, u64, bool)]) -> Coverage {
         let item = |&(partition, bucket, source, urgent): &(u16, u32, u64, bool)| {
             let item = Item {
@@ -448,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_urgent_comes_first_and_partitions_that_are_busy_or_pause_do_not() {
+    fn urgent_first_and_busy_or_paused_skipped() {
         let cx = local_cx(3);
         let mut coverage = coverage(&[
             (0, 1, 1, false),
@@ -479,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_told_from_time_to_time() {
+    fn progress_is_reported_periodically() {
         let mut cx = local_cx(3);
         let mut coverage = coverage(&[(0, 1, 1, false)]);
         let mut told = |after: u64| {

@@ -22,7 +22,7 @@ use crate::types::version::{Digest, Version};
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, WritePurpose};
 use crate::wire::register::{AcceptorRequest, RegisterReply, promise_key};
 
-/// Maximum size of all queued requests in bytes, and what each counts besides its payload.
+/// Maximum size of all queued requests, and the overhead counted per request, in bytes.
 const QUEUED_BYTES_MAX: usize = 128 << 20;
 const REQUEST_BYTES: usize = 4 << 10;
 

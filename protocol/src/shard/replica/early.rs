@@ -1,8 +1,8 @@
-//! Requests that come before their config: of a ring version that this node does not have yet, and writes that it has
-//! the ring for but does not serve yet. They wait here for a moment, instead of being refused and sent again: while a
-//! config spreads, that would be every request between nodes on the two sides of it.
+//! Defers requests that arrive ahead of their config: those for a ring version that this node does not have yet, and
+//! writes for which it has the ring but is not serving yet. They wait here briefly instead of being refused and resent,
+//! which would otherwise hit every request between updated and outdated nodes while a config spreads.
 //!
-//! Bounds: [`COUNT_MAX`] requests and [`BYTES_MAX`] bytes of records, and each only until nobody waits for its answer.
+//! Bounds: [`COUNT_MAX`] requests and [`BYTES_MAX`] bytes of records; each request is kept only until its deadline.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::wire::register::ProposerRequest;
 const COUNT_MAX: usize = 4_096;
 const BYTES_MAX: usize = 16 << 20;
 
-/// Requests that wait, by who asked and for what: one that is repeated takes the place of the one before.
+/// Deferred requests, by sender and operation id. A retransmission replaces the earlier request.
 #[derive(Debug, Default)]
 pub(crate) struct Early {
     requests: BTreeMap<(NodeId, OpId), (Mono, Request)>,
@@ -23,8 +23,8 @@ pub(crate) struct Early {
 }
 
 impl Early {
-    /// Keeps a request that came early to a node which has applied `ring`, and serves or does not; gives it back if it
-    /// did not come early, or if there is no room. Watches have time, and are many: they do not wait here.
+    /// Defers a request that is early for a node at `ring` with the given serving state. Returns the request if it is
+    /// not early or the buffer is full. Watches are not deferred: they are numerous and not urgent.
     pub(crate) fn keep(
         &mut self,
         (ring, serves): (RingVersion, bool),
@@ -32,7 +32,7 @@ impl Early {
         (from, request): (NodeId, Request),
     ) -> Option<Request> {
         let waits = match &request.kind {
-            // A probe has the id of the request that it asks about, and would take its place.
+            // A probe has the id of the request that it asks about, and would replace it.
             RequestKind::Watch { .. }
             | RequestKind::Proposer {
                 request: ProposerRequest::Probe,
@@ -58,7 +58,7 @@ impl Early {
         None
     }
 
-    /// Those that need not wait for another ring version than `ring`, with what is left of their time.
+    /// Removes and returns the unexpired requests for ring versions up to `ring`, with their remaining time updated.
     pub(crate) fn take(&mut self, ring: RingVersion, now: Mono) -> Vec<(NodeId, Request)> {
         let all = std::mem::take(&mut self.requests).into_iter();
         let (ready, rest) = all.partition(|(_, (_, request))| request.ring <= ring);
@@ -74,7 +74,7 @@ impl Early {
         taken
     }
 
-    /// Forgets those that nobody waits for any more.
+    /// Drops expired requests.
     pub(crate) fn housekeeping(&mut self, now: Mono) {
         self.requests.retain(|_, (deadline, _)| *deadline > now);
         let requests = self.requests.values();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_can_be_served_soon_waits() {
+    fn only_early_requests_are_deferred() {
         let mut early = Early::default();
         assert!(!keeps(&mut early, 2, true, write(1, 2, 1)));
         assert!(!keeps(&mut early, 2, true, write(1, 1, 1)));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_so_many_and_a_repeated_one_takes_no_more() {
+    fn buffer_is_bounded_and_resends_count_once() {
         let mut early = Early::default();
         let large = BYTES_MAX / 2;
         for _ in 0..3 {
@@ -175,7 +175,7 @@ mod tests {
         }
         assert!(
             !keeps(&mut early, 1, true, write(3, 2, large)),
-            "a small one that is repeated makes no room for a large one"
+            "a retransmission frees only its own bytes"
         );
         early.housekeeping(Mono(NOW.0 + SECOND));
         assert_eq!((early.bytes, early.requests.len()), (0, 0));
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_does_not_wait_and_nobody_is_answered_after_the_deadline() {
+    fn watches_bypass_and_expired_requests_drop() {
         let mut early = Early::default();
         let mut watch = write(1, 3, 1);
         let RequestKind::Write { key, .. } = watch.kind else {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_room_can_be_filled_to_the_last_byte() {
+    fn buffer_fills_to_the_byte_limit() {
         let mut early = Early::default();
         let overhead = weight(&write(1, 2, 0));
         assert!(keeps(

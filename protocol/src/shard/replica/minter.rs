@@ -21,10 +21,10 @@ use crate::types::siblings::{Causal, Dot, Siblings};
 use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, SiblingWrite, WritePurpose};
 
-/// Maximum size of all queued writes in bytes, and what each counts besides its record.
+/// Maximum size of all queued writes, and the overhead counted per write, in bytes.
 const QUEUED_BYTES_MAX: usize = 128 << 20;
 const REQUEST_BYTES: usize = 8 << 10;
-/// Requests that are remembered to detect duplicates.
+/// The number of recent requests remembered to detect duplicates.
 const RECENT_MAX: usize = 4_096;
 const OP: &str = "write";
 

@@ -23,7 +23,7 @@ fn metrics_have_these_labels() {
 }
 
 #[test]
-fn watches_are_counted_answered_once_and_forgotten_in_time() {
+fn watches_are_bounded_fire_once_and_expire() {
     use crate::fixture::{START, key, local_cx, tombstone};
     let (mut cx, mut replica) = (local_cx(3), Replica::new());
     crate::fixture::edit(&mut cx.topo, |topo| {
@@ -46,10 +46,10 @@ fn watches_are_counted_answered_once_and_forgotten_in_time() {
     assert_eq!(
         counts,
         [1, 1, 2, 3, 4, 4],
-        "one asked twice, one was too many"
+        "one was a renewal, one exceeded the limit"
     );
     replica.fire(&mut cx, &key(0), known);
-    assert_eq!(replica.watch_count, 4, "that is what they know");
+    assert_eq!(replica.watch_count, 4, "an unchanged digest fires no watch");
     replica.fire(&mut cx, &key(0), None);
     assert_eq!((replica.watch_count, replica.watches.len()), (2, 1));
     cx.now.mono = START.mono.plus(3);
@@ -61,7 +61,7 @@ fn watches_are_counted_answered_once_and_forgotten_in_time() {
 }
 
 #[test]
-fn a_write_is_under_way_from_the_look_before_it_to_its_commit() {
+fn write_is_in_flight_from_read_to_commit() {
     use crate::fixture::{START, key, tombstone};
     let from = From {
         node: NodeId(1),

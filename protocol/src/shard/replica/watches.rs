@@ -17,7 +17,7 @@ impl Replica {
         key: &RecordKey,
         known: Option<Digest>,
     ) {
-        // Nothing of the message is to stay in memory for as long as the watch lasts.
+        // Copy the key and trace, so that a long-lived watch does not keep the whole message in memory.
         let (key, trace) = (key.detached(), Bytes::copy_from_slice(&from.trace));
         let from = From { trace, ..*from };
         if self.watch_count >= cx.topo.settings.watchers_max {
@@ -25,7 +25,7 @@ impl Replica {
             return;
         }
         let watches = self.watches.entry(key.clone()).or_default();
-        // The same coordinator asks again from time to time: one watch of an exchange is enough.
+        // Coordinators renew their watches periodically; keep one per operation.
         let before = watches.len();
         watches.retain(|watch| (watch.from.node, watch.from.op) != (from.node, from.op));
         self.watch_count -= before - watches.len();
@@ -39,7 +39,7 @@ impl Replica {
         self.look(cx, from, Why::Watch { key, known }, tree, query);
     }
 
-    /// Tells everybody who watches the key for another state than `now`.
+    /// Notifies and removes the key's watches whose known state differs from `now`.
     pub(crate) fn fire(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey, now: Option<Digest>) {
         self.scanner.fire(cx, key);
         if self.watch_count == 0 {
@@ -64,7 +64,7 @@ impl Replica {
         }
     }
 
-    /// Forgets watches that nobody waits for any more.
+    /// Drops expired watches.
     pub(crate) fn expire_watches(&mut self, now: Mono) {
         self.scanner.expire_watches(now);
         if self.watch_count == 0 {

@@ -10,7 +10,7 @@ use crate::types::record::Record;
 use crate::wire::message::{Refusal, ReplyKind, WritePurpose};
 
 impl Replica {
-    /// Commits at once when the version is certainly the newest, else looks first.
+    /// Commits at once if the version is certainly the newest; otherwise reads the stored record first.
     pub(super) fn write(&mut self, cx: &mut LocalCx<'_>, from: From, why: Why) {
         let Why::BeforeWrite {
             key,
@@ -69,10 +69,10 @@ impl Replica {
         let newer = before.filter(|digest| conflict::supersedes(*digest, &record));
         let stored = newer.map_or(record.version(), |digest| digest.version);
         if purpose == WritePurpose::Client && cx.topo.is_from_future(stored.hlc, cx.now.wall) {
-            // No write can win until the offset is raised, so success would be untrue.
+            // No write can win until the offset is raised, so reporting success would be wrong.
             refuse(cx, &from, name, Refusal::ClockDrift);
         } else if newer.is_some() && !fsync {
-            // What is there already may not be fsynced, so a write that asks for an fsync is committed.
+            // The stored record may not be fsynced, so a write that asks for an fsync is still committed.
             accept(cx, &from, name, ReplyKind::Written { stored });
         } else if let Err(refusal) = admit_write(cx, tree, &record, purpose, floor) {
             refuse(cx, &from, name, refusal);

@@ -11,8 +11,8 @@ use crate::types::record::Record;
 use crate::types::version::Digest;
 
 impl Get {
-    /// The highest floor that an answer was read at. One that was put aside, to be asked for as a whole, says
-    /// nothing any more: what its owner held at that floor is not known here.
+    /// Returns the highest floor among the responses. A digest that was discarded in order to fetch the
+    /// value does not count, because the replica's state at that floor is no longer known.
     pub(super) fn floor(&self, cx: &OpCx<'_>) -> Hlc {
         if cx.topo.has(Mutant::ReadIgnoresFloor) {
             return Hlc(0);
@@ -24,14 +24,14 @@ impl Get {
         floors.max().unwrap_or_default()
     }
 
-    /// The floor at which that owner's last answer was read.
+    /// Returns the floor of the replica's last response.
     fn floor_of(&self, node: NodeId) -> Option<Hlc> {
         let known = self.floors.iter().find(|(of, _)| *of == node);
         known.map(|(_, floor)| *floor)
     }
 
-    /// What each answer counts for: versions up to the highest floor seen that only owners with lower floors
-    /// hold count for nothing, since there absence is information.
+    /// Returns each response's effective digest. A version at or below the highest floor counts as absent if only
+    /// replicas with lower floors hold it, since below a floor a missing record means a deleted one.
     pub(super) fn judged(&self, cx: &OpCx<'_>) -> Vec<(NodeId, Option<Digest>)> {
         let highest = self.floor(cx);
         let floor = |node: &NodeId| self.floor_of(*node).unwrap_or_default();

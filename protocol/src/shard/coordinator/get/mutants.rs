@@ -7,7 +7,7 @@ use crate::types::quorum::Verdict;
 use crate::types::version::Digest;
 
 impl Get {
-    /// A deliberate bug: one answer fewer will do.
+    /// A deliberate bug: accepts one response fewer than the quorum.
     pub(super) fn is_content(&self, cx: &OpCx<'_>) -> bool {
         if !cx.topo.has(Mutant::ReadQuorumShort) {
             return false;
@@ -22,7 +22,7 @@ impl Get {
     }
 }
 
-/// What two answers are compared by: all of the digest.
+/// Returns the part of a digest that is compared: all of it, unless the mutant is active.
 pub(super) fn compared(cx: &OpCx<'_>, digest: Option<Digest>) -> Option<Digest> {
     if cx.topo.has(Mutant::DigestOfVersion) {
         return digest.map(|digest| Digest { hash: 0, ..digest });

@@ -1,10 +1,9 @@
-//! A read whose newest value cannot be written back, because the disks of too many owners are full.
+//! A read whose newest value cannot be written back, because too many replicas have full disks.
 //!
-//! Such a value was refused: a write that counts is held by w owners. With n owners and r answers to a read, every
-//! state that was acknowledged (r + w > n) or answered by a read (2r > n) is at n−r+1 owners or more, or something
-//! newer in its place. So the greatest state that so many have is at least as new, and a later read finds no older
-//! one. It is answered if as many owners have it as have what other reads answer; where half of an even n
-//! has the newer state, that is not so.
+//! Such a value was never acknowledged, since an acknowledged write is on w replicas. Every state that was acknowledged
+//! (r + w > n) or returned by a read (2r > n) is on at least n−r+1 replicas, or has been superseded there. So the
+//! highest state that n−r+1 replicas have reached is at least as new, and no later read finds an older one. It is
+//! returned only if it meets the usual repair quorum, which it does not when half of an even n holds the newer state.
 
 use torc_ring::NodeId;
 
@@ -16,14 +15,14 @@ use crate::types::record::Record;
 use crate::types::version::Digest;
 
 impl Phase {
-    /// Whether digests are of no use any more.
+    /// Whether only full records are useful in this phase.
     pub(super) fn wants_values(&self) -> bool {
         matches!(self, Self::Collect { all_full: true } | Self::All)
     }
 }
 
 impl Get {
-    /// Whether all owners can be asked what they have: there is one set of them, and none may lack what it had.
+    /// Whether reading all replicas is valid: the partition is not moving, and no replica may have lost records.
     pub(super) fn may_ask_all(&self, merged: Option<&Record>) -> bool {
         let (need, all) = (&self.plan.need, self.plan.repair_need.nodes());
         !need.is_joint()
@@ -31,7 +30,7 @@ impl Get {
             && merged.is_none_or(conflict::greatest_wins)
     }
 
-    /// Asks all owners for what they have.
+    /// Requests the full record from every replica.
     pub(super) fn ask_all(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         self.phase = Phase::All;
         let since = cx.now.mono;

@@ -1,4 +1,4 @@
-//! The registers that this proposer had chosen last, whose next update needs no prepare phase.
+//! Caches the states that this proposer last got chosen, so that their next update can skip the prepare phase.
 
 use std::collections::BTreeMap;
 

@@ -24,9 +24,9 @@ use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
 
 /// Silent acceptors get the request again after this many microseconds.
 const RESEND: u64 = 250 * MS;
-/// Deadline of a request to an acceptor, in microseconds. A round serves many deadlines of clients.
+/// Timeout of a request to an acceptor, in microseconds. One round serves clients with different deadlines.
 const ACCEPTOR_TIMEOUT: u64 = 2 * SECOND;
-/// The backoff after a conflict doubles this often, from one millisecond.
+/// Maximum number of times that the backoff after a conflict doubles, starting from one millisecond.
 const BACKOFF_DOUBLINGS: u32 = 8;
 /// Memory of a waiting request besides its payload, in bytes.
 const WAITER_BYTES: usize = 4 << 10;
@@ -126,7 +126,7 @@ impl Proposal {
         &self.key
     }
 
-    /// Returns the id of the current phase, or `None` if nobody waits any more.
+    /// Returns the id of the current phase, or `None` if no request is waiting.
     pub(super) fn current_op(&self) -> Option<OpId> {
         (!matches!(self.phase, Phase::Idle)).then_some(self.ask.op)
     }
@@ -193,7 +193,7 @@ impl Proposal {
         let clock = cx.fx.clock.peek(cx.now.wall);
         self.highest_ballot = clock.max(Hlc(self.highest_ballot.0.saturating_add(1)));
         let ballot = first_ballot(self.highest_ballot, cx.topo.node());
-        // A read gets here when the value has expired, or when a promise is in its way already.
+        // A read gets here when the value has expired, or when an existing promise blocks it.
         let for_deletion = self
             .waiters
             .iter()
@@ -363,7 +363,7 @@ impl Proposal {
             self.chosen = mutants::skip_prepare(cx.topo, record, rival, &self.acceptors);
         }
         self.conflicts += 1;
-        // The first conflict is usually a ballot from long ago, not a rival at work.
+        // The first conflict usually comes from an old ballot, not from an active rival.
         if self.conflicts == 1 {
             return self.start_round(cx);
         }
@@ -389,7 +389,7 @@ impl Proposal {
         self.abort(cx, &ReplyKind::Register(reply));
     }
 
-    /// Sends `reply` to everybody who waits, and goes idle.
+    /// Sends `reply` to all waiters, and goes idle.
     pub(super) fn abort(&mut self, cx: &mut OpCx<'_>, reply: &ReplyKind) {
         for waiter in self.waiters.drain(..) {
             cx.fx
@@ -409,8 +409,8 @@ impl Proposal {
     }
 }
 
-/// Returns the state with the highest ballot, or `None` if that cannot be decoded. Up to the highest
-/// floor only the acceptors with that floor count: what the others hold there may have been deleted.
+/// Returns the state with the highest ballot, or `None` if that cannot be decoded. At or below the highest
+/// floor, only acceptors with that floor count: the others' records there may have been deleted.
 fn latest_state(promises: &[(Hlc, Option<Record>)]) -> Option<State> {
     let highest = promises.iter().map(|(floor, _)| *floor).max()?;
     let valid = promises.iter().filter_map(|(floor, record)| {

@@ -6,7 +6,7 @@ use crate::types::record::{Parts, Record};
 use crate::types::version::Version;
 
 impl Put {
-    /// What a retry must never do.
+    /// Mints a new version for the record, which a retry must never do.
     pub(super) fn remint(&mut self, cx: &mut OpCx<'_>) {
         if let Ok(hlc) = cx.fx.clock.mint(cx.now.wall) {
             let version = Version {
@@ -24,7 +24,7 @@ impl Put {
         }
     }
 
-    /// Credits a duplicate ack to a replica that has not answered.
+    /// Credits a duplicate ack to a replica that has not responded.
     pub(super) fn ack_another(&mut self) {
         let another = self.tally.missing().next();
         if let Some(node) = another {

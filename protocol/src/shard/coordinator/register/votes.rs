@@ -22,13 +22,13 @@ const STRAGGLERS: u64 = 50 * MS;
 #[derive(Debug)]
 pub(super) struct Votes {
     acceptors: Need,
-    /// Who voted, for each ballot.
+    /// The voters for each ballot.
     ballots: Vec<(Option<Version>, Tally)>,
     values: Vec<(Option<Version>, Option<Record>)>,
     replied: Tally,
     /// Requests without a reply, and when each was sent.
     pending: Vec<(NodeId, Mono)>,
-    /// How often every acceptor was asked, after the first majority did not suffice.
+    /// The number of rounds sent to all acceptors after the first majority did not suffice.
     retries: u32,
     pub(super) due: Mono,
 }
@@ -37,7 +37,7 @@ pub(super) struct Votes {
 pub(super) enum Count {
     Pending,
     Chosen(Option<Record>),
-    /// Only a Paxos round can tell.
+    /// A Paxos round is needed to decide.
     Undecided,
 }
 

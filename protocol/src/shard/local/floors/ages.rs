@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 
-/// Moments that are told apart in one partition; beyond, those nearest to each other become one.
+/// Maximum number of histogram buckets per partition. Beyond it, the two closest are merged.
 const SLOTS_MAX: usize = 32;
 
-/// Moments nearer than this are one, in microseconds.
+/// Histogram resolution, in microseconds.
 const SLOT: u64 = SECOND;
 
-/// How many records die at which floor, roughly: a moment stands for those before it, back to the one before.
+/// Approximate counts of records by the floor at which they are dead. Each key is its bucket's upper bound.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ages(BTreeMap<u64, u64>);
 
@@ -41,7 +41,7 @@ impl Ages {
         *self.0.entry(later).or_default() += count;
     }
 
-    /// How many die at a floor up to that one.
+    /// Returns the number of records that are dead at `floor`.
     pub(crate) fn upto(&self, floor: Hlc) -> u64 {
         self.0
             .range(..=floor.micros())
@@ -66,7 +66,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ages_lose_no_record_and_call_none_old_too_early(
+        fn histogram_keeps_total_and_rounds_up(
             moments in prop::collection::vec(0_u64..1 << 40, 0..300),
             floor in 0_u64..1 << 40,
         ) {
@@ -83,9 +83,9 @@ mod tests {
     }
 
     #[test]
-    fn where_there_are_too_many_moments_the_nearest_two_are_joined() {
+    fn overflow_merges_the_two_closest_buckets() {
         let mut ages = Ages::default();
-        // Far from each other, but for two.
+        // All times are far apart, except for one pair.
         let moments = (0..=SLOTS_MAX as u64).map(|at| if at == 7 { 6 * 100 + 1 } else { at * 100 });
         for at in moments {
             ages.add(Hlc::from_micros(at * SLOT), 1);

@@ -34,8 +34,8 @@ impl Floors {
 }
 
 impl LocalCx<'_> {
-    /// Takes over the config's offset. A higher one revives expired records that were not collected yet, and
-    /// that trees built under an earlier config have left out.
+    /// Applies the config's clock offset. A higher one revives expired records that were not collected yet,
+    /// and that trees built under an earlier config have left out.
     pub(crate) fn apply_clock_offset(&mut self, had_config: bool) {
         if self.topo.has(Mutant::CollectedByOrderingTime) {
             return;

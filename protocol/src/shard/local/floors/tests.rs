@@ -6,13 +6,13 @@ use crate::io::shard::View;
 
 proptest! {
     #[test]
-    fn marks_come_back(numbers in any::<(u64, u64, u64)>()) {
+    fn mark_encoding_round_trips(numbers in any::<(u64, u64, u64)>()) {
         let mark = Mark { floor: Hlc(numbers.0), close: Hlc(numbers.1), promise: Hlc(numbers.2) };
         prop_assert_eq!(Mark::decode(&mark.encode()), Some(mark));
     }
 
     #[test]
-    fn other_bytes_are_no_mark(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+    fn mark_decode_rejects_other_lengths(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
         prop_assert_eq!(Mark::decode(&bytes).is_some(), bytes.len() == MARK_LEN);
     }
 }
@@ -21,7 +21,7 @@ const TREE: TreeId = (BucketId(1), PartitionId(0));
 const OTHER: TreeId = (BucketId(1), PartitionId(1));
 
 #[test]
-fn the_highest_floor_that_others_have_is_remembered_until_this_one_has_it() {
+fn highest_peer_floor_is_kept_until_reached() {
     let mut floors = Floors::default();
     for (node, floor) in [(1, 5), (2, 9), (3, 7)] {
         floors.hear(TREE, NodeId(node), Hlc(floor));
@@ -44,12 +44,12 @@ fn the_highest_floor_that_others_have_is_remembered_until_this_one_has_it() {
 }
 
 #[test]
-fn a_floor_falls_when_there_is_one() {
+fn floor_reset_keeps_the_close() {
     let mut floors = Floors::default();
     assert!(!floors.fall(TREE));
     floors.raise(TREE, Hlc(1));
     assert!(floors.fall(TREE));
-    assert_eq!(floors.mark(TREE).close, Hlc(1), "what is closed stays so");
+    assert_eq!(floors.mark(TREE).close, Hlc(1), "the close is kept");
     floors.forget(TREE);
     assert_eq!(
         (floors.mark(TREE), floors.places.len()),
@@ -58,7 +58,7 @@ fn a_floor_falls_when_there_is_one() {
 }
 
 #[test]
-fn roles_that_were_taken_while_the_clock_was_ahead_begin_now() {
+fn future_fallback_start_is_reset_to_now() {
     let mut floors = Floors::default();
     floors.take_role(TREE, Hlc(50));
     floors.take_role(OTHER, Hlc(60));
@@ -68,7 +68,7 @@ fn roles_that_were_taken_while_the_clock_was_ahead_begin_now() {
 }
 
 #[test]
-fn a_rebuild_watches_what_is_written_meanwhile() {
+fn rebuild_tracks_concurrent_writes() {
     let mut floors = Floors::default();
     floors.begin_rebuild(TREE, Hlc(9));
     assert!(floors.is_rebuilding(TREE));
@@ -76,7 +76,7 @@ fn a_rebuild_watches_what_is_written_meanwhile() {
     for hlc in [20, 30, 25] {
         floors.touch(TREE, &key, &crate::fixture::tombstone(hlc));
     }
-    let touched = floors.touched(TREE).expect("few");
+    let touched = floors.touched(TREE).expect("no overflow");
     assert!(touched.values().eq([&Hlc(30)]));
     assert_eq!(
         (floors.intake(TREE), floors.dying(TREE).earliest),
@@ -88,7 +88,7 @@ fn a_rebuild_watches_what_is_written_meanwhile() {
 }
 
 #[test]
-fn too_many_keys_are_not_remembered() {
+fn write_tracking_overflows_at_its_limit() {
     let mut floors = Floors::default();
     floors.watch(TREE);
     for token in 0..=TOUCHED_MAX as u64 {
@@ -100,7 +100,7 @@ fn too_many_keys_are_not_remembered() {
 }
 
 #[test]
-fn what_dies_is_known_when_everything_was_looked_at() {
+fn count_is_known_only_after_a_full_scan() {
     let mut floors = Floors::default();
     floors.begin_count(TREE);
     floors.counted(TREE, Some(Hlc(7)), &Ages::default());
@@ -112,7 +112,7 @@ fn what_dies_is_known_when_everything_was_looked_at() {
 }
 
 #[test]
-fn a_copy_takes_old_versions_from_owners_whose_floor_is_as_high() {
+fn old_versions_need_a_sender_at_the_floor() {
     let cx = crate::fixture::local_cx(3);
     cx.floors.raise(TREE, Hlc(10));
     let version = |hlc| crate::fixture::tombstone(hlc).version();
@@ -128,7 +128,7 @@ fn a_copy_takes_old_versions_from_owners_whose_floor_is_as_high() {
 }
 
 #[test]
-fn a_floor_is_raised_by_owners_that_lack_nothing() {
+fn recovering_replica_cannot_raise_a_floor() {
     let mut cx = crate::fixture::local_cx(5);
     let view = cx.topo.view.clone().expect("a config");
     for index in 0..4 {
@@ -159,7 +159,7 @@ fn a_floor_is_raised_by_owners_that_lack_nothing() {
 }
 
 #[test]
-fn what_was_refused_for_want_of_room_counts_for_two_intervals() {
+fn disk_full_limits_floor_for_two_intervals() {
     use crate::fixture::START;
     let mut cx = crate::fixture::local_cx(3);
     let open = cx.limit(TREE);

@@ -2,7 +2,7 @@ use super::*;
 
 #[test]
 fn many_trees_share_the_memory_equally() {
-    // Three nodes of the usual ring, with one bucket and with eight.
+    // Three nodes with the default ring, with one bucket and with eight.
     let half = 32 << 20;
     assert_eq!(fair_depth(half, 1), DEPTH_MAX);
     assert_eq!(fair_depth(half, 1_024), 10);
@@ -11,7 +11,7 @@ fn many_trees_share_the_memory_equally() {
 }
 
 #[test]
-fn the_memory_of_all_trees_is_known() {
+fn weight_tracks_the_memory_of_all_trees() {
     let id = |partition| (BucketId(1), PartitionId(partition));
     let weight = |depth| Tree::unknown(depth).weight();
     let mut trees = Trees::default();
@@ -26,14 +26,14 @@ fn the_memory_of_all_trees_is_known() {
 }
 
 #[test]
-fn only_a_copy_that_is_filled_without_a_break_need_not_be_read() {
+fn interrupted_transfer_makes_tree_dirty() {
     let id = (BucketId(1), PartitionId(0));
     let mut trees = Trees::default();
     trees.put(id, Slot::Full(Box::new(Tree::blank(1))));
-    trees.full(id).expect("it is there").count(0, 5);
+    trees.full(id).expect("the tree exists").count(0, 5);
     assert!(trees.is_fresh(id));
     trees.stop_counting(id);
-    trees.full(id).expect("it is there").count(0, 5);
+    trees.full(id).expect("the tree exists").count(0, 5);
     assert!(!trees.is_fresh(id), "the same record may have come again");
 }
 
@@ -46,15 +46,14 @@ fn id(partition: u16) -> TreeId {
     (BucketId(1), PartitionId(partition))
 }
 
-/// A node that can read trees, whose disk holds so many keys, one for each token, from the beginning of each
-/// partition on.
+/// Returns a context with a tree hash key, and an idle refresher.
 fn reader() -> (LocalCx<'static>, Refresher) {
     let cx = local_cx(3);
     cx.trees.key = Some(TreeKey::new(&Secret([7; 32])));
     (cx, Refresher::default())
 }
 
-/// The disk finds these keys in the partition, of which some are dead at floor 5. Answers how many bytes were read.
+/// Completes each pending read with `keys` keys, half of them dead at floor 5. Returns the number of reads.
 fn answer(refresher: &mut Refresher, cx: &mut LocalCx<'_>, keys: u64) -> usize {
     let mut answered = 0;
     for output in outputs(cx.fx) {
@@ -80,25 +79,25 @@ fn answer(refresher: &mut Refresher, cx: &mut LocalCx<'_>, keys: u64) -> usize {
 }
 
 #[test]
-fn a_tree_is_read_and_gets_the_leaves_that_it_needs() {
+fn refresh_sizes_tree_to_its_key_count() {
     for (keys, depth) in [(0, 0), (10, 0), (400, 4)] {
         let (mut cx, mut refresher) = reader();
         let free = Budget::new(0);
-        let round = refresher.refresh(&mut cx, id(0)).expect("nothing is known");
+        let round = refresher.refresh(&mut cx, id(0)).expect("tree is unknown");
         assert_eq!(
             refresher.refresh(&mut cx, id(0)),
             Some(round),
-            "it has not begun"
+            "a round that has not started is shared"
         );
         refresher.pump(&mut cx, &free);
         let next = refresher
             .refresh(&mut cx, id(0))
-            .expect("it may be out of date");
+            .expect("a running round may miss new writes");
         assert!(next > round);
         assert_eq!(
             refresher.refresh(&mut cx, id(0)),
             Some(next),
-            "one more is enough"
+            "only one further round is queued"
         );
         assert_eq!(answer(&mut refresher, &mut cx, keys), 1);
         refresher.pump(&mut cx, &free);
@@ -106,7 +105,7 @@ fn a_tree_is_read_and_gets_the_leaves_that_it_needs() {
         let rounds: Vec<_> = ended.iter().map(|e| (e.round, e.ok, e.bytes)).collect();
         assert_eq!(rounds, [(round, true, 100), (next, true, 0)]);
         assert_eq!(refresher.refresh(&mut cx, id(0)), None, "it is up to date");
-        let root = cx.trees.root(id(0)).expect("it is known");
+        let root = cx.trees.root(id(0)).expect("the tree was read");
         assert_eq!((root.keys, root.depth), (keys, depth));
         assert_eq!(
             cx.trees.leaves(id(0)),
@@ -116,7 +115,7 @@ fn a_tree_is_read_and_gets_the_leaves_that_it_needs() {
 }
 
 #[test]
-fn what_is_dead_by_the_floor_is_no_part_of_a_tree() {
+fn collected_records_are_left_out_of_tree() {
     let (mut cx, mut refresher) = reader();
     cx.floors.restore(
         id(0),
@@ -133,7 +132,7 @@ fn what_is_dead_by_the_floor_is_no_part_of_a_tree() {
 }
 
 #[test]
-fn so_many_pages_are_read_at_a_time_and_one_where_the_rate_is_limited() {
+fn rate_limit_allows_one_read_at_a_time() {
     for (rate, reads) in [(0, READS_MAX), (1 << 30, 1)] {
         let (mut cx, mut refresher) = reader();
         for partition in 0..READS_MAX as u16 + 2 {
@@ -145,7 +144,7 @@ fn so_many_pages_are_read_at_a_time_and_one_where_the_rate_is_limited() {
 }
 
 #[test]
-fn what_is_read_of_a_copy_that_goes_ends_without_success() {
+fn dropping_a_tree_fails_its_refresh() {
     let (mut cx, mut refresher) = reader();
     refresher.refresh(&mut cx, id(0));
     refresher.refresh(&mut cx, id(1));
@@ -157,7 +156,7 @@ fn what_is_read_of_a_copy_that_goes_ends_without_success() {
 }
 
 #[test]
-fn the_first_trees_have_all_the_leaves_that_they_need_and_the_others_share_what_is_left() {
+fn depth_is_capped_after_half_the_memory() {
     let mut cx = local_cx(3);
     crate::fixture::edit(&mut cx.topo, |topo| {
         topo.set_view(View::new(crate::fixture::config(3)));
@@ -171,7 +170,7 @@ fn the_first_trees_have_all_the_leaves_that_they_need_and_the_others_share_what_
 }
 
 #[test]
-fn trees_that_hold_nothing_have_one_sum_and_no_leaves() {
+fn empty_tree_has_only_a_zero_root() {
     let mut trees = Trees::default();
     trees.put(id(0), Slot::Full(Box::new(Tree::unknown(0))));
     trees.put(id(1), Slot::Empty);

@@ -1,15 +1,16 @@
-//! The cluster machine: once per node, it owns the config, the agreement on it, joins, the start check,
-//! and what members tell each other of their clocks. Pure: see [`crate::io::cluster`] for its boundary.
+//! The cluster state machine, one per node. It owns the config and consensus on it, joins, the
+//! start check, and clock comparison between members. It does no I/O: see [`crate::io::cluster`].
 //!
 //! Invariants:
-//! - One config per version, applied in order, none skipped; "applied" is durable before it is told.
+//! - There is one config per version. All are applied in order, and each is reported as applied
+//!   only once that is durable.
 //! - A node votes, proposes and serves only after its start check has passed.
-//! - Members change by way of a joint config alone: the ring becomes another one only when every owner that
-//!   it will have has told, naming the joint ring version, that it has everything it gains (`drive.rs`).
+//! - Membership changes only through a joint config. The ring switches only after every target replica
+//!   has reported, for the joint ring version, that it has all the data that it gains (`drive.rs`).
 //!
-//! Sources: Lamport, "Paxos Made Simple" (2001), one instance per version; Ongaro, Ousterhout, "In Search
-//! of an Understandable Consensus Algorithm" (2014), section 6, for what a change of members may overlap.
-//! It does not move data: the shards do (`transfer.rs`), and tell when they have it.
+//! Sources: Lamport, "Paxos Made Simple" (2001), one instance per version; Ongaro, Ousterhout, "In
+//! Search of an Understandable Consensus Algorithm" (2014), section 6, for joint consensus. The
+//! shards move the data (`transfer.rs`) and report completion.
 
 mod address;
 mod admin;
@@ -54,12 +55,12 @@ use crate::types::time::{JumpGuard, MS, Mono, Now, SECOND};
 use crate::wire::cluster::ClusterMessage;
 use crate::wire::message::{PeerBody, PeerMessage};
 
-/// Commits in flight above which votes are not taken: their senders ask again.
+/// With this many commits in flight, Paxos requests are dropped; their senders retry.
 const COMMITS_MAX: usize = 256;
-/// After a failed commit the next attempt waits this long, in microseconds.
+/// Delay before retrying a failed commit, in microseconds.
 const STORE_RETRY: u64 = SECOND;
 
-/// See the module's text.
+/// The cluster state machine. See the module documentation.
 #[derive(Debug)]
 pub struct Cluster {
     node: NodeId,
@@ -80,7 +81,7 @@ pub struct Cluster {
     drive: drive::Drive,
     recovery: recovery::Recovery,
     history: history::History,
-    /// When a node that no config names asks to be taken in again.
+    /// When this node, which is not in the config, next retries its join.
     ask_again: Option<Mono>,
     probes: probe::Probes,
     commits: BTreeMap<CommitId, After>,
@@ -91,39 +92,39 @@ pub struct Cluster {
     out: VecDeque<ClusterOutput>,
 }
 
-/// Where a node is in its life.
+/// The node's lifecycle state.
 #[derive(Debug)]
 enum Phase {
     /// Neither config nor contacts.
     Blank,
-    /// The first config is on its way to disk.
+    /// The first config is being persisted.
     Bootstrapping,
-    /// No config yet; asks to be taken in.
+    /// Has no config yet, and is requesting to join.
     Joining(join::Joiner),
-    /// Has a config; asks the members whether it has forgotten something.
+    /// Has a config, and checks with the members that its disk was not rolled back.
     Checking(start::StartCheck),
     /// Votes, proposes, serves.
     Serving,
-    /// No member any more; makes sure that those who are know it.
+    /// No longer a member; waits until a majority of the members has stored that.
     Leaving(leave::Leaver),
-    /// No member any more, and all is said; answers fetches.
+    /// Removal is complete; still serves config fetches.
     Removed,
-    /// Has forgotten something: says nothing more.
+    /// The disk was rolled back; ignores all input.
     Halted,
 }
 
-/// What follows when a batch is on disk.
+/// The action to take once a batch is durable.
 #[derive(Debug)]
 enum After {
-    /// The answer that speaks of it may go out.
+    /// Send the response that depended on the batch.
     Send(NodeId, ClusterMessage),
     /// The first config that this node has.
     Base(Arc<Config>),
     /// The next decided config.
     Decided(Arc<Config>),
-    /// Configs from before this node.
+    /// Configs that predate this node's join.
     Older(Vec<Arc<Config>>),
-    /// What this node does not own by that config is gone; `true` if there may be more.
+    /// Data that this node does not own in that config was dropped; `true` if more may remain.
     Cleaned(Arc<Config>, bool),
     /// The config that is applied.
     Applied(Arc<Config>),
@@ -134,7 +135,7 @@ enum After {
 }
 
 impl Cluster {
-    /// The machine of a node that starts with what is on its disk.
+    /// Creates the state machine from the node's persisted state.
     #[must_use]
     pub fn new(persisted: Persisted, settings: ClusterSettings, now: Now) -> Self {
         let mut rng = Rng::new(settings.rng_seed ^ persisted.node.0.rotate_left(32));
@@ -182,7 +183,7 @@ impl Cluster {
             cluster.resume(now);
             cluster.settle(now);
         } else if cluster.settings.lost {
-            // A node that no cluster has taken in had nothing to lose.
+            // A node that never joined a cluster had no data to lose.
             cluster.out.push_back(ClusterOutput::Recovered);
         }
         cluster
@@ -201,7 +202,7 @@ impl Cluster {
         self.apply_next();
     }
 
-    /// Takes in what happened; [`Self::next_output`] then says what to do.
+    /// Handles one input. Drain the resulting effects with [`Self::next_output`].
     pub fn handle(&mut self, now: Now, input: ClusterInput) {
         if matches!(self.phase, Phase::Halted) {
             return;
@@ -247,7 +248,7 @@ impl Cluster {
         self.settle(now);
     }
 
-    /// What the shell has to do next, in order.
+    /// Returns the next effect for the shell to perform.
     pub fn next_output(&mut self) -> Option<ClusterOutput> {
         self.out.pop_front()
     }
@@ -439,7 +440,7 @@ impl Cluster {
     fn on_commit_failed(&mut self, after: After, error: StoreError, now: Now) {
         self.event(ClusterEvent::StoreFailed { error });
         match after {
-            // Whoever waits for the answer, or for the bounds, asks or is asked again.
+            // The request is resent, and the bounds are stored again on a later tick.
             After::Send(..) | After::PeerBounds(_) => {}
             After::Base(_) => {
                 self.configs.storing_failed();
@@ -460,10 +461,9 @@ impl Cluster {
         }
     }
 
-    /// Whether that node may say this: whoever is not a member asks, and is answered; what is voted or
-    /// remembered is taken from members alone. What is decided is taken from whoever knows it, as long as it
-    /// follows: all members that this node knows of may have been replaced while it was away. A node without
-    /// a config believes its contacts.
+    /// Whether to accept this message from `from`. Any node may send queries, but votes and remembered bounds count
+    /// only from members. A decided config is accepted from any node if it validly follows ours, because all members
+    /// that we know may have been replaced while we were down. A node without a config trusts its contacts.
     fn may_say(&self, from: NodeId, message: &ClusterMessage) -> bool {
         use ClusterMessage as M;
         match message {
@@ -495,9 +495,9 @@ impl Cluster {
         }
     }
 
-    /// Keeps the clock's durable bound ahead. Not before the start check has passed: a bound raised by a
-    /// node that has forgotten something would hide that from the members that remember. Not while the
-    /// clock is off: a bound far in the future would outlive the clock's repair.
+    /// Renews the clock's durable bound. Waits for the start check, because raising the bound would
+    /// hide a disk rollback from the members. Also waits while the clock is wrong, because a bound
+    /// far in the future would remain after the clock is fixed.
     fn renew_bound(&mut self, now: Now) {
         if !self.is_serving() || !self.jump.is_steady() || !self.has_usable_time(now) {
             return;
@@ -580,12 +580,12 @@ fn put_number(key: StateKey, number: u64) -> Write {
     }
 }
 
-/// How long a message is waited for before it is sent again, in microseconds.
+/// Resend interval for unanswered messages, in microseconds.
 const RESEND: u64 = 250 * MS;
 
 #[cfg(test)]
 impl Cluster {
-    /// Member 1, which serves and has applied that config; nothing is on its way.
+    /// Returns member 1, serving, with `config` applied and nothing in flight.
     fn serving(config: &Config) -> Self {
         let persisted = Persisted {
             node: NodeId(1),
@@ -604,7 +604,7 @@ impl Cluster {
         cluster
     }
 
-    /// What it has told others since it was last asked.
+    /// Drains the outputs and returns the cluster messages among them.
     fn said(&mut self) -> Vec<(NodeId, ClusterMessage)> {
         let said = self.out.drain(..).filter_map(|output| match output {
             ClusterOutput::Send(to, message) => match message.body {

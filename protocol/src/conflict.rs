@@ -1,6 +1,6 @@
 //! Defines each conflict mode: how its states merge, supersede each other and are collected.
 //!
-//! The shard asks these functions and never tests a mode or a record kind itself.
+//! The shard calls these functions and never tests a mode or a record kind itself.
 
 use torc_ring::ConflictMode;
 
@@ -44,7 +44,7 @@ pub(crate) fn supersedes(stored: Digest, record: &Record) -> bool {
     greatest_wins(record) && stored >= record.digest()
 }
 
-/// What a listing shows of a live key.
+/// The metadata of a live key in a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct Summary {
     /// The digest that the key's ETag is made of.
@@ -81,7 +81,7 @@ impl Record {
     /// Least upper bound of two states of one key: commutative, associative, idempotent.
     ///
     /// # Errors
-    /// When the two can never be of one key (a `siblings` and an `lww` record).
+    /// If the records cannot belong to the same key (a `siblings` and an `lww` record).
     pub fn merge(self, other: Self) -> Result<Self, RecordError> {
         match (self.kind(), other.kind()) {
             (Kind::Siblings, Kind::Siblings) => siblings::merge(self.as_bytes(), other.as_bytes()),
@@ -107,9 +107,9 @@ impl Record {
         }
     }
 
-    /// The least floor at which this state is dead, so that it may be dropped: a tombstone once its version is
-    /// not above the floor, a value once its expiry is not above it either. `None` for what never dies:
-    /// values without expiry, and sets that hold one.
+    /// Returns the lowest floor at which this record can be collected. The floor must reach a
+    /// tombstone's version, or both a value's version and its expiry. Returns `None` for a value
+    /// without expiry, and for a set that holds one.
     #[must_use]
     pub fn dead_at(&self) -> Option<Hlc> {
         dead_at(self.as_bytes())
@@ -121,14 +121,14 @@ impl Record {
         delayed(self.dead_at(), last_expiry(self.as_bytes()), clock_offset)
     }
 
-    /// What it says of itself without its value.
+    /// Returns the record's metadata.
     #[must_use]
     pub fn outline(&self) -> Outline {
         outline(self.as_bytes())
     }
 }
 
-/// [`Record::dead_at`] of encoded bytes that passed [`Record::parse`] at some time.
+/// [`Record::dead_at`] for encoded bytes that have passed [`Record::parse`].
 #[must_use]
 pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
     if bytes.len() < HEADER_LEN {
@@ -144,7 +144,7 @@ pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
         (KIND_TOMBSTONE, _) | (KIND_SIBLINGS, 0) => Some(version),
         (KIND_REGISTER, at) if at != 0 => Some(Hlc(at)),
         (KIND_VALUE | KIND_SIBLINGS, expiry) if expiry != 0 => {
-            // An expiry beyond what a timestamp can hold never comes.
+            // An expiry too large for a timestamp is never reached.
             let expiry = (expiry <= u64::MAX >> crate::types::hlc::COUNTER_BITS)
                 .then(|| Hlc::from_micros(expiry))?;
             Some(version.max(expiry))
@@ -172,16 +172,16 @@ pub(crate) fn delayed(dead_at: Option<Hlc>, expiry: Option<u64>, clock_offset: u
     Some(dead_at?.max(Hlc(expires_at)))
 }
 
-/// The outline of encoded bytes, after a look at their form and checksum; copies nothing.
+/// Validates the format and checksum of an encoded record and returns its outline, without copying.
 ///
 /// # Errors
-/// Says what is wrong with them.
+/// If the bytes are not a valid record.
 pub fn check_outline(bytes: &[u8]) -> Result<Outline, RecordError> {
     check(bytes)?;
     Ok(outline(bytes))
 }
 
-/// Of bytes that passed [`check`].
+/// Returns the outline of bytes that passed [`check`].
 fn outline(bytes: &[u8]) -> Outline {
     Outline {
         digest: digest(bytes),

@@ -1,4 +1,4 @@
-//! What unit tests of the shard's machines start from.
+//! Fixtures for the unit tests of the state machines.
 
 use bytes::Bytes;
 use torc_ring::{
@@ -22,7 +22,7 @@ use crate::types::time::{Mono, Now, SECOND, Wall};
 use crate::types::version::Version;
 use crate::wire::message::{PeerBody, RecordKey};
 
-/// When tests begin.
+/// The start time of all tests.
 pub(crate) const START: Now = Now {
     mono: Mono(1_000 * SECOND),
     wall: Wall(1_800_000_000 * SECOND),
@@ -39,14 +39,14 @@ pub(crate) fn member(id: u64) -> Member {
     }
 }
 
-/// So many members and four partitions, each of three owners.
+/// Returns a config with `members` members and four partitions of three replicas each.
 pub(crate) fn config(members: u64) -> Config {
     let mut config = Config::bootstrap(ClusterId(1), (7, Secret([0; 32])), 2, member(1));
     config.current = (1..=members).map(member).collect();
     config
 }
 
-/// Node 2 of so many, which serves. There is a second bucket, which is on a single node of each partition.
+/// Returns the context of serving node 2 of `members`, with a second bucket that has n = 1.
 pub(crate) fn node_two(members: u64) -> Cx<'static> {
     let mut topo = Topology::new(ShardSettings::new(NodeId(2), 0, 1));
     topo.physical = START.wall;
@@ -121,7 +121,7 @@ pub(crate) fn tombstone(hlc: u64) -> Record {
     })
 }
 
-/// What a machine has wanted and told since it was last asked.
+/// Drains the pending outputs.
 pub(crate) fn outputs(fx: &mut Effects) -> Vec<Output> {
     std::iter::from_fn(|| fx.next_output()).collect()
 }
@@ -134,7 +134,7 @@ pub(crate) fn events(fx: &mut Effects) -> Vec<Event> {
     events.collect()
 }
 
-/// An operation of a client of node 2, which has two seconds.
+/// Returns a client operation on node 2 with a two-second deadline.
 pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> (Ask, Caller) {
     let ask = Ask {
         op: cx.fx.new_op(),
@@ -151,7 +151,7 @@ pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> (Ask, Caller) {
     (ask, caller)
 }
 
-/// So many of nodes 1 to 3 have to answer.
+/// Returns a quorum of `count` of nodes 1 to 3.
 pub(crate) fn need(count: usize) -> Need {
     let owners = Owners {
         current: &[NodeId(1), NodeId(2), NodeId(3)],
@@ -160,7 +160,7 @@ pub(crate) fn need(count: usize) -> Need {
     Need::new(owners, |_| count)
 }
 
-/// Whom a machine has sent requests since it was last looked at, node 2 itself included, in order.
+/// Drains the outputs and returns the sorted targets of all requests, including node 2 itself.
 pub(crate) fn requested(cx: &mut OpCx<'_>) -> Vec<u64> {
     let sent = outputs(cx.fx)
         .into_iter()

@@ -1,7 +1,7 @@
-//! Deliberate bugs, one at a time, by which the simulator shows that its checkers see them.
+//! Deliberate bugs, enabled one at a time, that show that the simulator's checkers detect them.
 //!
-//! Invariant: without the feature `mutants`, which only the simulator asks for, no machine can have one:
-//! the setting does not exist, and every question for one is answered `false` at compile time.
+//! Invariant: without the `mutants` feature, which only the simulator enables, no mutant can be
+//! active. The setting does not exist, and every check for one is `false` at compile time.
 
 macro_rules! mutants {
     ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
@@ -18,37 +18,37 @@ macro_rules! mutants {
     };
 }
 
-// One line of text and one of code for each; nothing else lists them here.
+// One doc line and one code line per mutant. The macro derives `Mutant::ALL` from this list.
 mutants! {
     /// A replica acks before the commit.
     AckBeforeCommit = 1,
-    /// A replica answers with what is still on its way to disk.
+    /// A replica serves data that is not yet committed.
     ServesUncommitted = 2,
-    /// A moving partition has one quorum of the owners of both rings together.
+    /// A moving partition uses one quorum over the union of both rings' replicas.
     UnionQuorum = 3,
-    /// A moving partition is read from its target owners alone.
+    /// A moving partition is read only from its target replicas.
     TargetReadsOnly = 4,
-    /// One source is enough for a partition in a ring change.
+    /// A ring change transfers a partition from only one source.
     SingleSource = 5,
-    /// An owner that stays does not look at the others' copies.
+    /// A replica that stays does not merge from the other replicas.
     RetainedNotCovered = 6,
     /// A switch is proposed when one member is complete.
     SwitchEarly = 7,
-    /// A completion counts for whatever joint phase is running.
+    /// A completion report counts for any joint ring version.
     StaleCompletion = 8,
-    /// What a node will not own is dropped when the joint phase begins.
+    /// Data that a node will not own is dropped when the joint phase begins.
     CleanedEarly = 9,
-    /// What a node does not own any more stays on its disk.
+    /// Data that a node no longer owns stays on its disk.
     LeftoversKept = 10,
-    /// A config counts as applied before the writes of the older one are over.
+    /// A config counts as applied before writes under the previous one have drained.
     AppliedUndrained = 11,
-    /// A replica serves whatever ring version the coordinator is at.
+    /// A replica serves requests of any ring version.
     ServesAcrossRings = 12,
-    /// A vote is told before it is durable.
+    /// A vote is sent before it is durable.
     VoteBeforeDurable = 13,
-    /// A proposer passes over what acceptors say that they have accepted.
+    /// A proposer ignores the values that acceptors report as accepted.
     AcceptedIgnored = 14,
-    /// In a joint phase the members of the target decide.
+    /// In a joint phase, the target members are the acceptors.
     AcceptorsFromTarget = 15,
     /// The clock's bound is used before it is durable.
     BoundNotPersisted = 16,
@@ -56,27 +56,27 @@ mutants! {
     RetryRemints = 17,
     /// The context of a write does not advance the clock.
     ContextUnheard = 18,
-    /// The floor is raised without the owners' closes.
+    /// The floor is raised without the replicas' closes.
     FloorBeforeCloses = 19,
-    /// A raise leaves one owner out.
+    /// A floor raise skips one replica.
     FloorSkipsOwner = 20,
     /// A member confirms although it holds counted hints.
     FloorSkipsHints = 21,
-    /// A version below the floor is taken from an owner with a lower one.
+    /// A version below the floor is accepted from a replica with a lower floor.
     LowerFloorTrusted = 22,
-    /// Reads do not look at floors.
+    /// Reads ignore floors.
     ReadIgnoresFloor = 23,
-    /// The store takes, of two versions, the one that expires later. (In the simulator's disk.)
+    /// Of two versions, the store keeps the one that expires later. (In the simulator's disk.)
     MergeByExpiry = 24,
-    /// A read answers before its write-back is acknowledged.
+    /// A read responds before its write-back is acknowledged.
     WriteBackNotAwaited = 25,
-    /// Reads compare versions alone.
+    /// Reads compare only versions, not content hashes.
     DigestOfVersion = 26,
-    /// The store keeps, of two equal versions, the one that came first. (In the simulator's disk.)
+    /// Of two equal versions, the store keeps the first to arrive. (In the simulator's disk.)
     TieByArrival = 27,
     /// A hint is removed when it is sent.
     HintRemovedBeforeAck = 28,
-    /// After a restart, an owner mints a key's last dot again.
+    /// After a restart, a replica mints a key's last dot again.
     DotCounterRestarts = 29,
     /// A write without a context replaces all siblings.
     BlindWriteReplaces = 30,
@@ -88,78 +88,78 @@ mutants! {
     RepairedStateVotes = 33,
     /// Promises are lost in a restart. (In the simulator's disk.)
     PromiseLost = 34,
-    /// A WAL that has lost its last synced writes is taken for a clean one. (In the simulator's disk.)
+    /// A WAL that lost its last synced writes is treated as intact. (In the simulator's disk.)
     TruncatedWalTrusted = 35,
     /// An abort waits for the members of the target.
     AbortNeedsTarget = 36,
-    /// A second ack of the same owner counts again.
+    /// A duplicate ack from the same replica counts twice.
     DuplicateAckCounts = 37,
-    /// The store keeps, of two versions of one millisecond, the one that came last. (In the simulator's
+    /// Of two versions in one millisecond, the store keeps the last to arrive. (In the simulator's
     /// disk.)
     MergeByMillisecond = 38,
-    /// A write does not mark its leaf.
+    /// A write does not mark its Merkle leaf dirty.
     LeafForgotten = 39,
-    /// A hint beyond the bound is dropped without a word.
+    /// A hint over the limit is dropped silently.
     HintDroppedSilently = 40,
-    /// Acks of an older ring count after a restart.
+    /// Acks from an older ring version still count after the operation restarts.
     AcksKeptAcrossRings = 41,
-    /// A node that was away applies the newest config at once.
+    /// A lagging node skips directly to the newest config.
     VersionSkipped = 42,
-    /// A node that may have lost records counts for reads and as an owner that others cover.
+    /// A node that may have lost records counts for reads and as a transfer source.
     RecoveringCounts = 43,
     /// A node votes before its start check has passed.
     VoteBeforeStartCheck = 44,
-    /// Ballots begin anew with each life.
+    /// Ballots restart from the beginning in each run.
     BallotReused = 45,
-    /// A proposal is made on a version that is only accepted.
+    /// A proposal builds on a version that is accepted but not decided.
     ProposalOnUndecided = 46,
-    /// A node that leaves stops as soon as it knows that it may.
+    /// A leaving node exits as soon as it has applied its removal.
     LeaverStopsEarly = 47,
     /// A rebuild raises its floor first, and discards afterwards.
     RebuildRaisesFirst = 48,
-    /// A comparison for a raise counts before what it brought is fsynced.
+    /// A comparison for a floor raise counts before the received records are fsynced.
     SessionCountedEarly = 49,
-    /// New owners and stand-ins do not take over the closes of the others.
+    /// New replicas and fallback replicas do not inherit the others' closes.
     CloseNotInherited = 50,
     /// A node that has lost a file keeps its floor. (In the simulator's disk.)
     LostFileKeepsFloor = 51,
-    /// An empty answer of the disk makes hints forgotten that were being stored meanwhile.
+    /// An empty hint query makes the shard forget hints that were being stored concurrently.
     HintForgotten = 52,
-    /// A write that was sent under an earlier ring, or met a broken disk, is said to have no effect.
+    /// A write that was sent under an earlier ring, or hit a disk error, is reported as not applied.
     DoubtForgotten = 53,
-    /// A write that lost to a newer one is not told so.
+    /// A write that lost to a newer one is not reported as superseded.
     SupersededUntold = 54,
-    /// A read is content with one answer fewer than it requires.
+    /// A read completes with one response fewer than its quorum.
     ReadQuorumShort = 55,
-    /// A late answer to a round of a decided version is blamed on its sender.
+    /// A late promise for a decided version is reported as a bad config.
     LatePromiseBlamed = 56,
-    /// A shard says that it has drained while writes of the older ring are on their way to disk.
+    /// A shard reports that it has drained while writes of the older ring are uncommitted.
     DrainSkipped = 57,
     /// A switch does not wait for hints that counted towards a write quorum.
     CountedHintsLeft = 58,
-    /// A copy is complete although a source has a higher floor.
+    /// A transfer completes although a source has a higher floor.
     CoveredAtLowerFloor = 59,
-    /// A copy is complete before the closes of the owners before are known.
+    /// A transfer completes before the previous replicas' closes are known.
     ClosesNotAwaited = 60,
-    /// A node stands in without asking how far the owners have closed.
+    /// A node acts as a fallback replica without fetching the replicas' closes.
     RoleWithoutCloses = 61,
-    /// A read goes by the floor of an answer that it has put aside.
+    /// A read uses the floor of a response that it discarded.
     FloorOfNoAnswer = 62,
-    /// A mark with the old floor is stored while a higher one is on its way to disk.
+    /// A mark with the old floor is stored while a higher floor is being committed.
     FloorOverwritten = 63,
-    /// A copy is complete before what was received is fsynced.
+    /// A transfer completes before the received records are fsynced.
     CoveredUnsynced = 64,
-    /// A ring change waits for owners that were given up for dead.
+    /// A ring change waits for replicas that were removed as dead.
     AbandonedAwaited = 65,
-    /// A copy that an earlier life began to fill is taken for an empty one.
+    /// A partition that a previous run partly filled is treated as empty.
     BlankAfterCrash = 66,
     /// Hints that counted towards a write quorum are dropped when they are old.
     CountedHintsAge = 67,
-    /// A write that asks for an fsync is committed as the others are.
+    /// A write's request for an fsync is ignored.
     FsyncUnheard = 68,
-    /// A node that stops writes its trees down while records are on their way to disk.
+    /// A node saves its Merkle trees at shutdown while records are still uncommitted.
     TreesSavedEarly = 69,
-    /// A page of a list ends where the owner that got furthest has ended.
+    /// A page of a list ends where the longest response ends.
     ListOverreaches = 70,
     /// A restarted replica mints dots in the epoch of its previous run.
     EpochSurvivesRestart = 75,

@@ -11,14 +11,14 @@ use torc_ring::NodeId;
 
 use crate::types::hlc::Hlc;
 
-/// Names one round of one proposer; ordered by time, then by node.
+/// Identifies one round of one proposer. Ordered by time, then by node.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
 )]
 pub struct Ballot {
     /// Minted for this round.
     pub hlc: Hlc,
-    /// By whom.
+    /// The proposer.
     #[bincode(with_serde)]
     pub node: NodeId,
 }
@@ -37,11 +37,11 @@ pub type AcceptedValue<V> = (Ballot, V);
 /// An acceptor has promised a higher ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rejected {
-    /// What it has promised.
+    /// The promised ballot.
     pub promised: Ballot,
 }
 
-/// What one node has promised and accepted in one instance.
+/// One node's promise and accepted value in one Paxos instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acceptor<V> {
     promised: Ballot,
@@ -72,8 +72,8 @@ impl<V: Clone> Acceptor<V> {
         self.promised
     }
 
-    /// First phase: promises to take part in nothing below `ballot`, and tells what was accepted so far.
-    /// A repeated message is answered again.
+    /// Phase 1: promises to reject ballots below `ballot`, and returns the last accepted value. A
+    /// duplicate request is granted again.
     ///
     /// # Errors
     /// When a higher ballot was promised.
@@ -118,7 +118,7 @@ impl<V: Clone> Acceptor<V> {
     }
 }
 
-/// What a proposer's caller has to do after an answer.
+/// The caller's next step after a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict<V> {
     /// Wait.
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_needs_a_majority_of_each_group_and_builds_on_the_highest_ballot() {
+    fn joint_round_builds_on_highest_ballot() {
         let ballot = |hlc| Ballot {
             hlc: Hlc(hlc),
             node: NodeId(1),

@@ -24,21 +24,21 @@ pub mod sync;
 
 /// Version of this format; a peer that speaks another one is refused.
 pub const WIRE_VERSION: u8 = 3;
-/// Greatest length of an encoded message, in bytes: the greatest value and room for all around it.
+/// Maximum length of an encoded message, in bytes: the largest value plus overhead.
 pub const MESSAGE_LEN_MAX: usize = VALUE_LEN_MAX + (1 << 20);
 
 const _: () = assert!(MESSAGE_LEN_MAX > VALUE_LEN_MAX + KEY_LEN_MAX + message::TRACE_LEN_MAX);
 
-/// Why bytes are no message, or a message no bytes.
+/// The reason why a message cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// Nothing there.
+    /// The frame is empty.
     #[error("peer frame is empty")]
     Empty,
     /// Another version of the format.
     #[error("peer uses wire version {theirs}, this node {WIRE_VERSION}; upgrade the older node")]
     Version {
-        /// What the peer speaks.
+        /// The peer's wire version.
         theirs: u8,
     },
     /// Over the limit.
@@ -47,19 +47,19 @@ pub enum WireError {
         /// Length in bytes.
         len: usize,
     },
-    /// Not of the format.
+    /// The frame is malformed.
     #[error("peer frame cannot be decoded: {0}")]
     Decode(#[from] DecodeError),
     /// Bytes after the end of the message.
     #[error("peer frame has trailing bytes ({left})")]
     Trailing {
-        /// How many.
+        /// The number of trailing bytes.
         left: usize,
     },
     /// Cannot be encoded.
     #[error("message cannot be encoded: {0}")]
     Encode(#[from] EncodeError),
-    /// A configuration that breaks its own rules.
+    /// The configuration is invalid.
     #[error("received configuration is invalid: {0}")]
     Config(#[from] ConfigError),
 }
@@ -76,7 +76,7 @@ fn config() -> impl bincode::config::Config {
     bincode::config::legacy().with_limit::<MESSAGE_LEN_MAX>()
 }
 
-/// Appends the encoded message to `out`, without a length prefix; answers the encoded length.
+/// Appends the encoded message to `out`, without a length prefix, and returns its length.
 ///
 /// # Errors
 /// When the message is over the limit; `out` is then as it was.
@@ -102,7 +102,7 @@ pub fn encode(message: &PeerMessage, out: &mut BytesMut) -> Result<usize, WireEr
 /// The message in `frame` (without a length prefix), sharing its memory.
 ///
 /// # Errors
-/// When it is none; whatever the bytes, nothing panics.
+/// If the frame is not a valid message. No input causes a panic.
 pub fn decode(frame: &Bytes) -> Result<PeerMessage, WireError> {
     match frame.first() {
         None => return Err(WireError::Empty),
@@ -123,18 +123,18 @@ pub fn decode(frame: &Bytes) -> Result<PeerMessage, WireError> {
     Ok(message)
 }
 
-/// A configuration without tables of owners, in which nobody recovers.
+/// A configuration without replica tables or recovering members.
 const CONFIG_PLAIN: u8 = 1;
-/// A configuration with tables of owners, in which nobody recovers.
+/// A configuration with replica tables but no recovering members.
 const CONFIG_TABLES: u8 = 2;
-/// A configuration in which members recover.
+/// A configuration with recovering members.
 const CONFIG_RECOVERING: u8 = 3;
 /// A configuration above the base cluster version: that version, all base fields, the extension sections.
 const CONFIG_VERSIONED: u8 = 4;
-/// What [`CONFIG_PLAIN`] leaves out at the end: two empty lists of tables and one of members that recover.
+/// The suffix that [`CONFIG_PLAIN`] omits: two empty table lists and an empty list of recovering members.
 const NOTHING: [u8; 24] = [0; 24];
 
-/// How a configuration is encoded, and how many bytes are left out at its end.
+/// Returns a configuration's format byte, and the number of trailing bytes to omit.
 fn form(value: &Config) -> (u8, usize) {
     let has_tables = !value.tables.is_empty() || !value.target_tables.is_empty();
     if !value.recovering.is_empty() {
@@ -146,8 +146,8 @@ fn form(value: &Config) -> (u8, usize) {
     }
 }
 
-/// The bytes of a configuration, for wire and disk. What stands last and is empty is left out, so that a
-/// configuration that has none of it has the same bytes as before there was any.
+/// Encodes a configuration for wire and disk. Empty trailing fields are omitted, so a configuration
+/// that does not use them keeps the encoding from before they existed.
 ///
 /// # Errors
 /// When it is over the limit.
@@ -171,7 +171,7 @@ pub fn encode_config(value: &Config) -> Result<Bytes, WireError> {
 /// The configuration in these bytes, checked by [`Config::validate`].
 ///
 /// # Errors
-/// When it is none or an invalid one.
+/// If the bytes are malformed or the configuration is invalid.
 pub fn decode_config(bytes: &[u8]) -> Result<Config, WireError> {
     let (&version, body) = bytes.split_first().ok_or(WireError::Empty)?;
     let left_out = match version {
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_of_the_greatest_length_goes_and_a_longer_one_does_not() {
+    fn message_length_limit_is_exact() {
         let mut out = BytesMut::new();
         let head = encode(&write(VALUE_LEN_MAX, 0), &mut out).expect("fits") - VALUE_LEN_MAX;
         let room = MESSAGE_LEN_MAX - VALUE_LEN_MAX - head;
@@ -333,7 +333,7 @@ mod tests {
         let longest = out.split().freeze();
         assert!(decode(&longest).is_ok());
         assert!(encode(&write(VALUE_LEN_MAX, room + 1), &mut out).is_err());
-        assert!(out.is_empty(), "nothing is left of it");
+        assert!(out.is_empty(), "the buffer is restored");
         let longer = [&longest[..], &[0]].concat();
         assert!(matches!(
             decode(&longer.into()),
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_a_message_is_refused_and_counted() {
+    fn trailing_bytes_are_rejected_and_counted() {
         let reply = Reply {
             op: OpId::new(0, 1),
             ring: torc_ring::RingVersion(1),

@@ -1,8 +1,8 @@
-//! Operators' requests: planned and checked here, carried out by [`super::vote`] and [`super::drive`].
+//! Admin requests: planned and validated here, executed by [`super::vote`] and [`super::drive`].
 //!
 //! Invariants:
-//! - A commit is answered only when a majority of the members that decided it has stored the decision; one
-//!   that is not decided in time is *unknown*, and says so.
+//! - A commit succeeds only once a majority of the members that decided it has stored the decision.
+//!   After a timeout its outcome is reported as *unknown*.
 //! - A client's change is authorized by the config that it follows. If this node has missed a newer config,
 //!   such as a revocation, that one takes the change's version, and a retry is checked against it.
 
@@ -20,15 +20,15 @@ use crate::io::admin::{
 use crate::io::cluster::ClusterOutput;
 use crate::types::time::{MS, Mono, Now, SECOND};
 
-/// Requests that may wait at a time.
+/// Maximum number of pending requests.
 const PENDING_MAX: usize = 64;
-/// A commit that is not decided after this time is unknown, in microseconds.
+/// Timeout after which a commit's outcome is reported as unknown, in microseconds.
 const COMMIT_WAIT: u64 = 10 * SECOND;
-/// A status waits this long for what the others say, in microseconds.
+/// Time that a status request waits for progress reports, in microseconds.
 const STATUS_WAIT: u64 = 300 * MS;
-/// Nodes that want to be taken in are remembered for so long, in microseconds.
+/// Time for which a join request is remembered, in microseconds.
 const WAITING_AGE_MAX: u64 = 30 * SECOND;
-/// A node that was heard of within this time is not dead, in microseconds.
+/// A node counts as alive this long after its last message, in microseconds.
 pub(super) const ALIVE: u64 = 5 * SECOND;
 
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub(super) struct Admin {
     waiting: BTreeMap<NodeId, (Member, Mono)>,
 }
 
-/// A commit on its way.
+/// A pending commit request.
 #[derive(Debug)]
 struct Commit {
     id: AdminId,
@@ -114,7 +114,7 @@ impl Cluster {
                 if !self.may_abort(&latest, now) {
                     return Err(AdminError::Busy(Box::new(self.status(&latest, now))));
                 }
-                // An abort may overtake a switch that this node proposes: one of them is decided.
+                // An abort may race with a switch that this node proposed; only one is decided.
                 self.withdraw_all();
                 self.commit_wish(id, (latest, back), now)
             }
@@ -175,12 +175,12 @@ impl Cluster {
         }
     }
 
-    /// Whether that member was heard of a moment ago.
+    /// Whether the member was heard from recently.
     pub(super) fn is_alive(&self, node: NodeId, now: Now) -> bool {
         node == self.node || self.peers.heard_within(node, ALIVE, now.mono)
     }
 
-    /// Proposes `wish`, and remembers who waits for it.
+    /// Proposes `wish`, and responds to request `id` once the outcome is known.
     pub(super) fn commit_wish(
         &mut self,
         id: AdminId,
@@ -188,7 +188,7 @@ impl Cluster {
         now: Now,
     ) -> Result<(), AdminError> {
         wish.validate()?;
-        // A change under way has to be able to end: a quorum that fits the present n may not fit the next one.
+        // The ring change must be able to complete, so quorums must also fit the target n.
         wish.switched().map_or(Ok(()), |next| next.validate())?;
         let wish = Arc::new(wish);
         if self.votes.is_proposing() || !self.propose(Arc::clone(&wish), now) {
@@ -219,7 +219,7 @@ impl Cluster {
         });
     }
 
-    /// A config was decided: it is what somebody waits for, or stands in its place.
+    /// Marks the commits that proposed `config` as decided, and fails those that lost to it.
     pub(super) fn admin_decided(&mut self, config: &Config) {
         let mut over = Vec::new();
         for commit in &mut self.admin.commits {
@@ -238,7 +238,7 @@ impl Cluster {
         }
     }
 
-    /// A majority knows of nothing after `present`, of which `wish` would be a copy.
+    /// Completes a no-op `wish`: a majority has confirmed that `present` is the newest config.
     pub(super) fn admin_confirmed(&mut self, wish: &Config, present: &Config) {
         let commits = std::mem::take(&mut self.admin.commits).into_iter();
         let (done, rest) = commits.partition(|commit| *commit.wish == *wish);
@@ -361,7 +361,7 @@ impl Cluster {
         }
     }
 
-    /// A node has asked to be taken in.
+    /// Records a join request.
     pub(super) fn note_waiting(&mut self, member: &Member, now: Now) {
         self.forget_waiting(now);
         if self.admin.waiting.len() < PENDING_MAX || self.admin.waiting.contains_key(&member.id) {
@@ -370,7 +370,7 @@ impl Cluster {
         }
     }
 
-    /// Forgets those who have not asked for long.
+    /// Drops expired join requests.
     fn forget_waiting(&mut self, now: Now) {
         let fresh = |at: Mono| now.mono.since(at) <= WAITING_AGE_MAX;
         self.admin.waiting.retain(|_, (_, at)| fresh(*at));
@@ -385,7 +385,7 @@ impl Cluster {
     }
 }
 
-/// Refuses what was made for another version than the present one.
+/// Rejects a request that was based on a config version other than the latest.
 pub(super) fn is_still(version: Option<ConfigVersion>, latest: &Config) -> Result<(), AdminError> {
     let now = latest.version;
     match version {
@@ -394,7 +394,7 @@ pub(super) fn is_still(version: Option<ConfigVersion>, latest: &Config) -> Resul
     }
 }
 
-/// Whether a node that asked at that time to be taken in still waits for it.
+/// Whether a join request made at `asked_at` is still pending.
 fn is_waiting(config: &Config, member: &Member, asked_at: Mono, now: Now) -> bool {
     now.mono.since(asked_at) <= WAITING_AGE_MAX && config.member(member.id).is_none()
 }
@@ -418,7 +418,7 @@ mod tests {
     use crate::fixture::{config, member};
 
     #[test]
-    fn a_change_does_something_with_each_member() {
+    fn ring_change_assigns_member_roles() {
         let mut config = config(3);
         let roles = |config: &Config| [1, 2, 3, 4].map(|id| role(config, NodeId(id)));
         assert_eq!(roles(&config)[..3], [Role::Stays; 3]);
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_to_be_taken_in_is_remembered_for_a_while_and_within_a_bound() {
+    fn join_requests_expire_and_are_bounded() {
         use crate::fixture::START;
         let mut cluster = Cluster::serving(&config(3));
         let at = |after: u64| Now {
@@ -443,11 +443,11 @@ mod tests {
         cluster.note_waiting(&member(10), at(5));
         assert_eq!(cluster.waiting(at(WAITING_AGE_MAX)).len(), PENDING_MAX);
         let left = cluster.waiting(at(WAITING_AGE_MAX + 1));
-        assert!(left.keys().eq([&NodeId(10)]), "it has asked again");
+        assert!(left.keys().eq([&NodeId(10)]), "node 10 retried");
     }
 
     #[test]
-    fn so_many_requests_wait_at_a_time_and_each_has_its_end() {
+    fn pending_requests_have_limit_and_deadline() {
         use crate::fixture::START;
         let mut cluster = Cluster::serving(&config(3));
         assert_eq!(cluster.admin.deadline(), None);

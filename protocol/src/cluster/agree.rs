@@ -1,14 +1,14 @@
 //! Agreement on the next configuration: single-decree Paxos, one instance per config version.
 //!
 //! The acceptors of version v+1 are the `current` members of version v; a majority of them decides.
-//! [`Acceptor`] and [`Proposer`] are pure: who calls them carries the messages, and makes the acceptor's
-//! state durable **before** its answer leaves the node.
+//! [`Acceptor`] and [`Proposer`] are pure: the caller delivers the messages, and persists the
+//! acceptor's state **before** its response leaves the node.
 //!
 //! Invariants, all of which the caller must uphold together with this file:
-//! - a [`Ballot`] is minted freshly for each round and never again, also after a restart;
-//! - a proposer of v+1 has v decided;
-//! - once a majority has accepted a value in one ballot, every higher ballot proposes the same value,
-//!   because its proposer adopts the value of the highest ballot that its majority tells it of.
+//! - each round uses a new [`Ballot`], which is never reused, even after a restart;
+//! - a proposer of v+1 knows that v is decided;
+//! - once a majority has accepted a value in one ballot, every higher ballot proposes the same
+//!   value, because its proposer adopts the value of the highest ballot that its majority reports.
 //!
 //! Source: Lamport, "Paxos Made Simple" (2001).
 
@@ -26,7 +26,7 @@ pub type AcceptedValue = paxos::AcceptedValue<Arc<Config>>;
 /// The next step of a round that proposes a configuration.
 pub type Verdict = paxos::Verdict<Arc<Config>>;
 
-/// One round of one proposer. A round that does not get on is followed by another one with a new ballot.
+/// One round of one proposer. Retry a stalled round with a new proposer and a new ballot.
 #[derive(Clone, Debug)]
 pub struct Proposer {
     round: paxos::Proposer<Arc<Config>>,
@@ -34,8 +34,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// A round for the version after `decided`, whose `current` members are the acceptors. `wish` is
-    /// proposed unless the acceptors tell of something that may be decided already.
+    /// Starts a round for the version after `decided`, whose `current` members are the acceptors.
+    /// It proposes `wish` unless an acceptor reports a value that may already be decided.
     #[must_use]
     pub fn new(ballot: Ballot, decided: &Config, wish: Arc<Config>) -> Self {
         assert_eq!(
@@ -60,7 +60,7 @@ impl Proposer {
         &self.round.groups()[0]
     }
 
-    /// An acceptor's answer to the first phase.
+    /// Handles an acceptor's response to the prepare phase.
     pub fn on_promise(
         &mut self,
         from: NodeId,
@@ -71,7 +71,7 @@ impl Proposer {
         self.round.on_promise(from, ballot, accepted, propose)
     }
 
-    /// An acceptor's answer to the second phase.
+    /// Handles an acceptor's response to the accept phase.
     pub fn on_accepted(&mut self, from: NodeId, ballot: Ballot) -> Verdict {
         self.round.on_accepted(from, ballot)
     }
@@ -130,7 +130,7 @@ mod tests {
         assert_eq!(
             proposer.on_accepted(NodeId(4), ballot(9, 1)),
             Verdict::Pending,
-            "no acceptor"
+            "not an acceptor"
         );
         assert_eq!(
             proposer.on_accepted(NodeId(2), ballot(8, 1)),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acceptor_keeps_its_promise_also_across_a_restart() {
+    fn promise_survives_acceptor_restart() {
         let base = decided(3);
         let mut acceptor = Acceptor::default();
         acceptor
@@ -174,10 +174,10 @@ mod tests {
         }
     }
 
-    /// One instance, several proposers, messages lost, doubled and late, acceptors restarted from what they
-    /// had stored: whatever is decided, it is one value.
+    /// One instance decides at most one value, despite competing proposers, lost, duplicated and
+    /// delayed messages, and acceptors that restart from their stored state.
     #[test]
-    fn one_value_is_decided_whatever_the_network_does() {
+    fn faulty_network_decides_one_value() {
         #[derive(Clone)]
         enum Wire {
             Prepare(usize, Ballot),
@@ -252,7 +252,7 @@ mod tests {
                                     .is_some_and(|v| Arc::ptr_eq(v, &value))
                             })
                             .map(|(who, p)| (who, p.ballot()))
-                            .expect("somebody accepts now");
+                            .expect("a proposer is in the accept phase");
                         air.extend(
                             ids.iter()
                                 .map(|id| (*id, Wire::Accept(who, b, Arc::clone(&value)))),
@@ -272,9 +272,6 @@ mod tests {
                     .expect("decodes");
             }
         }
-        assert!(
-            decisions > 2_000,
-            "the worlds decide something: {decisions}"
-        );
+        assert!(decisions > 2_000, "too few decisions: {decisions}");
     }
 }

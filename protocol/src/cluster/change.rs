@@ -1,8 +1,8 @@
-//! The member's side of joins: gathers joiners, makes sure that they can be reached, and proposes.
+//! The member's side of a join: batches joiners, checks that they are reachable, and proposes.
 //!
-//! One change at a time per node. Steps: gather (joins that arrive together) → probe (nothing is stored: are
-//! they reachable?) → propose a joint config, which [`super::drive`] then sees through. Any step may fail; the
-//! joiners then ask again.
+//! A node leads one change at a time. It gathers joins that arrive together, probes the joiners'
+//! reachability without storing anything, and proposes a joint config, which [`super::drive`]
+//! completes. If any step fails, the joiners retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,26 +19,26 @@ use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JOINERS_MAX, JoinRe
 
 /// Joins that arrive within this time become one change, in microseconds.
 const GATHER: u64 = 100 * MS;
-/// Members are given this long to reach the joiners, in microseconds.
+/// Timeout for the members to reach the joiners, in microseconds.
 const PROBE_WAIT: u64 = 5 * SECOND;
-/// Greatest length of a zone, and of an address, in bytes.
+/// Maximum lengths of a zone and of an address, in bytes.
 const ZONE_LEN_MAX: usize = 64;
 const ADDRESS_LEN_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Changes {
-    /// Joiners that wait to be made part of one change, and until when.
+    /// Joiners batched for the next change, which starts at `gather_until`.
     gathered: BTreeMap<NodeId, Joiner>,
     gather_until: Option<Mono>,
     running: Option<Change>,
     ids: Rng,
 }
 
-/// A node that wants to be taken in.
+/// A node that has requested to join.
 #[derive(Debug)]
 struct Joiner {
     member: Member,
-    /// The dead member that it comes in place of.
+    /// The dead member that it replaces.
     dead: Option<NodeId>,
 }
 
@@ -48,7 +48,7 @@ struct Change {
     id: u64,
     base: Arc<Config>,
     joiners: BTreeMap<NodeId, Joiner>,
-    /// What is proposed.
+    /// The proposed joint config.
     wish: Option<Arc<Config>>,
     step: Step,
     deadline: Mono,
@@ -57,7 +57,7 @@ struct Change {
 
 #[derive(Debug)]
 enum Step {
-    /// Who reaches each joiner.
+    /// The members that have reached each joiner.
     Probing(BTreeMap<NodeId, BTreeSet<NodeId>>),
     Proposing,
 }
@@ -86,7 +86,7 @@ impl Changes {
     }
 }
 
-/// Why `member` cannot become a member of `config`, if so; what `dead` has is free.
+/// Returns why `member` cannot join `config`, if so. It may reuse the name and address of `dead`.
 fn refusal_of(config: &Config, member: &Member, dead: Option<NodeId>) -> Option<JoinRefusal> {
     let address_is_valid = |address: &str| !address.is_empty() && address.len() <= ADDRESS_LEN_MAX;
     let is_valid = is_node_name(&member.name)
@@ -184,7 +184,7 @@ impl Cluster {
             .get_or_insert(now.mono.plus(GATHER));
     }
 
-    /// The dead member that a joiner comes in place of, if it does.
+    /// Resolves the dead member that a joiner replaces, if any.
     fn replaced(
         &self,
         config: &Config,
@@ -261,7 +261,7 @@ impl Cluster {
         self.ask_members();
     }
 
-    /// Asks the members that have not reached all joiners yet.
+    /// Sends the probe to the members that have not yet reached all joiners.
     fn ask_members(&mut self) {
         let Some(change) = &self.changes.running else {
             return;
@@ -304,7 +304,7 @@ impl Cluster {
         }
     }
 
-    /// Goes from probing to proposing when enough members reach each joiner, or the time is over.
+    /// Ends probing once a majority has reached each joiner, or at the timeout.
     fn judge_probing(&mut self, now: Now) {
         let Some(change) = &mut self.changes.running else {
             return;
@@ -349,7 +349,7 @@ impl Cluster {
         }
     }
 
-    /// Everybody is reached: the change begins with a joint config.
+    /// Proposes the joint config that adds the reachable joiners.
     fn propose_joint(&mut self, now: Now) {
         let Some(change) = &mut self.changes.running else {
             return;
@@ -385,7 +385,7 @@ impl Cluster {
         }
     }
 
-    /// The proposal has run for long without a decision. It goes on, but nobody should wait for it.
+    /// Reports that the proposal's outcome is unknown after a timeout. The proposal continues.
     pub(super) fn change_unknown(&mut self) {
         if let Some(change) = &self.changes.running {
             let joiners = change.joiners.keys().copied().collect();
@@ -396,7 +396,7 @@ impl Cluster {
         }
     }
 
-    /// A config was decided: a change that followed an older one is over.
+    /// Ends the running change if `config` is newer than its base.
     pub(super) fn change_decided(&mut self, config: &Config) {
         let Some(change) = self
             .changes
@@ -428,7 +428,7 @@ impl Cluster {
         }
     }
 
-    /// The joiners of the running change ask again.
+    /// Abandons the running change and tells its joiners to retry.
     fn postpone_change(&mut self) {
         let Some(change) = self.changes.running.take() else {
             return;
@@ -471,7 +471,7 @@ mod tests {
     use crate::fixture::{config, member};
 
     #[test]
-    fn who_cannot_be_a_member_is_told_why() {
+    fn invalid_joiner_is_refused_with_reason() {
         let config = config(1);
         let refusal = |change: &dyn Fn(&mut Member)| {
             let mut joiner = member(2);

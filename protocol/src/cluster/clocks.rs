@@ -1,10 +1,10 @@
-//! How far this node's clock lies from the others': measured against the median of a majority's clocks.
+//! Measures this node's clock drift against the median of a majority's clocks.
 //!
-//! Each pong gives one sample of a peer's clock, taken to have been read in the middle of the round trip.
-//! A sample is kept relative to the monotonic clock, so that a jump of this node's own wall clock shows at
-//! once and not only when all peers have been asked again.
-//! Source: the median of a majority lies between two correct clocks as long as a majority is correct
-//! (Lamport, Melliar-Smith, "Synchronizing Clocks in the Presence of Faults", 1985).
+//! Each pong gives one sample of a peer's clock, assumed to be read halfway through the round trip.
+//! Samples are relative to the monotonic clock, so a jump of the local wall clock shows
+//! immediately, without new pings. Source: the median of a majority lies between two correct clocks
+//! as long as a majority is correct (Lamport, Melliar-Smith, "Synchronizing Clocks in the Presence
+//! of Faults", 1985).
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use torc_ring::NodeId;
 
 use crate::types::time::{Mono, Now, SECOND, Wall};
 
-/// A sample older than this says nothing any more, in microseconds.
+/// Maximum age of a usable sample, in microseconds.
 pub const SAMPLE_AGE_MAX: u64 = 10 * SECOND;
-/// A sample of a longer round trip is too vague to judge by, in microseconds.
+/// Maximum round-trip time of a usable sample, in microseconds.
 pub const ROUND_TRIP_MAX: u64 = 2 * SECOND;
 
-/// What is known of the peers' clocks. Holds at most one sample per peer that it is told of.
+/// The latest clock sample of each peer.
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
     samples: BTreeMap<NodeId, Sample>,
@@ -30,10 +30,10 @@ struct Sample {
     at: Mono,
 }
 
-/// What the samples say of this node's own clock.
+/// The drift of this node's clock according to the samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockVerdict {
-    /// Fewer than a majority of the clocks are known: nothing can be said.
+    /// Fewer than a majority of the clocks are known.
     Unknown,
     /// Microseconds by which this node's clock is ahead of the median (negative: behind).
     Drift(i64),
@@ -88,8 +88,8 @@ impl VoterClocks {
 }
 
 impl Clocks {
-    /// A peer's pong arrived: it read `peer` on its wall clock between `sent` and now. A round trip that
-    /// took too long is not used.
+    /// Records a pong that carries the wall time `peer`, for a ping sent at `sent`. Ignores it if
+    /// the round trip took too long.
     pub fn record(&mut self, from: NodeId, peer: Wall, sent: Mono, now: Now) {
         let round_trip = now.mono.since(sent);
         if round_trip > ROUND_TRIP_MAX {
@@ -105,7 +105,7 @@ impl Clocks {
         );
     }
 
-    /// Forgets all peers that `keep` does not name.
+    /// Drops the samples of all peers for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
         self.samples.retain(|peer, _| keep(*peer));
     }
@@ -156,7 +156,7 @@ impl Clocks {
         Now { wall, ..now }
     }
 
-    /// Where this node's clock lies, among the clocks of `others` and its own.
+    /// Compares this node's clock with the median of `others` and itself.
     pub fn judge(&self, others: impl Iterator<Item = NodeId>, now: Now) -> ClockVerdict {
         let mut offsets = vec![0_i64];
         let mut members = 1;
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_among_three_is_the_others_problem_or_ones_own() {
+    fn only_the_wrong_clock_of_three_sees_drift() {
         let mut clocks = Clocks::default();
         clocks.record(
             NodeId(1),
@@ -230,16 +230,16 @@ mod tests {
         clocks.record(NodeId(1), Wall(100 * S), Mono(0), now(S, 100 * S + S / 2));
         assert_eq!(clocks.offset(NodeId(1), now(S, 100 * S + S / 2)), Some(0));
         clocks.record(NodeId(2), Wall(7), Mono(0), now(3 * S, 0));
-        assert_eq!(clocks.offset(NodeId(2), now(3 * S, 0)), None, "too vague");
+        assert_eq!(clocks.offset(NodeId(2), now(3 * S, 0)), None, "too slow");
     }
 
     #[test]
-    fn without_a_majority_nothing_is_said() {
+    fn drift_is_unknown_without_a_majority() {
         let mut clocks = Clocks::default();
         assert_eq!(
             judge(&clocks, 0, now(0, 0)),
             ClockVerdict::Drift(0),
-            "alone is a majority"
+            "a single node is a majority"
         );
         clocks.record(NodeId(1), Wall(500 * S), Mono(0), now(0, 0));
         assert_eq!(judge(&clocks, 4, now(0, 0)), ClockVerdict::Unknown);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_trip_of_the_greatest_length_counts_and_who_has_gone_does_not() {
+    fn max_round_trip_counts_until_peer_is_removed() {
         let mut clocks = Clocks::default();
         clocks.record(NodeId(1), Wall(0), Mono(0), now(ROUND_TRIP_MAX, 0));
         clocks.record(NodeId(2), Wall(0), Mono(0), now(ROUND_TRIP_MAX, 0));

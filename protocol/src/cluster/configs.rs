@@ -13,21 +13,21 @@ use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::cluster::{CONFIGS_MAX, ClusterMessage};
 use crate::wire::{self, Blob};
 
-/// Decided versions that a node keeps in any case.
+/// Minimum number of decided versions that a node retains.
 pub(super) const HISTORY_MAX: u64 = 1_000;
-/// Decided versions that it keeps for members that lack them. One that was away for longer can only come back as a new
-/// node.
+/// Maximum number of versions retained for lagging members. A member that is further behind can
+/// only rejoin as a new node.
 const HISTORY_LONGEST: u64 = 10_000;
-/// About the bytes that all those versions together may take in memory, and those of a member or bucket.
+/// Approximate memory budget for retained versions, and the size of one member or bucket, in bytes.
 const HISTORY_BYTES: usize = 64 << 20;
 const ENTRY_BYTES: usize = 128;
-/// Nodes that are told when a version is stored; further ones learn it from the next ping.
+/// Maximum number of peers to notify when a version is stored. Others learn it from the next ping.
 const WAITERS_MAX: usize = 64;
-/// A fetch that is not answered for so long goes to another peer, in microseconds.
+/// Timeout after which a fetch is retried with another peer, in microseconds.
 const FETCH_WAIT: u64 = SECOND;
-/// A cleanup that failed is tried again after this time, in microseconds.
+/// Delay before retrying a failed cleanup, in microseconds.
 const CLEAN_AGAIN: u64 = SECOND;
-/// Bytes of configs in one answer to a fetch; one config is sent however long it is.
+/// Maximum bytes of configs per fetch response. The first config is sent regardless of size.
 const FETCH_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
@@ -35,16 +35,16 @@ pub(super) struct Configs {
     kept: BTreeMap<ConfigVersion, Arc<Config>>,
     applied: ConfigVersion,
     applying: Applying,
-    /// A decided config is on its way to disk.
+    /// A decided config is being persisted.
     storing: bool,
-    /// The oldest version that is kept once it is there.
+    /// The oldest version to retain once that commit completes.
     keep_from: ConfigVersion,
     /// Decided configs that wait to be stored, at most [`CONFIGS_MAX`] ahead of the newest.
     incoming: BTreeMap<ConfigVersion, Arc<Config>>,
     waiters: Vec<(NodeId, ConfigVersion)>,
-    /// Somebody who is no known member, or who told a shard, knows this version.
+    /// A peer, possibly not a known member, that is known to have this version.
     hint: Option<(NodeId, ConfigVersion)>,
-    /// A fetch is under way, until then.
+    /// The deadline of the fetch in flight.
     fetching: Option<Mono>,
     fetch_due: bool,
 }
@@ -52,9 +52,9 @@ pub(super) struct Configs {
 #[derive(Debug)]
 enum Applying {
     Idle,
-    /// The shards finish what they took under the older ring version.
+    /// The shards are finishing the writes admitted under the older ring version.
     Draining(Arc<Config>),
-    /// What this node does not own any more leaves the disk.
+    /// Data that this node no longer owns is being dropped.
     Cleaning(Arc<Config>),
     Storing,
     CleanAt(Mono, Arc<Config>),
@@ -89,7 +89,7 @@ impl Configs {
         self.kept.keys().next().copied()
     }
 
-    /// Versions right before the oldest one.
+    /// Adds the versions that directly precede the oldest one.
     pub(super) fn keep_older(&mut self, older: Vec<Arc<Config>>) {
         let older = older.into_iter().map(|config| (config.version, config));
         self.kept.extend(older);
@@ -122,8 +122,8 @@ impl Configs {
         self.applied == self.latest_version() && !self.storing && self.incoming.is_empty()
     }
 
-    /// What came meanwhile is fetched again: it would wait here for somebody to send more, and keep this node
-    /// from asking.
+    /// Drops the buffered configs and fetches them again. Otherwise they would block further
+    /// fetches, and stay unstored until a peer sent another one.
     pub(super) fn storing_failed(&mut self) {
         self.storing = false;
         self.incoming.clear();
@@ -146,7 +146,7 @@ impl Configs {
 }
 
 impl Cluster {
-    /// Stores the first config that this node has: bootstrapped, or the one that took it in.
+    /// Stores this node's first config: the bootstrap config, or the one that admitted it.
     pub(super) fn store_base(&mut self, config: Arc<Config>) {
         if self.configs.storing {
             return;
@@ -172,7 +172,7 @@ impl Cluster {
         self.apply_next();
     }
 
-    /// Somebody knows of that version.
+    /// Records that `peer` has `version`, and schedules a fetch if it is newer.
     pub(super) fn news(&mut self, peer: NodeId, version: ConfigVersion) {
         if version <= self.configs.latest_version() || self.configs.latest().is_none() {
             return;
@@ -190,7 +190,7 @@ impl Cluster {
         let first = after.map_or(latest, |version| ConfigVersion(version.0.saturating_add(1)));
         let mut configs = Vec::new();
         let mut bytes = 0;
-        // Without the versions right after `after` the others are of no use to the asker.
+        // The requester can use configs only if they directly follow `after`.
         let wanted = kept
             .range(first..)
             .take(CONFIGS_MAX)
@@ -265,7 +265,7 @@ impl Cluster {
         }
     }
 
-    /// Takes in a config that a peer says is decided; answers its version.
+    /// Queues a config that a peer reports as decided, and returns its version.
     fn take_decided(&mut self, from: NodeId, bytes: &[u8]) -> Option<ConfigVersion> {
         let latest = Arc::clone(self.configs.latest()?);
         let config = match wire::decode_config(bytes) {
@@ -323,8 +323,8 @@ impl Cluster {
                 key: StateKey::Decided(version),
                 value,
             },
-            // What was voted is of no use once it is known what was decided. (The version before: a vote
-            // may have been on its way to disk when its own deletion was.)
+            // Votes are obsolete once the decision is known. The previous version's vote is deleted
+            // again because its write may have raced with its deletion.
             Write::StateDelete {
                 key: StateKey::Acceptor(version),
             },
@@ -332,7 +332,7 @@ impl Cluster {
                 key: StateKey::Acceptor(latest.version),
             },
         ];
-        // From the oldest one on: a node does not start with a gap.
+        // Delete oldest first, because a node does not start with a gap in its configs.
         self.configs.keep_from = self.oldest_needed(&next);
         let outdated = self.configs.kept.range(..self.configs.keep_from);
         writes.extend(outdated.map(|(&version, _)| Write::StateDelete {
@@ -342,9 +342,9 @@ impl Cluster {
         self.commit(writes, After::Decided(next));
     }
 
-    /// The oldest version that is still worth keeping when `next` is the newest.
+    /// Returns the oldest version to retain once `next` is the newest.
     fn oldest_needed(&self, next: &Config) -> ConfigVersion {
-        // Whoever joins, too: it may go away and come back.
+        // Include joiners, which may also go down and return.
         let others = next.all_members().map(|member| member.id);
         let known = others
             .filter(|&id| id != self.node)
@@ -436,9 +436,9 @@ impl Cluster {
         }
     }
 
-    /// Has everything dropped that this node does not own by `config`: what stayed behind would come back
-    /// when the node owns it again. A node's disk is compared with the config, not with the one before, so
-    /// that a node that was down meanwhile leaves nothing either.
+    /// Drops all data that this node does not own in `config`, since leftovers would be resurrected
+    /// if it regained the partition. The disk is compared with the config, rather than the config
+    /// with its predecessor, so that this also works after downtime.
     fn clean(&mut self, config: Arc<Config>) {
         if self.has(Mutant::LeftoversKept) {
             self.store_applied(config);
@@ -574,8 +574,8 @@ mod tests {
 
     use crate::fixture::{START, config};
 
-    /// A member of three that has applied a config, and the oldest one that it then keeps for the others, which have
-    /// decided `known`.
+    /// Returns the oldest version that one of three members retains at `version`, when the slowest
+    /// member has decided `known`.
     fn kept_from(version: u64, known: u64, buckets: u32) -> u64 {
         let mut config = config(3);
         config.version = ConfigVersion(version);
@@ -594,13 +594,13 @@ mod tests {
         assert_eq!(
             kept_from(next, next, 1),
             next + 1 - HISTORY_MAX,
-            "in any case"
+            "the minimum history"
         );
         assert_eq!(kept_from(next, next - 4_000, 1), next - 4_000 + 1);
         assert_eq!(
             kept_from(next, 7, 1),
             next + 1 - HISTORY_LONGEST,
-            "within a bound"
+            "the maximum history"
         );
         assert_eq!(kept_from(500, 7, 1), 0);
         // 64 MiB for configs of more than 200 entries of 128 bytes, and tables.
@@ -608,7 +608,7 @@ mod tests {
         assert!((2_000..2_600).contains(&large), "{large}");
     }
 
-    /// The config that follows, with so many buckets.
+    /// Returns the successor of `config`, with `buckets` buckets.
     fn after(config: &Config, buckets: u32) -> Config {
         let mut next = config.clone();
         next.version.0 += 1;
@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_has_as_many_configs_as_fit_and_one_in_any_case() {
+    fn fetch_returns_what_fits_and_at_least_one() {
         let fetched = |buckets: u32| {
             let mut cluster = Cluster::serving(&config(3));
             let mut last = config(3);
@@ -644,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_the_newest_version_is_asked_for_it() {
+    fn fetch_prefers_peer_with_newest_version() {
         let mut cluster = Cluster::serving(&config(3));
         let have = config(3).version.0;
         for (peer, version) in [
@@ -663,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_between_what_two_nodes_keep_is_told() {
+    fn history_gap_is_reported_as_far_behind() {
         let mut cluster = Cluster::serving(&config(3));
         let have = config(3).version.0;
         let mut is_far_behind = |oldest: u64| {
@@ -677,7 +677,7 @@ mod tests {
     }
 
     #[test]
-    fn a_config_is_applied_when_the_shards_have_drained_the_ring_before_and_the_disk_is_clean() {
+    fn apply_waits_for_drain_and_cleanup() {
         let mut cluster = Cluster::serving(&config(3));
         let next = Arc::new(config(3).reissued());
         cluster.configs.applying = Applying::Draining(Arc::clone(&next));
@@ -694,7 +694,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_settled_while_a_config_is_on_its_way() {
+    fn pending_config_is_not_settled() {
         let mut configs = Cluster::serving(&config(3)).configs;
         assert!(configs.is_settled());
         configs.storing = true;

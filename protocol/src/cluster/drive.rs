@@ -1,12 +1,12 @@
-//! The joint phase: who is how far, the switch when everybody is complete, the end when the target ring
-//! cannot be reached.
+//! Drives the joint phase: tracks progress, switches when all members are complete, and aborts when
+//! the target ring is unreachable.
 //!
 //! Invariants:
-//! - a switch is proposed only when **every** member of the target, and every member that leaves, has
-//!   itself said, naming this ring version, that it is complete;
-//! - an abort asks the current members alone;
-//! - somebody drives: whoever committed the change, and when nothing is heard of a driver, any other
-//!   current member after a jittered delay. Two of them do no harm: they propose the same.
+//! - a switch is proposed only when **every** target member and every leaving member has directly
+//!   reported completion for this ring version;
+//! - an abort needs only the current members;
+//! - the node that committed the change drives it. If no driver is heard from, any other current member
+//!   takes over after a jittered delay. Two drivers are harmless: they propose the same config.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,37 +20,37 @@ use crate::mutant::Mutant;
 use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::cluster::ClusterMessage;
 
-/// A member drives a joint phase that nobody seems to drive after this time, in microseconds.
+/// Delay before a member takes over a joint phase without a driver, in microseconds.
 const DRIVE_AFTER: (u64, u64) = (2 * SECOND, 4 * SECOND);
-/// Members that are asked at the usual rate; with more of them it falls.
+/// The polling interval grows by one step for each multiple of this many members.
 const ASK_MEMBERS: u64 = 64;
-/// A joint phase whose target owners cannot be reached is aborted after this time, in microseconds.
+/// Timeout for aborting a joint phase with unreachable target replicas, in microseconds.
 const PATIENCE: u64 = 10 * SECOND;
-/// Whoever asks for the status keeps this node asking for so long, in microseconds.
+/// Time for which a status request keeps this node polling progress, in microseconds.
 const WATCH: u64 = 10 * SECOND;
 
 #[derive(Debug)]
 pub(super) struct Drive {
-    /// The joint phase that this is about; 0 outside one.
+    /// The joint ring version; 0 outside a joint phase.
     ring: RingVersion,
     since: Mono,
     driving: bool,
-    /// When this node takes over, if it hears of no driver before.
+    /// When this node takes over, unless it hears from a driver first.
     take_over_at: Mono,
     ask_at: Mono,
-    /// Somebody looks at the status until then.
+    /// Progress is polled until this time because of a status request.
     watched_until: Mono,
     told: BTreeMap<NodeId, Progress>,
-    /// The joint config, until `owners` are worked out: few changes take so long that somebody asks.
+    /// The joint config, kept to compute `owners` lazily: few changes stall long enough to need them.
     joint: Option<Arc<Config>>,
-    /// The different pairs of current and target owners that a moving partition has.
+    /// The distinct pairs of current and target replica sets of the moving partitions.
     owners: Vec<(Owners, Owners)>,
     judge_at: Mono,
     own: (RingVersion, Progress),
     changed: bool,
 }
 
-/// Owners of a partition, and how many of them it takes to serve it: what reads or writes wait for, at most a majority.
+/// A partition's replicas, and how many are needed to serve it: the read or write quorum, capped at a majority.
 type Owners = (Vec<NodeId>, usize);
 
 impl Drive {
@@ -86,7 +86,7 @@ impl Drive {
     }
 }
 
-/// The members whose word a switch needs: those of the target, and those that leave of their own will.
+/// The members that must report completion before a switch: target members and those leaving gracefully.
 fn needed(config: &Config) -> impl Iterator<Item = NodeId> + '_ {
     let target = config.target.iter().flatten().map(|member| member.id);
     let stays = |id: NodeId| config.target.iter().flatten().any(|m| m.id == id);
@@ -99,7 +99,7 @@ fn needed(config: &Config) -> impl Iterator<Item = NodeId> + '_ {
 }
 
 impl Cluster {
-    /// A config was decided, or found on disk at the start. `led` says that this node committed it.
+    /// Handles a config that was decided, or loaded at startup. `led` is true if this node committed it.
     pub(super) fn drive_decided(&mut self, config: &Arc<Config>, led: bool, now: Now) {
         let ring = match config.target {
             Some(_) => config.ring_version,
@@ -124,9 +124,9 @@ impl Cluster {
         };
     }
 
-    /// This node's shards have everything that it gains under that ring version.
+    /// Records that this node's shards have all the data that it gains under `ring`.
     pub(super) fn on_covered(&mut self, ring: RingVersion) {
-        // What it had may be gone: there will be another ring version, under which its shards begin anew.
+        // The node may have lost data. Its shards restart the transfer under a new ring version.
         if !self.recovery.may_serve() {
             return;
         }
@@ -153,7 +153,7 @@ impl Cluster {
         }
     }
 
-    /// Somebody wants to know how far this node is.
+    /// Responds to a progress request.
     pub(super) fn on_ask(&mut self, from: NodeId, ring: RingVersion, drives: bool, now: Now) {
         if drives && from != self.node && ring == self.drive.ring && !self.drive.driving {
             self.drive.take_over_at = self.jitter(now, DRIVE_AFTER.0, DRIVE_AFTER.1);
@@ -176,7 +176,7 @@ impl Cluster {
         let this_one = ring == self.drive.ring || self.has(Mutant::StaleCompletion);
         if this_one && self.drive.ring > RingVersion(0) {
             let told = self.drive.told.entry(from).or_default();
-            // It was complete once: that lasts, also when a restarted node counts anew.
+            // Completion is permanent, even if the node restarts and its counters reset.
             let covered = told.covered || progress.covered;
             *told = Progress {
                 covered,
@@ -186,7 +186,7 @@ impl Cluster {
         }
     }
 
-    /// Keeps asking for a while: somebody looks at the status. Answers whether what is known is old.
+    /// Keeps polling for a while after a status request. Returns whether the known progress is stale.
     pub(super) fn watch_progress(&mut self, now: Now) -> bool {
         let stale = self.drive.ring > RingVersion(0)
             && !self.drive.driving
@@ -213,7 +213,7 @@ impl Cluster {
         let Some(latest) = self.configs.latest().cloned() else {
             return;
         };
-        // A joiner, and a node that does not serve yet, only looks on.
+        // A joiner, or a node that is not serving yet, only observes.
         let acts = self.acting().is_some();
         self.drive.driving &= acts;
         if !self.drive.driving && self.drive.take_over_at <= now.mono {
@@ -251,7 +251,7 @@ impl Cluster {
                 self.send(member, ClusterMessage::Ask { ring, drives });
             }
         }
-        // The other current members, too, shall know that somebody drives.
+        // Also poll the completed current members, so that they know there is a driver.
         let others: Vec<NodeId> = latest.current.iter().map(|member| member.id).collect();
         for member in others {
             if drives && self.drive.told(member).is_some_and(|p| p.covered) {
@@ -272,19 +272,19 @@ impl Cluster {
                 ring: latest.ring_version,
             });
         } else if !self.clock_trusted() {
-            // Somebody whose clock is right shall do it.
+            // Leave the switch to a member with a trusted clock.
             self.drive.driving = false;
             self.drive.take_over_at = self.jitter(now, 2 * DRIVE_AFTER.0, 2 * DRIVE_AFTER.1);
         }
     }
 
-    /// A partition whose target owners cannot be reached answers nobody: after a while the change is taken
-    /// back, unless its current owners could not serve it either, since nothing would be gained. Only what this node
-    /// itself hears counts, and only while it hears a majority that could decide.
+    /// Aborts the change if a partition's target replicas stay unreachable, which makes it
+    /// unavailable. Does not abort if its current replicas could not serve it either. Relies only
+    /// on this node's own view of liveness, and only while it reaches a majority that could decide.
     fn judge_target(&mut self, latest: &Arc<Config>, now: Now) {
-        // Until everybody who is alive must have been heard.
+        // Wait long enough to have heard from every live member.
         let patience = PATIENCE.max(3 * self.peers.ping_every());
-        // Where all can be reached, nothing has to be computed.
+        // Skip the computation while all members are reachable.
         let silent = latest.all_members().any(|m| !self.hears(m.id, now));
         let waited = silent && now.mono.since(self.drive.since) > patience;
         if waited && let Some(joint) = self.drive.joint.take() {
@@ -301,7 +301,7 @@ impl Cluster {
             return;
         };
         if !lost {
-            // It can be reached after all.
+            // The target is reachable again.
             self.withdraw(&back);
         } else if !self.votes.is_proposing() && self.may_abort(latest, now) {
             self.event(ClusterEvent::TargetLost {
@@ -325,7 +325,7 @@ impl Cluster {
     }
 }
 
-/// The different pairs of current and target owners of the partitions that move.
+/// Returns the distinct pairs of current and target replica sets of the moving partitions.
 fn moving_owners(config: &Config) -> Vec<(Owners, Owners)> {
     let sorted = |owners: &[NodeId], quorum: Quorum| {
         let mut owners = owners.to_vec();
@@ -369,7 +369,7 @@ mod tests {
         }
     }
 
-    /// Member 1 of so many, in a joint phase to the same members.
+    /// Returns member 1 of `members`, in a joint phase whose target has the same members.
     fn joint(members: u64) -> (Cluster, Arc<Config>) {
         let mut config = config(members);
         config.target = Some(config.current.clone());
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_drives_or_is_watched_wakes_up_to_ask() {
+    fn driver_or_watched_node_wakes_to_poll() {
         let at = |ms: u64| START.mono.plus(ms * MS);
         let mut drive = Drive::new(START.mono);
         assert_eq!(drive.deadline(), None, "the ring does not change");
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_complete_stays_so_and_numbers_go_on() {
+    fn completion_persists_while_counters_change() {
         let (mut cluster, config) = joint(3);
         let ring = config.ring_version;
         cluster.on_progress(NodeId(2), ring, progress(true, 5));
@@ -419,7 +419,7 @@ mod tests {
             None,
             "of another ring version"
         );
-        // The same of this node's own.
+        // The same holds for this node's own progress.
         cluster.on_own_progress(ring, progress(false, 3));
         cluster.on_covered(ring);
         assert_eq!(cluster.drive.own, (ring, progress(true, 3)));
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_does_not_take_over_while_somebody_drives() {
+    fn active_driver_postpones_takeover() {
         let (_, config) = joint(3);
         let ring = config.ring_version;
         let postpones = |from: u64, ring: RingVersion, drives: bool, driving: bool| {
@@ -446,12 +446,12 @@ mod tests {
         assert!(postpones(2, ring, true, false));
         assert!(!postpones(1, ring, true, false), "that is the node itself");
         assert!(!postpones(2, RingVersion(ring.0 + 1), true, false));
-        assert!(!postpones(2, ring, false, false), "it only looks on");
+        assert!(!postpones(2, ring, false, false), "not a driver");
         assert!(!postpones(2, ring, true, true));
     }
 
     #[test]
-    fn what_is_known_is_old_when_nobody_has_asked() {
+    fn progress_is_stale_without_polling() {
         let stale = |ring: u64, driving: bool, watched: u64| {
             let (mut cluster, _) = joint(3);
             cluster.drive.ring = RingVersion(ring);
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_complete_is_asked_and_all_are_told_that_somebody_drives() {
+    fn only_the_driver_polls_complete_members() {
         let (mut cluster, config) = joint(4);
         cluster.on_progress(NodeId(2), config.ring_version, progress(true, 0));
         cluster.on_progress(NodeId(1), config.ring_version, progress(true, 0));
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn in_large_clusters_progress_is_asked_for_less_often() {
+    fn large_clusters_poll_progress_less_often() {
         for (members, times) in [(3, 1), (63, 1), (64, 2), (130, 3)] {
             let (mut cluster, config) = joint(members);
             cluster.ask_progress(&config, START);
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_needs_the_target_and_those_that_leave_of_their_own_will() {
+    fn switch_needs_target_and_graceful_leavers() {
         let mut config = config(4);
         config.target = Some(vec![member(1), member(5)]);
         config.abandoned = vec![NodeId(4)];

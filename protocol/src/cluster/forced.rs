@@ -1,4 +1,4 @@
-//! Forced recovery: decides the next config without a majority, on an operator's word.
+//! Forced recovery: decides the next config without a majority, at an operator's request.
 //!
 //! Invariants:
 //! - The kept members are exactly the reachable ones, and all have the same newest config.
@@ -58,7 +58,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Raises the revision floors of `forced`, which already have the least bump above this node's time.
+    /// Raises the revision floors of `forced`, which already include the minimum bump over this node's time.
     fn bump_revisions(
         &self,
         forced: &mut Config,

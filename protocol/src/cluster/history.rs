@@ -1,8 +1,8 @@
-//! The versions before the one that took this node in: a joiner fetches them too, so that a member that was
-//! away can still be told of them when all those that saw them have left.
+//! Backfills the configs that predate this node's join. A member that was down can then still catch
+//! up after all members that stored those configs have left.
 //!
-//! Invariant: what is kept has no gaps; older versions are stored in one batch that ends right before the
-//! oldest one kept, and only when each may follow the one before. They are never applied here.
+//! Invariant: the history has no gaps. Older versions are stored in one batch that ends directly before
+//! the oldest retained one, and only if each validly follows its predecessor. They are never applied.
 
 use std::sync::Arc;
 
@@ -15,15 +15,15 @@ use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::cluster::{CONFIGS_MAX, ClusterMessage};
 use crate::wire::{self, Blob};
 
-/// The next member is asked after this time, in microseconds.
+/// Interval between backfill requests, in microseconds.
 const ASK_EVERY: u64 = SECOND;
-/// Members that had nothing older in a row, after which this node is content: nobody else has.
+/// Consecutive fruitless requests after which the backfill assumes that no member has older configs.
 const VAIN_MAX: u32 = 64;
 
-/// What is fetched of the time before this node.
+/// The state of the backfill.
 #[derive(Debug)]
 pub(super) struct History {
-    /// Versions that are asked for at a time; fewer where they do not fit into an answer.
+    /// Versions requested at a time; reduced if they do not fit in one response.
     step: u64,
     ask_at: Option<Mono>,
     vain: u32,
@@ -50,13 +50,13 @@ impl History {
 }
 
 impl Cluster {
-    /// Asks some member for what came before the oldest version here, until there is nothing before it.
+    /// Requests older versions from a random member until the history is complete.
     pub(super) fn tick_history(&mut self, now: Now) {
         if self.history.ask_at.is_none_or(|at| at > now.mono) {
             return;
         }
         self.history.ask_at = Some(now.mono.plus(ASK_EVERY));
-        // Before something is applied, the oldest version is where this node begins.
+        // Until a config is applied, the oldest version is this node's starting point.
         let (Some(oldest), true) = (self.configs.oldest(), self.configs.applied().0 > 0) else {
             return;
         };
@@ -83,7 +83,7 @@ impl Cluster {
         self.send(others[pick], ClusterMessage::Fetch { after: Some(after) });
     }
 
-    /// A peer answers a fetch; the versions before the oldest one here are taken, if they join up with it.
+    /// Stores the older versions in a fetch response if they are contiguous with the local history.
     pub(super) fn take_older(&mut self, theirs: ConfigVersion, configs: &[Blob]) {
         let Some(oldest) = self
             .configs
@@ -113,13 +113,13 @@ impl Cluster {
             .windows(2)
             .all(|pair| change::follows(pair[0], pair[1]));
         if older.is_empty() || !joins_up {
-            // It was too much for one answer, or too little is kept there.
+            // The range did not fit in one response, or the peer retains fewer versions.
             let missing = oldest.0 - theirs.0;
             self.history.step = (self.history.step / 2).min(missing).max(1);
             return;
         }
         let mut writes = Vec::with_capacity(older.len());
-        // The newest first: whatever part of it a crash may leave joins up with what is there.
+        // Write newest first, so that whatever survives a crash leaves no gap.
         for config in older.iter().rev() {
             let Ok(value) = wire::encode_config(config) else {
                 return;

@@ -1,4 +1,4 @@
-//! The joiner's side: a node without a config asks the nodes named to it until it is taken in.
+//! The joiner's side of a join: a node without a config retries its contacts until it is admitted.
 
 use std::sync::Arc;
 
@@ -10,15 +10,14 @@ use crate::types::time::{MS, Mono, Now, SECOND};
 use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JoinRefusal};
 use crate::wire::{self, Blob};
 
-/// Greatest number of nodes named by `--join` that are asked.
+/// Maximum number of `--join` contacts that are used.
 const CONTACTS_MAX: usize = 64;
-/// The next node is asked when one has not answered for so long, in microseconds.
+/// Timeout after which the next contact is tried, in microseconds.
 const ANSWER_WAIT: (u64, u64) = (700 * MS, 1_100 * MS);
-/// A busy cluster is asked again after this time, in microseconds; doubled each time up to
-/// [`BUSY_STEPS_MAX`] times.
+/// Backoff when the cluster is busy, in microseconds. It doubles up to [`BUSY_STEPS_MAX`] times.
 const BUSY_WAIT: (u64, u64) = (100 * MS, 300 * MS);
 const BUSY_STEPS_MAX: u32 = 4;
-/// A refusal that may pass is followed by another attempt after this time, in microseconds.
+/// Delay before retrying after a temporary refusal, in microseconds.
 const REFUSED_WAIT: (u64, u64) = (2 * SECOND, 4 * SECOND);
 
 #[derive(Debug)]
@@ -29,7 +28,7 @@ pub(super) struct Joiner {
     next_try: Mono,
     /// The config seen last; all contacts must belong to its cluster.
     seen: Option<Arc<Config>>,
-    /// A final refusal was reported: nothing more is tried.
+    /// A final refusal was reported, so there are no more retries.
     refused: bool,
 }
 
@@ -56,7 +55,7 @@ impl Cluster {
             }
             Phase::Joining(joiner) => joiner.contacts = contacts,
             Phase::Checking(_) | Phase::Serving => {
-                // A cluster of another id shows in the pong.
+                // The pong reveals a contact that belongs to another cluster.
                 for contact in contacts {
                     self.ping(contact, now);
                 }
@@ -88,7 +87,7 @@ impl Cluster {
 
     pub(super) fn on_fetched_by_joiner(&mut self, from: NodeId, newest: Option<&Blob>, now: Now) {
         let Some(blob) = newest else {
-            // It is no member itself yet.
+            // The contact has not joined a cluster yet.
             self.on_join_busy(now);
             return;
         };
@@ -131,7 +130,7 @@ impl Cluster {
         );
     }
 
-    /// A decided config that names this joiner makes it a member.
+    /// Adopts a decided config if it lists this joiner.
     pub(super) fn adopt_if_member(&mut self, config: Arc<Config>) {
         if config.member(self.node).is_some() {
             self.store_base(config);

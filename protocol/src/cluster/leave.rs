@@ -1,8 +1,8 @@
-//! The way out, and the way back to the door: members that a config names no more, and joiners whose
-//! change was taken back.
+//! Handles a node that is not in the config: a removed member, or a joiner whose change was aborted.
 //!
-//! Invariant: a node that leaves stays until a majority of the ring that it leaves behind has stored the
-//! config that lets it go; else those that are left might never learn that they may go on without it.
+//! Invariant: a leaving node keeps running until a majority of the new ring has stored the config
+//! that removes it. Otherwise the remaining members might never learn that they can proceed without
+//! it.
 
 use torc_ring::{ChangeEnd, Config, ConfigVersion, NodeId};
 
@@ -12,12 +12,12 @@ use crate::mutant::Mutant;
 use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JoinRefusal};
 
-/// Those that have not stored the config that lets this node go are told it this often, in microseconds.
+/// Interval for resending the removal config to members that have not stored it, in microseconds.
 const TELL_EVERY: u64 = SECOND;
-/// A joiner whose change was taken back asks again after this time, in microseconds.
+/// Delay before a joiner retries after an aborted change, in microseconds.
 const ASK_AGAIN: (u64, u64) = (3 * SECOND, 6 * SECOND);
 
-/// A member that no config names any more.
+/// The state of a member that was removed from the config.
 #[derive(Debug)]
 pub(super) struct Leaver {
     version: ConfigVersion,
@@ -31,7 +31,7 @@ impl Leaver {
 }
 
 impl Cluster {
-    /// What it means that an applied config does not name this node.
+    /// Starts leaving, or rejoining, if the newest config is applied and does not list this node.
     pub(super) fn note_removal(&mut self, now: Now) {
         let Some(applied) = self.configs.applied_config() else {
             return;
@@ -51,7 +51,7 @@ impl Cluster {
             self.phase = Phase::Leaving(Leaver { version, tell_at });
             return;
         }
-        // A joiner that never was a member.
+        // This node was a joiner and never became a current member.
         let operator = applied
             .last_change
             .is_some_and(|last| last.end == ChangeEnd::Aborted);
@@ -92,7 +92,7 @@ impl Cluster {
         }
     }
 
-    /// Whether the change that ended with that version took this node out as dead.
+    /// Whether the change that ended at `version` removed this node as dead.
     fn was_abandoned(&self, version: ConfigVersion) -> bool {
         let mut before = self
             .configs
@@ -106,7 +106,7 @@ impl Cluster {
             .is_some_and(|config| config.abandoned.contains(&self.node))
     }
 
-    /// A node that follows the cluster without being named by it asks to be taken in.
+    /// Retries the join of a node that has a config but is not listed in it.
     fn tick_outsider(&mut self, now: Now) {
         let Some(at) = self.ask_again else {
             return;

@@ -1,4 +1,4 @@
-//! What members tell each other every second: versions, clock bounds, clocks.
+//! Periodic pings, by which members exchange config versions, clock bounds and clock readings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,21 +12,21 @@ use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, Now, SECOND, Wall};
 use crate::wire::cluster::{ClusterMessage, Standing};
 
-/// Time between two pings of one peer, in microseconds; in clusters of more than [`PING_PEERS`] members
-/// it grows with their number.
+/// Ping interval per peer, in microseconds. It grows with cluster size above [`PING_PEERS`]
+/// members.
 const PING_EVERY: u64 = SECOND;
 const PING_PEERS: u64 = 64;
-/// A peer's bound is written to disk when it has risen by this much since, in microseconds. In memory it is
-/// always the newest: only an old disk image that all reachable members restarted after could hide so much.
+/// A peer's bound is persisted once it has risen by this much, in microseconds. Memory always holds
+/// the newest, so a smaller rollback goes unnoticed only if all reachable members have restarted.
 const BOUND_STEP: u64 = 60 * SECOND;
-/// Nodes of other clusters that are remembered, so that each is reported once.
+/// Maximum number of foreign nodes that are remembered so that each is reported only once.
 const FOREIGN_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Peers {
-    /// All members of the newest config but this node.
+    /// All other members of the newest config.
     known: BTreeMap<NodeId, Peer>,
-    /// Bounds on disk of nodes that are members no more.
+    /// Former members whose persisted bounds are yet to be deleted.
     forgotten: BTreeSet<NodeId>,
     clocks: Clocks,
     ping_at: Mono,
@@ -75,13 +75,13 @@ impl Peers {
         }
     }
 
-    /// When that member was heard of last.
+    /// When the member was last heard from.
     pub(super) fn heard_at(&self, node: NodeId) -> Option<Mono> {
         self.known.get(&node).and_then(|peer| peer.heard)
     }
 
-    /// Whether that member was heard of in the last `micros`; in large clusters, which ask more seldom, within the time
-    /// of three pings.
+    /// Whether the member was heard from within `micros`, or within three ping intervals if that is
+    /// longer, as in large clusters.
     pub(super) fn heard_within(&self, node: NodeId, micros: u64, now: Mono) -> bool {
         let patience = micros.max(3 * self.ping_every());
         self.heard_at(node)
@@ -94,7 +94,7 @@ impl Peers {
         peer.map_or(ConfigVersion(0), |peer| peer.decided)
     }
 
-    /// Time between two pings of one peer, in microseconds.
+    /// The ping interval per peer, in microseconds.
     pub(super) fn ping_every(&self) -> u64 {
         PING_EVERY * (1 + self.known.len() as u64 / PING_PEERS)
     }
@@ -149,7 +149,7 @@ impl Peers {
         std::mem::take(&mut self.forgotten)
     }
 
-    /// A peer that has decided versions above `have`; which of them, `pick` says.
+    /// Returns a peer that has decided a version above `have`. `pick` selects among them.
     pub(super) fn ahead_of(&self, have: ConfigVersion, pick: u64) -> Option<NodeId> {
         let ahead: Vec<NodeId> = self
             .known
@@ -163,7 +163,7 @@ impl Peers {
 }
 
 impl Cluster {
-    /// Brings the peers in line with the newest config.
+    /// Updates the peer table to match the newest config.
     pub(super) fn sync_peers(&mut self) {
         let Some(latest) = self.configs.latest() else {
             return;
@@ -262,7 +262,7 @@ impl Cluster {
         self.news(from, standing.decided);
     }
 
-    /// Whether the sender belongs to another cluster; if so, both sides get to know.
+    /// Whether the sender belongs to another cluster. If so, reports it and notifies the sender.
     pub(super) fn is_foreign(&mut self, from: NodeId, theirs: Option<ClusterId>) -> bool {
         let ours = self.configs.latest().map(|config| config.cluster);
         let (Some(ours), Some(theirs)) = (ours, theirs) else {
@@ -344,13 +344,13 @@ mod tests {
     }
 
     #[test]
-    fn in_large_clusters_members_are_asked_less_often() {
+    fn large_clusters_ping_less_often() {
         let every = [1, 63, 64, 200].map(|count| of(count).ping_every() / PING_EVERY);
         assert_eq!(every, [1, 1, 2, 4]);
     }
 
     #[test]
-    fn who_was_heard_of_in_the_time_of_three_pings_is_heard() {
+    fn peer_is_live_for_three_ping_intervals() {
         let mut peers = of(200);
         assert!(!peers.was_heard(NodeId(1)));
         peers.heard(NodeId(1), Mono(0));
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_has_decided_more_is_asked_for_it() {
+    fn fetch_picks_only_peers_that_are_ahead() {
         let mut peers = of(4);
         for (id, version) in [(1, 4), (2, 5), (3, 6), (4, 7)] {
             peers.on_learned(NodeId(id), ConfigVersion(version));

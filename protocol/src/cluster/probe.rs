@@ -1,5 +1,5 @@
-//! What a member finds out for the leader of a change (itself, or another member) before anything is
-//! proposed: which joiners it reaches at the addresses that they give.
+//! Reachability probes. Before a join is proposed, each member reports to the change's leader
+//! (possibly itself) which joiners it can reach at their advertised addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +10,16 @@ use crate::io::cluster::ClusterOutput;
 use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::cluster::{ClusterMessage, JOINERS_MAX};
 
-/// Probes that are worked on at once; further ones are sent again by who asks.
+/// Maximum number of concurrent probes. Others are dropped, and their senders retry.
 const PROBES_MAX: usize = 8;
-/// A probe is forgotten after this time, in microseconds: its leader gave up before.
+/// Lifetime of a probe, in microseconds. It exceeds the leader's timeout.
 const PROBE_AGE_MAX: u64 = 10 * SECOND;
 
 #[derive(Debug, Default)]
 pub(super) struct Probes {
-    /// By asker and change.
+    /// Keyed by requester and change id.
     asked: BTreeMap<(NodeId, u64), Probe>,
-    /// Joiners that the shell is dialling; at most those of all probes.
+    /// Joiners that the shell is dialling; a subset of the probes' joiners.
     dialling: BTreeSet<NodeId>,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Probes {
 struct Probe {
     joiners: BTreeSet<NodeId>,
     reached: BTreeSet<NodeId>,
-    /// Set at the next housekeeping.
+    /// Set by the next `drop_old_probes`.
     since: Option<Mono>,
 }
 
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn members_may_ask_for_a_bounded_number_of_joiners() {
+    fn probes_need_a_member_and_limit_joiners() {
         let joiners = |count: usize| (10..10 + count as u64).map(member).collect::<Vec<_>>();
         for (from, count, expected) in [
             (2, JOINERS_MAX, JOINERS_MAX),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_not_reached_is_dialled_again_and_a_probe_ends() {
+    fn probe_redials_unreached_joiners_and_expires() {
         let mut cluster = Cluster::serving(&config(3));
         let joiners = vec![member(10), member(11)];
         cluster.on_probe(NodeId(2), 1, joiners.clone());

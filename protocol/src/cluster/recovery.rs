@@ -1,15 +1,14 @@
-//! A member that may have lost records which it had stored: a power cut without fsync, or a damaged file.
+//! Recovery of a member that may have lost records, after a power cut without fsync or a corrupt file.
 //!
 //! Invariants:
-//! - it serves only under a ring version above every one that was on its disk when this life began, in a config
-//!   that says that it recovers: so nothing counts that it acknowledged or answered before;
-//! - a config takes it off the list only on its own word, naming the ring version that is the newest, that it
-//!   has covered the others (`shard/repair/transfer.rs`).
+//! - it serves only under a ring version above all that were on its disk at startup, in a config
+//!   that lists it as recovering. This voids its earlier acknowledgements and responses;
+//! - it is removed from that list only after it reports, for the newest ring version, that it has
+//!   merged from the other replicas (`shard/repair/transfer.rs`).
 //!
-//! Each life that may have lost records asks for a ring version of its own. A member that is said to recover
-//! without knowing why (a late copy of a question that was answered already) covers the others all the same,
-//! and is taken off.
-//! Source: protocol, section 4, "Recovering".
+//! Each run that may have lost records requests its own ring version. A member that is listed as
+//! recovering needlessly, because of a late duplicate request, still merges from the others and is
+//! then unlisted. Source: protocol, section 4, "Recovering".
 
 use std::sync::Arc;
 
@@ -20,7 +19,7 @@ use crate::io::cluster::{ClusterEvent, ClusterOutput};
 use crate::types::time::{MS, Mono, Now};
 use crate::wire::cluster::ClusterMessage;
 
-/// What is not decided yet is asked for again after this time, in microseconds.
+/// Retry interval for a request that is not decided yet, in microseconds.
 const ASK_AGAIN: (u64, u64) = (300 * MS, 700 * MS);
 
 #[derive(Debug)]
@@ -28,19 +27,19 @@ pub(super) struct Recovery {
     lost: Lost,
     /// The shards were told to serve.
     serves: bool,
-    /// The ring version under which this node's shards have covered everything.
+    /// The newest ring version under which this node's shards completed their transfers.
     covered: RingVersion,
     ask_at: Option<Mono>,
     asked: u64,
 }
 
-/// What this life has lost.
+/// Whether this run may have lost records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lost {
     Nothing,
-    /// Perhaps something, and no config above that ring version says so yet.
+    /// Records may be lost, and no config above this ring version says so yet.
     Untold(RingVersion),
-    /// Perhaps something, and all know it.
+    /// Records may be lost, and the config lists this node as recovering.
     Told,
 }
 
@@ -56,7 +55,7 @@ impl Recovery {
         }
     }
 
-    /// Whether what the shards hold and say counts for anything.
+    /// Whether the shards' data and responses may be used.
     pub(super) fn may_serve(&self) -> bool {
         !matches!(self.lost, Lost::Untold(_))
     }
@@ -67,7 +66,7 @@ impl Recovery {
 }
 
 impl Cluster {
-    /// Tells the shards to serve, once, as soon as they may.
+    /// Tells the shards to serve as soon as that is allowed, and only once.
     pub(super) fn let_shards_serve(&mut self) {
         if self.is_serving() && self.recovery.may_serve() && !self.recovery.serves {
             self.recovery.serves = true;
@@ -75,7 +74,7 @@ impl Cluster {
         }
     }
 
-    /// A config is applied, durably.
+    /// Updates the recovery state after a config is durably applied.
     pub(super) fn recovery_applied(&mut self, config: &Config) {
         let recovers = config.recovers(self.node);
         match self.recovery.lost {
@@ -92,12 +91,13 @@ impl Cluster {
         }
     }
 
-    /// This node's shards have everything under that ring version.
+    /// Records that this node's shards have completed their transfers under `ring`.
     pub(super) fn recovery_covered(&mut self, ring: RingVersion) {
         self.recovery.covered = self.recovery.covered.max(ring);
     }
 
-    /// What the next config should say of this node.
+    /// Returns the request that changes this node's recovery status in the config, if one is
+    /// needed.
     fn wish_of_recovery(&self) -> Option<ClusterMessage> {
         let latest = self.configs.latest().filter(|_| self.is_serving())?;
         let (ring, recovers) = (latest.ring_version, latest.recovers(self.node));
@@ -123,7 +123,7 @@ impl Cluster {
             return;
         }
         self.recovery.ask_at = Some(self.jitter(now, ASK_AGAIN.0, ASK_AGAIN.1));
-        // This node itself, if it can propose; else, and when that leads to nothing, another member.
+        // Alternate between this node, if it can propose, and a random member.
         let asked = self.recovery.asked;
         self.recovery.asked += 1;
         let members: Vec<NodeId> = self
@@ -139,7 +139,7 @@ impl Cluster {
         self.send(to, wish);
     }
 
-    /// A member may have lost records, under that ring version or an earlier one.
+    /// Proposes to list `from` as recovering: it may have lost records up to ring version `above`.
     pub(super) fn on_lost(&mut self, from: NodeId, above: RingVersion, now: Now) {
         let told = |latest: &Config| latest.recovers(from) && latest.ring_version > above;
         if let Some(latest) = self.acting().filter(|latest| !told(latest))
@@ -149,7 +149,7 @@ impl Cluster {
         }
     }
 
-    /// A member has covered the others under that ring version.
+    /// Proposes to unlist `from`, which has merged from the other replicas under `ring`.
     pub(super) fn on_recovered(&mut self, from: NodeId, ring: RingVersion, now: Now) {
         if let Some(latest) = self.acting().filter(|latest| latest.ring_version == ring)
             && let Some(next) = latest.recovered(from)
@@ -166,7 +166,7 @@ mod tests {
     use crate::fixture::{START, config};
 
     #[test]
-    fn what_was_lost_is_told_under_a_newer_ring_version_until_it_is_back() {
+    fn recovery_needs_a_newer_ring_version() {
         let lost = config(3).with_recovering(NodeId(1)).expect("a member");
         let (before, ring) = (RingVersion(lost.ring_version.0 - 1), lost.ring_version);
         let mut cluster = Cluster::serving(&lost);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_what_it_has_lost_and_when_it_has_it_back() {
+    fn node_reports_loss_and_then_recovery() {
         let lost = config(3).with_recovering(NodeId(1)).expect("a member");
         let ring = lost.ring_version;
         let mut cluster = Cluster::serving(&lost);
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(
             wish(Lost::Untold(RingVersion(ring.0 - 1)), none),
             None,
-            "it is said"
+            "already listed as recovering"
         );
         let again = Some(ClusterMessage::Lost { above: ring });
         assert_eq!(wish(Lost::Untold(ring), none), again);
@@ -211,7 +211,7 @@ mod tests {
             wish(Lost::Told, ring),
             Some(ClusterMessage::Recovered { ring })
         );
-        // It is asked for again after a while, not at once.
+        // The request is retried only after a delay.
         cluster.recovery.lost = Lost::Untold(ring);
         cluster.tick_recovery(START);
         let at = cluster.recovery.deadline().expect("it will ask again");

@@ -1,6 +1,6 @@
-//! The start check: has this node forgotten something that others remember? It also waits until the
-//! clock has been compared with theirs, so that a wrong one never reaches a durable bound, and until the
-//! node has applied every config that they know, so that it never serves a revoked token or a deleted bucket.
+//! The start check detects a rolled-back disk by comparing this node's clock bound with the members' records. It also
+//! waits until the clock has been compared with theirs, so that a wrong one never reaches a durable bound, and until
+//! the node has applied every config that they know, so that it never serves a revoked token or a deleted bucket.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono, Now, SECOND};
 use crate::wire::cluster::ClusterMessage;
 
-/// Members are waited for at least this long, in microseconds, unless all have answered.
+/// Minimum wait unless all members have responded, in microseconds.
 const WAIT: u64 = 3 * SECOND;
-/// A member that was heard of but does not answer is waited for this long, in microseconds.
+/// Maximum wait for a member that was heard from but has not confirmed, in microseconds.
 const WAIT_HEARD: u64 = 10 * SECOND;
 const ASK_EVERY: u64 = 300 * MS;
 const TELL_EVERY: u64 = 5 * SECOND;
@@ -95,8 +95,8 @@ impl Cluster {
     }
 
     pub(super) fn on_start_checked(&mut self, from: NodeId, bound: Hlc, remembered: Hlc, now: Now) {
-        // Only while nothing was raised in this life: later a member may remember the raised bound when a
-        // late copy of the question reaches it.
+        // Valid only before this run has raised its bound. Afterwards, a member could respond to a
+        // late duplicate request with the raised bound.
         let Phase::Checking(check) = &mut self.phase else {
             return;
         };
@@ -134,7 +134,7 @@ impl Cluster {
 
     pub(super) fn judge_start(&mut self, now: Now) {
         let others = self.others();
-        // Those that are only about to join may never have been there: nobody has to wait for them.
+        // Do not wait for joiners, which may never have been reachable.
         let latest = self.configs.latest();
         let alone = latest.is_some_and(|c| c.current.iter().all(|m| m.id == self.node));
         let Phase::Checking(check) = &mut self.phase else {

@@ -15,16 +15,16 @@ use crate::types::time::{MS, Mono, Now, SECOND};
 use crate::wire::cluster::ClusterMessage;
 use crate::wire::{self, Blob};
 
-/// A value that was accepted and is not known to be decided is driven on after this time, in microseconds.
+/// Delay before this node re-proposes an accepted value not known to be decided, in microseconds.
 const DRIVE_AFTER: (u64, u64) = (2 * SECOND, 4 * SECOND);
-/// A round is given this long before the next one, in microseconds; doubled with each up to [`ROUND_MAX`].
+/// Round timeout in microseconds, multiplied by the number of rounds up to [`ROUND_MAX`].
 const ROUND: (u64, u64) = (400 * MS, 700 * MS);
 const ROUND_MAX: u64 = 8;
-/// A refused round is followed by another after this time, in microseconds.
+/// Delay before retrying a rejected round, in microseconds.
 const AFTER_REFUSAL: (u64, u64) = (20 * MS, 300 * MS);
-/// Wait for a clock bound that is on its way to disk, in microseconds.
+/// Retry delay while the clock bound is being persisted, in microseconds.
 const BOUND_WAIT: u64 = 20 * MS;
-/// A proposal without a decision for so long has an unknown outcome, in microseconds.
+/// Timeout after which a proposal's outcome is reported as unknown, in microseconds.
 const UNKNOWN_AFTER: u64 = 10 * SECOND;
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Votes {
         }
     }
 
-    /// Nothing is being decided as far as this node knows.
+    /// Whether this node knows of no proposal in progress.
     pub(super) fn is_quiet(&self) -> bool {
         self.proposal.is_none() && self.acceptor.accepted().is_none()
     }
@@ -148,10 +148,10 @@ impl Cluster {
         }
     }
 
-    /// Whether this node is an acceptor of that version now. Who asks for a decided one is told it; when
-    /// the asker is ahead, this node catches up first.
+    /// Whether this node is currently an acceptor for `version`. If that version is decided, sends
+    /// it to the requester. If the requester is ahead, this node catches up first.
     fn is_instance(&mut self, from: NodeId, version: ConfigVersion) -> bool {
-        // What is decided is told by whoever knows it, also by a member that may go.
+        // Any node that knows a decision shares it, even a leaving member.
         let decided = self.configs.at(version).cloned();
         if let Some(config) = decided.filter(|_| from != self.node) {
             self.publish_to(from, &config);
@@ -171,8 +171,7 @@ impl Cluster {
         acceptor(from) && acceptor(self.node) && self.commits.len() < COMMITS_MAX
     }
 
-    /// A ballot from beyond the allowed clock drift is not answered: once promised, nobody else's ballots
-    /// could reach it.
+    /// Rejects a ballot beyond the allowed clock drift: once promised, it would block all other proposers.
     fn is_timely(&mut self, ballot: Ballot, now: Now) -> bool {
         self.observe_ballot(ballot.hlc, now)
     }
@@ -213,7 +212,7 @@ impl Cluster {
         }
     }
 
-    /// Begins to propose `wish`, which follows the newest decided config. Answers whether it does.
+    /// Starts proposing `wish`, which must follow the newest decided config. Returns whether it started.
     pub(super) fn propose(&mut self, wish: Arc<Config>, now: Now) -> bool {
         let Some(latest) = self.base() else {
             return false;
@@ -235,7 +234,7 @@ impl Cluster {
         true
     }
 
-    /// Gives up proposing that config, if that is what is proposed; somebody else may still bring it about.
+    /// Stops proposing `wish` if it is the current proposal. Another proposer may still complete it.
     pub(super) fn withdraw(&mut self, wish: &Config) {
         if self
             .votes
@@ -247,7 +246,7 @@ impl Cluster {
         }
     }
 
-    /// Gives up whatever this node proposes.
+    /// Stops the current proposal, if any.
     pub(super) fn withdraw_all(&mut self) {
         self.votes.proposal = None;
     }
@@ -314,7 +313,7 @@ impl Cluster {
         let Some(latest) = self.acting() else {
             return;
         };
-        // A late answer, to a round of a version that is decided by now, is no news and no fault of anybody.
+        // Ignore a late promise for an already decided version; its sender is not at fault.
         let is_mine = self
             .round(version)
             .is_some_and(|round| round.ballot() == ballot);
@@ -326,7 +325,7 @@ impl Cluster {
             Some(_) if self.has(Mutant::AcceptedIgnored) => None,
             Some((theirs, blob)) => match wire::decode_config(&blob.0) {
                 Ok(config) if change::follows(&latest, &config) => Some((theirs, Arc::new(config))),
-                // A promise with a value that cannot be read must not count as one without.
+                // A promise with an undecodable value must not count as a promise without one.
                 Ok(_) | Err(_) => {
                     self.event(ClusterEvent::BadConfig { peer: from });
                     return;
@@ -365,7 +364,8 @@ impl Cluster {
         match verdict {
             None | Some(Verdict::Pending) => {}
             Some(Verdict::Accept(value)) if self.is_asked_whether_it_holds(&value) => {
-                // That a majority knows of nothing newer is all that was to be found out: no version is used up.
+                // A no-op change only needs a majority to confirm that nothing newer exists. It
+                // consumes no version.
                 self.withdraw(&value);
                 if let Some(present) = self.acting() {
                     self.admin_confirmed(&value, &present);
@@ -394,14 +394,14 @@ impl Cluster {
         }
     }
 
-    /// Whether a config is the newest decided one once more, and somebody waits to hear that it holds.
+    /// Whether `next` is an admin request that leaves the newest decided config unchanged.
     fn is_asked_whether_it_holds(&self, next: &Config) -> bool {
         let again =
             |latest: Arc<Config>| latest.with_buckets(latest.buckets.clone(), latest.next_bucket);
         self.admin.leads(next) && self.acting().is_some_and(|latest| again(latest) == *next)
     }
 
-    /// Tells everybody concerned, this node included.
+    /// Sends a decided config to all its members and those of its predecessor, including this node.
     fn publish(&mut self, value: &Config) {
         let Ok(config) = wire::encode_config(value) else {
             return;
@@ -422,7 +422,7 @@ impl Cluster {
         }
     }
 
-    /// Tells one node of a decided config.
+    /// Sends a decided config to one node.
     pub(super) fn publish_to(&mut self, to: NodeId, config: &Config) {
         if let Ok(config) = wire::encode_config(config) {
             self.send(
@@ -455,7 +455,7 @@ impl Cluster {
         }
     }
 
-    /// A version is decided and stored: the next instance begins empty.
+    /// Resets the Paxos state for the next instance, once `version` is decided and stored.
     pub(super) fn votes_decided(&mut self, version: ConfigVersion) {
         assert_eq!(
             version,
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn one_thing_is_proposed_at_a_time_and_only_what_follows() {
+    fn only_one_valid_proposal_runs_at_a_time() {
         let mut cluster = Cluster::serving(&config(3));
         assert!(cluster.votes.is_quiet() && !cluster.votes.is_proposing());
         assert!(
@@ -526,7 +526,7 @@ mod tests {
         assert!(cluster.propose(next(&config(3)), START));
         assert!(cluster.votes.is_proposing() && !cluster.votes.is_quiet());
         assert!(cluster.votes.deadline().is_some());
-        assert!(!cluster.propose(next(&config(3)), START), "one is enough");
+        assert!(!cluster.propose(next(&config(3)), START), "one at a time");
         cluster.withdraw_all();
         assert!(cluster.votes.is_quiet());
     }
@@ -544,11 +544,11 @@ mod tests {
         };
         assert_eq!(votes(2, version + 1), (true, false));
         assert_eq!(votes(1, version + 1), (true, false));
-        assert_eq!(votes(9, version + 1), (false, false), "no member");
+        assert_eq!(votes(9, version + 1), (false, false), "not a member");
         assert_eq!(
             votes(2, version),
             (false, true),
-            "it is told what was decided"
+            "the decided config is sent"
         );
         assert!(!votes(2, version + 2).0, "this node has to catch up first");
     }

@@ -12,7 +12,7 @@ use crate::types::siblings::{
     Causal, Content, Dot, SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE, Sibling, Siblings,
 };
 
-/// Recent entries that a client's context has besides those of the live values.
+/// Number of recent entries in a client's context, in addition to those of the live values.
 const RECENT_DOTS: usize = 16;
 
 impl Record {

@@ -1,8 +1,8 @@
-//! What an operator asks of a cluster machine, and what it answers: plans, commits, aborts, buckets, status.
+//! Admin requests to the cluster state machine and their responses: plans, commits, aborts, buckets, status.
 //!
-//! The shell hands requests in as [`crate::io::cluster::ClusterInput::Admin`] and gets exactly one
-//! [`crate::io::cluster::ClusterOutput::AdminReply`] for each, within about ten seconds. Any member can be
-//! asked, at any time.
+//! The shell submits requests as [`crate::io::cluster::ClusterInput::Admin`] and gets exactly one
+//! [`crate::io::cluster::ClusterOutput::AdminReply`] for each, within about ten seconds. Any member
+//! accepts them at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,28 +16,28 @@ use torc_ring::{
 
 pub use crate::wire::cluster::Progress;
 
-/// Names a request for the shell that made it.
+/// Identifies an admin request for the shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AdminId(pub u64);
 
-/// What an operator wants.
+/// An operator's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminRequest {
-    /// What would these changes do? Answered by [`AdminReply::Planned`]; nothing is changed.
+    /// Preview these changes without applying them. Answered by [`AdminReply::Planned`].
     Plan(Vec<RingChange>),
-    /// Begin these changes, together. Answered by [`AdminReply::Committed`] when a majority of the current
-    /// members has stored the decision: the data moves from then on.
+    /// Start these changes as one. Answered by [`AdminReply::Committed`] once a majority of the
+    /// current members has stored the decision. Data starts moving then.
     Commit {
-        /// What.
+        /// The ring changes.
         changes: Vec<RingChange>,
-        /// The config version that the plan was made for; refused when it is another one by now.
+        /// The config version of the plan. The request is refused if the config has changed.
         version: Option<ConfigVersion>,
     },
-    /// Take the running change back.
+    /// Abort the running change.
     Abort,
-    /// Make, change or delete a bucket. Answered by [`AdminReply::Committed`].
+    /// Create, change or delete a bucket. Answered by [`AdminReply::Committed`].
     Bucket(BucketChange),
-    /// Where does the cluster stand? Answered by [`AdminReply::Status`].
+    /// Get the cluster's status. Answered by [`AdminReply::Status`].
     Status,
     /// Replace the config's extension sections. Answered by [`AdminReply::Committed`].
     SetExtensions {
@@ -110,24 +110,24 @@ pub enum RecoveryRefusal {
 /// A change of one bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BucketChange {
-    /// Make it, or give it these settings. Another n moves data as a change of the ring does, and must be
-    /// the only difference; the conflict mode never changes.
+    /// Create the bucket or update its settings. Changing n moves data like a ring change, and must
+    /// be the only change. The conflict mode is immutable.
     Put {
         /// Its name.
         name: String,
         /// All of its settings.
         settings: BucketSettings,
-        /// Only if this is the present version: what of the settings was to stay was read there.
+        /// Apply only at this config version, from which the unchanged settings were read.
         version: Option<ConfigVersion>,
     },
-    /// Delete it with all of its keys. A bucket of the same name that is made later does not see them.
+    /// Delete the bucket and all its keys. A later bucket with the same name does not see them.
     Delete {
         /// Its name.
         name: String,
     },
 }
 
-/// What a bucket is like, besides its name and its id.
+/// A bucket's settings, excluding its name and id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)] // they are those of `torc_ring::Bucket`
 pub struct BucketSettings {
@@ -145,7 +145,7 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// Those of that bucket.
+    /// Returns the settings of `bucket`.
     #[must_use]
     pub fn of(bucket: &Bucket) -> Self {
         Self {
@@ -161,7 +161,7 @@ impl BucketSettings {
         }
     }
 
-    /// Gives them to a bucket.
+    /// Applies the settings to `bucket`.
     pub fn apply_to(&self, bucket: &mut Bucket) {
         (bucket.n, bucket.r, bucket.w) = (self.n, self.r, self.w);
         (bucket.conflict, bucket.ttl_ms) = (self.conflict, self.ttl_ms);
@@ -169,14 +169,14 @@ impl BucketSettings {
     }
 }
 
-/// What an operator is answered.
+/// The response to an [`AdminRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminReply {
-    /// To [`AdminRequest::Plan`]. [`torc_ring::Plan::running`] of `joint` says what would move.
+    /// Response to [`AdminRequest::Plan`]. [`torc_ring::Plan::running`] of `joint` shows what would move.
     Planned {
         /// The config that the plan was made for: its version goes into the commit.
         present: Arc<Config>,
-        /// What a commit would propose.
+        /// The config that a commit would propose.
         joint: Box<Config>,
     },
     /// The decision is stored by a majority.
@@ -186,40 +186,40 @@ pub enum AdminReply {
         /// Its ring version.
         ring: RingVersion,
     },
-    /// To [`AdminRequest::Status`].
+    /// Response to [`AdminRequest::Status`].
     Status(Box<Status>),
 }
 
-/// Where the cluster stands, as this node knows it.
+/// This node's view of the cluster's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// The newest config.
     pub config: Arc<Config>,
-    /// What is going on.
+    /// The phase of the running change.
     pub phase: ChangePhase,
     /// Every member of both rings, ordered by id.
     pub nodes: Vec<NodeStatus>,
     /// How the last change of the ring ended.
     pub last: Option<LastChange>,
-    /// Nodes that want to be taken in and have asked this node lately.
+    /// Nodes that recently sent this node a join request.
     pub waiting: Vec<Member>,
 }
 
-/// How far a change is.
+/// The phase of a ring change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangePhase {
     /// No change is running.
     Idle,
-    /// Something is proposed and not decided yet.
+    /// A config is proposed but not yet decided.
     Proposing,
     /// Data moves; operations need both rings.
     Joint,
-    /// All data is where it belongs; the switch is being decided.
+    /// All transfers are complete, and the switch is being decided.
     Switching,
 }
 
 impl ChangePhase {
-    /// For people.
+    /// Returns the display name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -234,33 +234,33 @@ impl ChangePhase {
 /// One member in a [`Status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Who.
+    /// The member.
     pub member: Member,
-    /// What the change does with it.
+    /// Its role in the running change.
     pub role: Role,
-    /// Microseconds since it was heard of; `None` if never. 0 for the node asked.
+    /// Microseconds since it was last heard from; `None` if never, 0 for this node.
     pub silent_us: Option<u64>,
     /// Newest config version that it is known to have decided.
     pub version: ConfigVersion,
-    /// What it has said of the running change; `None` outside one, and before it has said anything.
+    /// Its reported progress in the running change; `None` if there is no change or no report yet.
     pub progress: Option<Progress>,
 }
 
-/// What a change of the ring does with a member.
+/// A member's role in a ring change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// It is a member before and after.
     Stays,
     /// It becomes a member.
     Joins,
-    /// It gives its data away and goes.
+    /// It hands over its data and leaves.
     Leaves,
-    /// It is dead and is taken out.
+    /// It is removed as dead.
     Removed,
 }
 
 impl Role {
-    /// For people.
+    /// Returns the display name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -272,27 +272,27 @@ impl Role {
     }
 }
 
-/// Why an operator's wish is not fulfilled.
+/// The reason why an admin request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
-    /// The node has no config, or still checks its start.
+    /// The node has no config, or has not passed its start check.
     #[error("this node is not ready yet: use another node, or wait")]
     NotServing,
-    /// The node is no member of the current ring.
+    /// The node is not a member of the current ring.
     #[error("this node is not a member of the current ring: send the request to a member")]
     NotMember,
-    /// Something else is running.
+    /// Another change is running.
     #[error("a ring change is already running ({}); check its status, then wait for it or abort it", .0.phase.name())]
     Busy(Box<Status>),
-    /// Nothing is running.
+    /// No change is running.
     #[error("no ring change is running")]
     NothingToAbort,
-    /// The config is another one than the plan was made for.
+    /// The config has changed since the plan was made.
     #[error("the plan is for config version {}, but the current version is {}: plan again", .planned.0, .now.0)]
     Moved {
-        /// The plan's.
+        /// The plan's config version.
         planned: ConfigVersion,
-        /// The newest.
+        /// The newest config version.
         now: ConfigVersion,
     },
     /// These changes cannot be made.
@@ -325,7 +325,7 @@ pub enum AdminError {
         /// The name asked for.
         name: String,
     },
-    /// The conflict mode is for ever.
+    /// The conflict mode is immutable.
     #[error("the conflict mode of bucket `{name}` cannot be changed: create another bucket")]
     ConflictMode {
         /// The bucket.
@@ -337,7 +337,7 @@ pub enum AdminError {
         /// The bucket.
         name: String,
     },
-    /// Another n moves data, which is a change of its own.
+    /// Changing n moves data, so it must be a separate change.
     #[error(
         "changing n of bucket `{name}` moves data: change n alone, and other settings before or after"
     )]
@@ -348,10 +348,10 @@ pub enum AdminError {
     /// A member that is to be removed as dead is alive.
     #[error("node {node} is still alive: decommission it with `torc ring leave`, or stop it first")]
     Alive {
-        /// Who.
+        /// The member.
         node: NodeId,
     },
-    /// Too many operators at a time.
+    /// Too many admin requests are pending.
     #[error("too many pending requests: retry later")]
     TooMany,
     /// The request needs a higher cluster version.
@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_and_scripts_read_these_words() {
+    fn phase_and_role_names_are_stable() {
         use ChangePhase as P;
         let phases = [P::Idle, P::Proposing, P::Joint, P::Switching].map(P::name);
         assert_eq!(phases, ["idle", "proposing", "moving", "switching"]);

@@ -1,14 +1,13 @@
-//! The change feed: which replica tells of a change, when, and the note that it keeps until it has.
+//! The change feed: the outbox entry for a change, and which replica publishes it when.
 //!
-//! Every current owner of a key notes a change in the same batch that makes it durable, so that no crash
-//! can come between the two. The first owner in the key's order tells of it at once. The others keep their
-//! notes for a while, and tell of the change in its place when an owner before them is believed dead then;
-//! otherwise they forget it. So each change is told at least once, usually exactly once, and more often
-//! around failures. (What is lost: notes that the first owner had not told yet when its disk was lost for
-//! good, if it was alive at the end of that while.)
+//! Every current replica of a key adds an entry in the same batch as the write, so no crash can
+//! separate the two. The key's first replica publishes it immediately. The others keep their
+//! entries for a while, then publish them if an earlier replica is believed dead, and discard them
+//! otherwise. So each change is published at least once: usually exactly once, and more often
+//! around failures. The exception is an unpublished entry on a first replica that was alive at the
+//! end of that wait and then lost its disk permanently.
 //!
-//! Nothing here says how it is told; nothing is promised about the order of changes, which is why each
-//! carries its version.
+//! This module does not define the transport. Changes are unordered, so each carries its version.
 
 use bytes::{BufMut, Bytes};
 use torc_ring::{BucketId, NodeId, Token};
@@ -19,7 +18,7 @@ use crate::types::record::{KEY_LEN_MAX, Record};
 use crate::types::version::{Digest, Version};
 use crate::wire::message::RecordKey;
 
-/// For how long an owner that is not the first one keeps its note, in microseconds.
+/// Time for which replicas other than the first keep an entry, in microseconds.
 pub const PATIENCE: u64 = 10 * crate::types::time::SECOND;
 
 /// The number of an entry as a shard emits it. A node's shards share one outbox, so the shell replaces it
@@ -30,45 +29,45 @@ const FORMAT: u8 = 1;
 /// Bytes before the key.
 const HEAD_LEN: usize = 62;
 
-/// Where a note lies: notes that are told at once, and those that wait first.
+/// The outbox queue of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// The first owner's.
+    /// Entries of the first replica, published immediately.
     First,
-    /// The other owners'.
+    /// Entries of the other replicas, which wait first.
     Later,
 }
 
-/// A note of a change.
+/// An outbox entry that describes a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// When this replica was asked to make it durable, in microseconds since 1970.
+    /// When this replica received the write, in microseconds since 1970.
     pub noted_micros: u64,
     /// The key.
     pub key: RecordKey,
-    /// The state that was written; another one, even a newer one, may be there already.
+    /// The digest of the written record. The stored record may differ, or even be newer.
     pub digest: Digest,
     /// Whether it is a deletion.
     pub deleted: bool,
     /// Length of the value in bytes.
     pub value_len: u64,
-    /// When the value ceases to be visible, in microseconds since 1970; 0 for never.
+    /// When the value expires, in microseconds since 1970; 0 for never.
     pub expiry: u64,
 }
 
-/// What is to be done about a note.
+/// The action to take on an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duty {
-    /// Tell of it, and forget it then.
+    /// Publish it, then discard it.
     Tell,
     /// Keep it for now.
     Keep,
-    /// Forget it: an owner before this one tells of it.
+    /// Discard it, because an earlier replica publishes it.
     Forget,
 }
 
-/// The lane of this node's note of a change of that key; `None` when it notes nothing: it is not among the
-/// current owners.
+/// Returns this node's lane for changes to `key`, or `None` if it is not a current replica and so
+/// records none.
 #[must_use]
 pub fn lane(view: &View, node: NodeId, key: &RecordKey) -> Option<Lane> {
     match place(view, node, key)? {
@@ -77,7 +76,7 @@ pub fn lane(view: &View, node: NodeId, key: &RecordKey) -> Option<Lane> {
     }
 }
 
-/// What is to be done about a note now. `dead` are the nodes that are believed dead.
+/// Returns the action to take on an entry now. `dead` lists the nodes believed dead.
 #[must_use]
 pub fn duty(
     view: &View,
@@ -116,7 +115,7 @@ fn place(view: &View, node: NodeId, key: &RecordKey) -> Option<usize> {
 }
 
 impl Change {
-    /// The note of a record that is about to be merged into its key.
+    /// Returns the entry for a record that is about to be merged into its key.
     #[must_use]
     pub fn of(key: &RecordKey, record: &Record, now_micros: u64) -> Self {
         Self {
@@ -129,8 +128,8 @@ impl Change {
         }
     }
 
-    /// Its bytes, big endian: format u8 = 1, deleted u8, noted u64, bucket u32, token u64, hlc u64,
-    /// node u64, hash u64, length of the value u64, expiry u64, key.
+    /// Encodes the entry, big endian: format u8 = 1, deleted u8, noted u64, bucket u32, token u64,
+    /// hlc u64, node u64, hash u64, value length u64, expiry u64, key.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(HEAD_LEN + self.key.key.len());
@@ -148,7 +147,7 @@ impl Change {
         out.into()
     }
 
-    /// The note in these bytes; `None` when they are none.
+    /// Decodes an entry; `None` if it is malformed.
     #[must_use]
     pub fn parse(bytes: &Bytes) -> Option<Self> {
         let head = bytes.first_chunk::<HEAD_LEN>()?;
@@ -216,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn each_owner_notes_a_change_and_the_first_one_tells_of_it() {
+    fn all_replicas_record_and_first_publishes() {
         let view = view();
         let change = change(&view, b"k");
         let partition = change.key.token.partition(4);
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_owner_tells_of_it_only_when_one_before_it_is_dead() {
+    fn later_replica_publishes_if_earlier_is_dead() {
         let view = view();
         let change = change(&view, b"k");
         let owners = view.ring.owners(3, change.key.token.partition(4));
@@ -257,7 +256,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn notes_come_back(numbers in any::<[u64; 7]>(), bucket in any::<u32>(), deleted in any::<bool>(), key in prop::collection::vec(any::<u8>(), 1..=KEY_LEN_MAX)) {
+        fn entries_round_trip(numbers in any::<[u64; 7]>(), bucket in any::<u32>(), deleted in any::<bool>(), key in prop::collection::vec(any::<u8>(), 1..=KEY_LEN_MAX)) {
             let [noted_micros, token, hlc, node, hash, value_len, expiry] = numbers;
             let change = Change {
                 noted_micros,
@@ -277,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_says_so() {
+    fn tombstone_entry_is_marked_deleted() {
         let view = view();
         let value = change(&view, b"k");
         let tombstone = Record::tombstone(value.digest.version);
@@ -286,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_no_note() {
+    fn malformed_entries_are_rejected() {
         let view = view();
         let good = change(&view, b"k").encode();
         let with = |at: usize, byte: u8| {
@@ -296,7 +295,7 @@ mod tests {
         };
         assert!(with(0, FORMAT).is_some());
         assert_eq!(with(0, FORMAT + 1), None, "another format");
-        assert_eq!(with(1, 2), None, "neither deleted nor not");
+        assert_eq!(with(1, 2), None, "invalid deleted flag");
         assert_eq!(Change::parse(&good.slice(..HEAD_LEN)), None, "no key");
         let long = [&good[..], &[0; KEY_LEN_MAX]].concat();
         assert_eq!(Change::parse(&long.into()), None, "too long a key");

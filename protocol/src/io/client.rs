@@ -1,4 +1,4 @@
-//! What a node's facade asks of the core, and what it is answered.
+//! Client requests to the core, and their responses.
 
 use bytes::Bytes;
 use torc_ring::{BucketId, NodeId, NotFinalized, PartitionId, Quorum};
@@ -13,24 +13,24 @@ use crate::types::time::Mono;
 use crate::types::version::{Digest, Version};
 use crate::wire::message::{Cursor, Refusal};
 
-/// Names a client's request for the facade that made it.
+/// Identifies a client request for the front end that submitted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A client's request, parsed and checked for form by the facade.
+/// A client request, parsed and validated by the front end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientRequest {
-    /// When nobody waits any more.
+    /// The time after which the client no longer waits.
     pub deadline: Mono,
     /// The request's id in logs; at most [`crate::wire::message::TRACE_LEN_MAX`] bytes.
     pub trace: Bytes,
     /// Bucket.
     pub bucket: BucketId,
-    /// What is to be done.
+    /// The operation.
     pub op: ClientOp,
 }
 
-/// What a client wants.
+/// A client operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientOp {
     /// Store a value, or delete (`value` is `None`: a tombstone is written).
@@ -41,25 +41,25 @@ pub enum ClientOp {
         value: Option<Value>,
         /// Replicas to wait for; the bucket's default otherwise.
         w: Option<Quorum>,
-        /// Whether stand-ins count; the bucket's default otherwise.
+        /// Whether fallback replicas count; the bucket's default otherwise.
         sloppy: Option<bool>,
-        /// Fsync on each replica before it counts, whatever its durability says.
+        /// Fsync on each replica before it acknowledges, regardless of its durability setting.
         fsync: bool,
-        /// What the author had read, if a context was sent: the write orders after it.
+        /// The version from the client's context, if any. The write is ordered after it.
         context: Option<Version>,
     },
-    /// Mint a version for a write that will be stored later by [`ClientOp::Store`], here or at any other
-    /// node: answered by [`ClientReply::Prepared`]. Nothing is stored, nobody else is asked.
+    /// Mint the version of a write that any node can store later with [`ClientOp::Store`]. Answered
+    /// by [`ClientReply::Prepared`]. Stores nothing and contacts no other node.
     Prepare {
         /// 1..=1024 bytes.
         key: Bytes,
         /// The value; `None` to delete.
         value: Option<Value>,
-        /// What the author had read, if a context was sent: the write orders after it.
+        /// The version from the client's context, if any. The write is ordered after it.
         context: Option<Version>,
     },
-    /// Store what [`ClientOp::Prepare`] made. Storing it again changes nothing, however often and whatever
-    /// was written since: the version is part of the record.
+    /// Store a record from [`ClientOp::Prepare`]. This is idempotent, even after later writes,
+    /// because the record includes its version.
     Store {
         /// 1..=1024 bytes.
         key: Bytes,
@@ -75,17 +75,17 @@ pub enum ClientOp {
         /// Replicas to wait for; the bucket's default otherwise.
         r: Option<Quorum>,
     },
-    /// Read a key, but answer only when its state is another one than `known`; when the deadline comes
-    /// first, answer with what is there. A large value whose digest is `known` comes without its content.
+    /// Read a key once its digest differs from `known`, or at the deadline. A large value whose
+    /// digest is `known` is returned without its content.
     Watch {
         /// 1..=1024 bytes.
         key: Bytes,
         /// Replicas to wait for in each read.
         r: Option<Quorum>,
-        /// The state that the client knows.
+        /// The digest that the client has seen.
         known: Option<Digest>,
     },
-    /// What each owner holds of a key, for an operator; answered by [`ClientReply::Verified`].
+    /// Report each replica's state of a key, for an operator. Answered by [`ClientReply::Verified`].
     Verify {
         /// 1..=1024 bytes.
         key: Bytes,
@@ -96,7 +96,7 @@ pub enum ClientOp {
         partition: PartitionId,
         /// Only keys after this one.
         after: Option<Cursor>,
-        /// Only keys that begin so.
+        /// Only keys with this prefix.
         prefix: Bytes,
         /// At most this many, 1..=10,000.
         limit: usize,
@@ -119,7 +119,7 @@ pub enum ClientOp {
         value: Option<Value>,
         /// Replicas to wait for; the bucket's default otherwise.
         w: Option<Quorum>,
-        /// Whether stand-ins count; the bucket's default otherwise.
+        /// Whether fallback replicas count; the bucket's default otherwise.
         sloppy: Option<bool>,
         /// Fsync on each replica before it counts.
         fsync: bool,
@@ -236,8 +236,8 @@ impl Value {
     }
 }
 
-/// The record that a write under that version makes: a value, or a tombstone where there is none. A value
-/// that names no time to live has the bucket's.
+/// Returns the record for a write with this version: a value, or a tombstone for `None`. A value
+/// without a TTL gets the bucket's.
 #[must_use]
 pub fn record_of(version: Version, value: Option<&Value>, bucket_ttl_ms: Option<u64>) -> Record {
     record_with_offset(version, value, bucket_ttl_ms, 0)
@@ -284,41 +284,41 @@ pub fn update_of(value: Option<Value>) -> Update {
     }
 }
 
-/// What a client is answered.
+/// The response to a client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientReply {
-    /// The write is durable on as many replicas as asked for.
+    /// The write is durable on the requested number of replicas.
     Stored {
-        /// State that this write made.
+        /// The digest of the written record.
         digest: Digest,
-        /// A newer version was there already: this write is not what a reader sees.
+        /// A newer version already existed, so readers do not see this write.
         superseded: bool,
     },
-    /// The write under its version, to be stored later.
+    /// The versioned write, to be stored later.
     Prepared {
         /// A value or a tombstone.
         record: Record,
     },
-    /// The state of the key as merged from the replicas asked; `None` when nothing was ever stored.
+    /// The key's record, merged from the replicas that were read; `None` if there is none.
     Found {
-        /// A tombstone or an expired value too: the facade shows neither, but uses their context.
+        /// May be a tombstone or an expired value, which the front end uses only for its context.
         record: Option<Record>,
         /// Microseconds since 1970 by the coordinator's clock, against which expiry is judged.
         now_micros: u64,
     },
-    /// What each owner holds: the current ones in order of preference, then those of the ring to come.
+    /// Each replica's state: current replicas in preference order, then those of the target ring.
     Verified {
-        /// One for each owner.
+        /// One entry per replica.
         held: Vec<Held>,
     },
     /// Live keys of one partition.
     Listed {
         /// In order of (token, key).
         keys: Vec<ListedKey>,
-        /// Where to go on; `None` at the end of the partition.
+        /// The cursor for the next page; `None` at the end of the partition.
         next: Option<Cursor>,
     },
-    /// No.
+    /// The request failed.
     Failed(ClientError),
     /// The outcome of an increment, or of an update that changed nothing.
     Updated(Outcome),
@@ -333,26 +333,26 @@ pub enum ClientReply {
     Changed,
 }
 
-/// What one owner holds of a key.
+/// One replica's state of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// The owner.
+    /// The replica.
     pub node: NodeId,
-    /// Its floor of the key's partition; 0 for none, and where it did not say.
+    /// Its floor for the key's partition; 0 if it has none or reported none.
     pub floor: Hlc,
-    /// What it said.
+    /// Its response.
     pub holding: Holding,
 }
 
-/// What an owner said when it was asked what it holds of a key.
+/// A replica's response to [`ClientOp::Verify`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holding {
-    /// The digest of the state, a tombstone's too; `None` when nothing is stored, or what is stored is dead by
-    /// the floor.
+    /// The digest of the record, which may be a tombstone. `None` if there is no record, or if the
+    /// floor has collected it.
     State(Option<Digest>),
-    /// It does not say.
+    /// The replica refused.
     Refused(Refusal),
-    /// Nothing, in time.
+    /// The replica did not respond in time.
     Silent,
 }
 
@@ -382,45 +382,45 @@ impl ListedKey {
     }
 }
 
-/// Why a request was not done.
+/// The reason why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ClientError {
     /// Too few replicas answered before the deadline.
     #[error("{received} of {required} replicas responded before the deadline")]
     Quorum {
-        /// Replicas asked for.
+        /// Replicas required.
         required: u8,
         /// Replicas that answered.
         received: u8,
         /// A write may still take effect.
         maybe_applied: bool,
     },
-    /// Too few replicas are alive for it to be worth trying; nothing was sent.
+    /// Too few replicas are alive for a quorum; nothing was sent.
     #[error("replicas alive: {alive}; required: {required}")]
     Unavailable {
-        /// Replicas asked for.
+        /// Replicas required.
         required: u8,
-        /// Owners that are believed to be alive.
+        /// Replicas believed to be alive.
         alive: u8,
     },
     /// `r` or `w` is above the bucket's n.
     #[error("the requested quorum of {given} exceeds the bucket's replica count, n = {n}")]
     QuorumTooLarge {
-        /// What was asked for.
+        /// The requested quorum.
         given: u8,
         /// Replicas of the bucket.
         n: u8,
     },
-    /// The bucket's conflict mode is not served yet.
+    /// The bucket's conflict mode does not support the operation.
     #[error("the bucket's conflict mode does not support this operation")]
     Mode,
     /// No such bucket (any more).
     #[error("no such bucket")]
     NoBucket,
-    /// The disks of so many replicas are full that the quorum cannot be met.
+    /// Full disks prevent a quorum.
     #[error("disk full: {received} of {required} replicas could store the write")]
     DiskFull {
-        /// Replicas asked for.
+        /// Replicas required.
         required: u8,
         /// Replicas that stored it.
         received: u8,
@@ -430,19 +430,19 @@ pub enum ClientError {
     /// This node's clock is outside the allowed drift: it mints no versions.
     #[error("this node's clock exceeds the allowed drift")]
     ClockDrift,
-    /// The context lies so far in the future that no honest node can have made it.
+    /// The context is too far in the future to come from a node with a correct clock.
     #[error("the context's timestamp is further ahead than the allowed clock drift")]
     ContextFromFuture,
-    /// The node has too much to do, or is not ready; nothing was sent. Try again, or another node.
+    /// The node is overloaded or not ready; nothing was sent. Retry, possibly on another node.
     #[error("the node is overloaded and refused the request")]
     Overloaded,
-    /// The node does not serve yet (no config, or still checking its start).
+    /// The node has no config yet, or has not passed its start check.
     #[error("the node is not ready yet")]
     NotReady,
     /// [`Self::Quorum`] with the reasons of the replicas that refused.
     #[error("{received} of {required} replicas succeeded; others refused: {reasons}")]
     Refused {
-        /// Replicas asked for.
+        /// Replicas required.
         required: u8,
         /// Replicas that succeeded.
         received: u8,

@@ -1,4 +1,4 @@
-//! Inputs and outputs of a [`crate::cluster::Cluster`], and what it finds on disk when it starts.
+//! Inputs, outputs and persisted state of a [`crate::cluster::Cluster`].
 //!
 //! How a shell uses the machine:
 //!
@@ -12,17 +12,17 @@
 //! }
 //! ```
 //!
-//! The shell owes the machine:
+//! The shell must handle these as follows:
 //! - [`ClusterOutput::Commit`]: batches are committed in order, each answered by one
 //!   [`ClusterInput::Committed`] after it is on disk.
-//! - [`ClusterOutput::Apply`]: compute the ring, hand it to all shards, connect to all members; when all
-//!   shards have said `Drained` for its ring version, [`ClusterInput::Drained`]. Applied configs come in
-//!   order of their versions, none is skipped; after a start the one that was applied last comes first.
-//! - [`ClusterOutput::FindLeftovers`]: one answer each. Shards' `Covered` of a joint ring version, when all have
-//!   said it, as [`ClusterInput::Covered`]; their progress, added up, as [`ClusterInput::Progress`].
-//! - [`ClusterOutput::Dial`]: one answer each.
-//! - A shard's `NewerConfig` is handed in as [`ClusterInput::NewerConfig`]; the cluster part of peer
-//!   messages as [`ClusterInput::Peer`], from whatever node authenticated itself, member or not.
+//! - [`ClusterOutput::Apply`]: compute the ring, pass it to all shards, and connect to all members.
+//!   Send [`ClusterInput::Drained`] once all shards report `Drained` for its ring version. Configs
+//!   arrive in version order without gaps; after a restart, the last applied one comes first.
+//! - [`ClusterOutput::FindLeftovers`]: respond once to each. Send [`ClusterInput::Covered`] once all shards
+//!   report `Covered` for a joint ring version, and their summed progress as [`ClusterInput::Progress`].
+//! - [`ClusterOutput::Dial`]: respond once to each.
+//! - Forward a shard's `NewerConfig` as [`ClusterInput::NewerConfig`], and cluster messages from
+//!   any authenticated node, member or not, as [`ClusterInput::Peer`].
 //!
 //! A node with a config needs neither `Bootstrap` nor `Contacts`.
 
@@ -40,25 +40,25 @@ use crate::wire::cluster::{ClusterMessage, JoinRefusal};
 use crate::wire::message::PeerMessage;
 use crate::wire::{self, WireError};
 
-/// Greatest number of ranges in one [`ClusterInput::Leftovers`]; after that many the machine asks again.
+/// Maximum number of ranges in one [`ClusterInput::Leftovers`]. A full response triggers another request.
 pub const LEFTOVERS_MAX: usize = 1_024;
 /// Index of the cluster machine among [`StateKey::HlcBound`]s.
 pub const CLUSTER_BOUND: u8 = 255;
-/// Shard index by which the cluster machine's clock mints; shards of a node have lower ones.
+/// The shard index of the cluster machine's clock. Real shards have lower indexes.
 pub const CLUSTER_CLOCK_SHARD: u8 = 63;
 
-/// What does not change while a node runs.
+/// Settings that are fixed while a node runs.
 #[derive(Clone, Debug)]
 pub struct ClusterSettings {
-    /// Seed of jitter and of identifiers; drawn by the shell at each start.
+    /// Seed for jitter and identifiers, chosen by the shell at each start.
     pub rng_seed: u64,
     /// `max_clock_drift`, in microseconds.
     pub drift_max: u64,
-    /// From which drift on a warning is due, in microseconds.
+    /// The drift above which the node warns, in microseconds.
     pub drift_warn: u64,
-    /// The member that this node joins in place of, by name or id: one that is dead.
+    /// The name or id of the dead member that this node replaces.
     pub replaces: Option<String>,
-    /// Records that this node had stored may be gone, as its storage has found out. Stays so in each life until
+    /// Storage has detected that records may be lost. Stays set across restarts until
     /// [`ClusterOutput::Recovered`].
     pub lost: bool,
     /// The version of a cluster that this node bootstraps.
@@ -89,12 +89,12 @@ impl ClusterSettings {
     }
 }
 
-/// What a node knows when it starts.
+/// The state that a node loads at startup.
 #[derive(Clone, Debug)]
 pub struct Persisted {
     /// This node's id, which lives in its data directory.
     pub node: NodeId,
-    /// How it presents itself when it joins.
+    /// The member entry that it advertises when it joins.
     pub member: Member,
     /// Decided configs in order of their versions, without gaps.
     pub decided: Vec<Arc<Config>>,
@@ -118,9 +118,9 @@ pub enum PersistedError {
          was written by a newer version"
     )]
     Number {
-        /// Which.
+        /// The state key.
         key: StateKey,
-        /// Bytes that there are.
+        /// The actual length in bytes.
         len: usize,
     },
     /// A decided config that cannot be read.
@@ -128,13 +128,13 @@ pub enum PersistedError {
     Config {
         /// Its version.
         version: ConfigVersion,
-        /// Why.
+        /// The cause.
         source: WireError,
     },
-    /// A version is missing among the decided ones, or stands under another's key.
+    /// A decided version is missing, or is stored under the wrong key.
     #[error("stored configs have a gap or are out of order at {version:?}")]
     Gap {
-        /// Where.
+        /// The affected version.
         version: ConfigVersion,
     },
     /// Acceptor state that cannot be read.
@@ -142,13 +142,13 @@ pub enum PersistedError {
     Acceptor {
         /// Its version.
         version: ConfigVersion,
-        /// Why.
+        /// The cause.
         source: AcceptorError,
     },
 }
 
 impl Persisted {
-    /// A node that has just been made.
+    /// Returns the state of a new node.
     #[must_use]
     pub fn fresh(member: Member) -> Self {
         Self {
@@ -162,8 +162,7 @@ impl Persisted {
         }
     }
 
-    /// Takes what belongs to the cluster machine out of all node state, in any order; other keys are
-    /// passed over.
+    /// Extracts the cluster machine's state from all node state, in any order. Ignores other keys.
     ///
     /// # Errors
     /// When something cannot be read: the node must then not start, because it may have voted.
@@ -231,15 +230,15 @@ fn number(key: StateKey, value: &[u8]) -> Result<u64, PersistedError> {
     Ok(u64::from_be_bytes(bytes))
 }
 
-/// What happens to a cluster machine.
+/// An input of the cluster state machine.
 #[derive(Debug)]
 pub enum ClusterInput {
     /// A shard may have issued or stored timestamps up to this one, far ahead of the ordering time.
     IssuedAhead(Hlc),
-    /// Make a new cluster with this node as its only member. Answered by [`ClusterOutput::Serve`] or
+    /// Create a cluster with this node as its only member. Answered by [`ClusterOutput::Serve`] or
     /// [`ClusterOutput::BootstrapRefused`].
     Bootstrap {
-        /// Drawn at random.
+        /// A random cluster id.
         cluster: ClusterId,
         /// Seed of the token hash, drawn at random.
         seed: u64,
@@ -248,19 +247,19 @@ pub enum ClusterInput {
         /// Partitions as a power of two.
         partition_bits: u8,
     },
-    /// Nodes that were named by `--join` and that a connection exists to; replaces those named before. A
-    /// node without a config joins through them; one with a config checks that they are of its cluster.
+    /// The connected `--join` contacts, replacing the previous list. A node without a config joins
+    /// through them; one with a config checks that they belong to its cluster.
     Contacts(Vec<NodeId>),
     /// A peer's message. The sender is authenticated.
     Peer {
-        /// Who.
+        /// The sender.
         from: NodeId,
         /// The sender's clock.
         hlc: Hlc,
-        /// What it says.
+        /// The message.
         message: ClusterMessage,
     },
-    /// A shard heard from that peer that there is this config version.
+    /// A shard learned that this peer has this config version.
     NewerConfig(NodeId, ConfigVersion),
     /// The outcome of [`ClusterOutput::Commit`].
     Committed(CommitId, Result<(), StoreError>),
@@ -268,77 +267,78 @@ pub enum ClusterInput {
     Drained(RingVersion),
     /// The answer to [`ClusterOutput::FindLeftovers`]: in order, at most [`LEFTOVERS_MAX`].
     Leftovers(ConfigVersion, Result<Vec<Leftover>, StoreError>),
-    /// All shards have everything that this node gains under that joint ring version, durably. Counts for
-    /// that ring version alone; comes again after a restart.
+    /// All shards have durably stored the data that this node gains under this joint ring version.
+    /// Valid only for that version, and sent again after a restart.
     Covered(RingVersion),
-    /// How far this node's shards are together, now and then.
+    /// The combined transfer progress of this node's shards, sent periodically.
     Progress {
         /// The joint ring version.
         ring: RingVersion,
-        /// How far; `covered` is not looked at.
+        /// The progress; `covered` is ignored.
         progress: Progress,
     },
-    /// An operator asks. Answered by one [`ClusterOutput::AdminReply`].
+    /// An admin request. Answered by one [`ClusterOutput::AdminReply`].
     Admin(AdminId, AdminRequest),
     /// The answer to [`ClusterOutput::Dial`].
     Dialled(NodeId, bool),
-    /// Propose this as the next config. Nothing happens when it cannot follow the newest one, or while
-    /// this node may not propose or is proposing; another one may be decided in its place.
+    /// Propose this as the next config. Ignored if it cannot follow the newest one, or if this node
+    /// may not propose or is already proposing. A competing proposal may win.
     Propose(Arc<Config>),
     /// Time has passed: [`crate::cluster::Cluster::next_deadline`] was reached.
     Tick,
 }
 
-/// What a cluster machine wants done.
+/// An effect that the cluster state machine requests.
 #[derive(Debug)]
 pub enum ClusterOutput {
     /// Send to a peer (never to this node itself). May be lost.
     Send(NodeId, PeerMessage),
     /// Write to disk; answered by [`ClusterInput::Committed`].
     Commit(CommitId, Batch),
-    /// This config is valid now: see the module's text.
+    /// Apply this config; see the module documentation.
     Apply(Arc<Config>),
-    /// Which records on disk belong to a bucket or partition that this node does not own by this config
-    /// ([`crate::io::shard::View::keeps`])? Answered by [`ClusterInput::Leftovers`] with the first
-    /// [`LEFTOVERS_MAX`] ranges. Comes when the shards have drained, before the config counts as applied.
+    /// Find stored records in buckets or partitions that this node does not own in this config
+    /// ([`crate::io::shard::View::keeps`]). Answered by [`ClusterInput::Leftovers`] with the first
+    /// [`LEFTOVERS_MAX`] ranges. Emitted after the shards have drained, before the config counts as
+    /// applied.
     FindLeftovers(Arc<Config>),
-    /// The answer to an operator.
+    /// The response to an admin request.
     AdminReply(AdminId, Result<AdminReply, AdminError>),
-    /// Open a **new** connection to `peer` of this member-to-be, check that its certificate names `id`, and
-    /// answer by [`ClusterInput::Dialled`] within a few seconds. (A connection that came in from it proves
-    /// nothing about the address that it gives.)
+    /// Open a **new** connection to this joiner's `peer` address, check that its certificate names
+    /// `id`, and respond with [`ClusterInput::Dialled`] within a few seconds. An inbound connection
+    /// would prove nothing about its advertised address.
     Dial(Member),
-    /// The start check has passed and a config is applied, one that says so when this node may have lost
-    /// records: serve. Once per start.
+    /// Start serving: the start check has passed and a config is applied. If this node may have
+    /// lost records, that config lists it as recovering. Emitted once per run.
     Serve,
-    /// What may have been lost is here again, durably, and all know it: [`ClusterSettings::lost`] is over.
+    /// Recovery is durable and recorded in the config: clear [`ClusterSettings::lost`].
     Recovered,
-    /// This node's clock is (not) within the allowed drift. Trusted until said otherwise.
+    /// Whether this node's clock is within the allowed drift. Initially true.
     ClockTrusted(bool),
-    /// For the shards: see [`crate::io::shard::Input::ClockConfirmed`]. Confirmed until said otherwise.
+    /// For the shards: see [`crate::io::shard::Input::ClockConfirmed`]. Initially true.
     ClockConfirmed(bool),
     /// For the shards: the majority's time, or an early estimate of it. Repeated while this node's clock is in doubt.
     MajorityTime(crate::types::time::Now),
-    /// No node will take this one in; it should stop and say why. For [`JoinRefusal::Unreachable`] it goes
-    /// on trying.
+    /// The join was refused. If [`JoinRefusal::is_final`], the node should report it and exit;
+    /// otherwise it retries.
     JoinRefused(JoinRefusal),
-    /// There is no new cluster here.
+    /// No cluster was created.
     BootstrapRefused(BootstrapRefusal),
-    /// This node has forgotten what it once had on disk: it must stop at once. Nothing follows.
+    /// This node's disk was rolled back, so it must exit immediately. No output follows.
     Amnesia {
-        /// Who remembers more.
+        /// The peer that remembers a higher bound.
         peer: NodeId,
         /// The clock bound that the peer remembers.
         remembered: Hlc,
         /// The clock bound on this node's disk.
         own: Hlc,
     },
-    /// This node is no member any more, and a majority of those that are have stored that: it stops.
+    /// This node was removed and a majority of the remaining members has stored that, so it exits.
     Removed {
-        /// By this config version.
+        /// The config version that removed it.
         version: ConfigVersion,
-        /// It left of its own will, and its data is elsewhere; else it was taken out as dead, and what it has
-        /// on disk is of no use to anybody.
+        /// True if it was decommissioned and handed over its data. Otherwise it was removed as
+        /// dead, and its data is obsolete.
         graceful: bool,
     },
     /// For metrics and logs.
@@ -370,7 +370,7 @@ pub enum BootstrapRefusal {
     Store(StoreError),
 }
 
-/// What the shell counts and logs.
+/// An event for the shell's metrics and logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterEvent {
     /// A config is applied, durably.
@@ -382,24 +382,24 @@ pub enum ClusterEvent {
         /// Its current members.
         members: usize,
     },
-    /// A pong: for the peer's row in metrics.
+    /// A pong was received; feeds the per-peer metrics.
     PeerClock {
-        /// Who.
+        /// The peer.
         peer: NodeId,
         /// Microseconds by which its clock is ahead of this node's (negative: behind).
         offset_us: i64,
         /// Microseconds that the round trip took.
         round_trip_us: u64,
     },
-    /// This node's clock is further from the median of a majority's clocks than the warning bound, or is
-    /// near again.
+    /// This node's drift from the median of a majority's clocks crossed the warning threshold, in
+    /// either direction.
     ClockDrift {
         /// Microseconds ahead of the median (negative: behind).
         drift_us: i64,
         /// Whether it is above the warning bound.
         warn: bool,
     },
-    /// The start check goes on: these members have not answered yet.
+    /// The start check is still waiting for members.
     StartWaits {
         /// Members that confirmed.
         confirmed: usize,
@@ -408,73 +408,73 @@ pub enum ClusterEvent {
     },
     /// A joiner was refused by this member.
     JoinerRefused {
-        /// Who.
+        /// The joiner.
         joiner: NodeId,
-        /// Why.
+        /// The reason.
         refusal: JoinRefusal,
     },
-    /// A change of the members begins or ends at this node.
+    /// A membership change that this node leads has advanced.
     Change {
         /// Nodes that want to join.
         joiners: Vec<NodeId>,
-        /// What happened.
+        /// The new state of the change.
         outcome: ChangeOutcome,
     },
-    /// Everybody is complete: this node proposes the switch.
+    /// All members are complete, and this node proposes the switch.
     Switching {
         /// The joint ring version.
         ring: RingVersion,
     },
-    /// Too few owners of the target ring have been heard of for too long: this node proposes to take the
-    /// change back.
+    /// Too few target replicas have been reachable for too long, and this node proposes to abort
+    /// the change.
     TargetLost {
         /// The joint ring version.
         ring: RingVersion,
     },
-    /// All know now that this node may have lost records: it gets them back under this ring version.
+    /// The config now lists this node as recovering. It refetches its records under this ring version.
     Recovering {
         /// The ring version.
         ring: RingVersion,
     },
-    /// A node of another cluster talks to this one.
+    /// A node of another cluster contacted this one.
     Foreign {
-        /// Who.
+        /// The foreign node.
         peer: NodeId,
         /// Its cluster.
         cluster: ClusterId,
     },
     /// A peer sent a config that cannot follow this node's, or cannot be read.
     BadConfig {
-        /// Who.
+        /// The sender.
         peer: NodeId,
     },
     /// This node lacks config versions that no peer keeps any more: it can only come back as a new node.
     FarBehind {
-        /// Who said so.
+        /// The peer that reported its history.
         peer: NodeId,
-        /// The newest version here.
+        /// This node's newest version.
         have: ConfigVersion,
-        /// The oldest version there.
+        /// The peer's oldest version.
         oldest: ConfigVersion,
     },
     /// Something could not be stored; it will be tried again.
     StoreFailed {
-        /// Why.
+        /// The cause.
         error: StoreError,
     },
 }
 
-/// How a change of the members is getting on.
+/// The state of a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeOutcome {
-    /// Members are asked whether they reach the joiners.
+    /// The members are probing the joiners.
     Started,
-    /// Enough of them do; the joint config is proposed.
+    /// A majority reached the joiners, and the joint config is proposed.
     Proposed,
     /// It is decided.
     Committed,
     /// Another change was decided in its place, or members did not answer; the joiners try again.
     Postponed,
-    /// No majority answers: the change may still come through, by anybody's hand.
+    /// No majority responds. Any proposer may still complete the change.
     Unknown,
 }

@@ -12,14 +12,14 @@ use crate::io::store::{Batch, CommitId, Found, Query, ReadId, StoreError};
 use crate::wire::message::{PeerMessage, RecordKey, WritePurpose};
 use crate::wire::register::PROMISE_KEY;
 
-/// A config and the ring that it makes, computed once and shared by all shards of a node.
+/// A config and its ring, computed once and shared by all shards of a node.
 #[derive(Debug)]
 pub struct View {
     /// The configuration.
     pub config: Config,
-    /// Its tables.
+    /// The ring computed from it.
     pub ring: Ring,
-    /// Where in the configuration each bucket stands, by id.
+    /// Each bucket's index in the config, sorted by id.
     places: Vec<(BucketId, usize)>,
 }
 
@@ -45,8 +45,7 @@ impl View {
         self.config.buckets.get(self.places[place].1)
     }
 
-    /// Whether that node owns the partition of the bucket in either ring: what others may ask it for, and
-    /// what it may keep on disk.
+    /// Whether `node` replicates the bucket's partition in either ring, and so may serve and store it.
     #[must_use]
     pub fn keeps(&self, node: NodeId, bucket: BucketId, partition: PartitionId) -> bool {
         let bucket = self.bucket(bucket);
@@ -60,8 +59,8 @@ impl View {
             && (key.key != PROMISE_KEY || key.token == self.ring.token(key.bucket, PROMISE_KEY))
     }
 
-    /// Whether that node may stand in for others: not when it is about to leave, because what it holds for
-    /// them would have to be delivered first.
+    /// Whether `node` may act as a fallback replica. A leaving node may not, because it would have
+    /// to deliver those hints first.
     #[must_use]
     pub fn may_stand_in(&self, node: NodeId) -> bool {
         let target = self.config.target.as_ref();
@@ -69,10 +68,10 @@ impl View {
     }
 }
 
-/// What happens to a shard.
+/// An input of a shard.
 #[derive(Debug)]
 pub enum Input {
-    /// A client asks. Exactly one [`Output::Reply`] with the same id will follow, by its deadline.
+    /// A client request. Exactly one [`Output::Reply`] with the same id follows, by its deadline.
     Client(RequestId, ClientRequest),
     /// A peer's request or reply. `from` is authenticated.
     Peer(NodeId, PeerMessage),
@@ -80,7 +79,7 @@ pub enum Input {
     Read(ReadId, Result<Found, StoreError>),
     /// The outcome of [`Output::Commit`].
     Committed(CommitId, Result<(), StoreError>),
-    /// Peers that are believed to be dead; replaces what was believed before. Everybody else is alive.
+    /// The peers believed dead, replacing the previous list. All others count as alive.
     Liveness(Vec<NodeId>),
     /// This node's clock is (not) within the allowed drift of the majority's.
     ClockTrusted(bool),
@@ -92,28 +91,29 @@ pub enum Input {
     /// A config was agreed on and is applied now. The shard answers [`Output::Drained`] when every write
     /// that it accepted under an older one is committed or refused.
     Config(Arc<View>),
-    /// The config of that ring version is durably applied by this node. Until then no copy of a partition is
-    /// compared or transferred: after a crash the node could take writes under the older version again.
+    /// This node has durably applied the config of this ring version. Until then no partition is compared or
+    /// transferred, because after a crash the node could accept writes under the older version again.
     Applied(torc_ring::RingVersion),
-    /// Compare all partitions of this shard with all their owners, before anything else.
+    /// Run anti-entropy on all of this shard's partitions with all their replicas, at top priority.
     Repair,
     /// Disk space is short: check now, instead of at their next interval, whether the floors that this
     /// shard leads can be raised.
     CheckFloors,
-    /// Nothing comes any more: write the hash trees down for the next start.
-    /// [`crate::shard::Shard::is_idle`] says when they are.
+    /// No more input follows: persist the Merkle trees for the next start.
+    /// [`crate::shard::Shard::is_idle`] reports completion.
     Save,
     /// The node may serve now: its start check has passed.
     Serve,
     /// The client of this request has gone away: a watch ends without a reply.
     Cancel(RequestId),
-    /// The node stops: write down what is only remembered. [`crate::shard::Shard::is_idle`] says when.
+    /// The node is shutting down: persist in-memory state. [`crate::shard::Shard::is_idle`] reports
+    /// completion.
     Stop,
     /// Time has passed: [`crate::shard::Shard::next_deadline`] was reached.
     Tick,
 }
 
-/// What a shard wants done.
+/// An effect that a shard requests.
 #[derive(Debug)]
 pub enum Output {
     /// Answer a client.
@@ -122,14 +122,14 @@ pub enum Output {
     Send(NodeId, PeerMessage),
     /// Deliver to another shard of this node, as [`Input::Peer`] from the node itself. May be lost.
     ToShard(u8, PeerMessage),
-    /// Ask the disk; answered by [`Input::Read`].
+    /// Read from storage; answered by [`Input::Read`].
     Read(ReadId, Query),
-    /// Write to disk; answered by [`Input::Committed`]. Batches of one shard are committed in
-    /// order; of those with [`crate::io::store::Sync::Fsync`] this may be heard after later ones, never before earlier ones.
+    /// Write to storage; answered by [`Input::Committed`]. A shard's batches commit in order. One with
+    /// [`crate::io::store::Sync::Fsync`] may be reported after later batches, but never before earlier ones.
     Commit(CommitId, Batch),
     /// All writes accepted under ring versions below this one are committed or refused.
     Drained(torc_ring::RingVersion),
-    /// Everything that this shard's partitions gain under that joint ring version is here, durably. Said once.
+    /// All data that this shard gains under this joint ring version is durable. Emitted once.
     Covered(torc_ring::RingVersion),
     /// A peer knows a newer config than this shard; the cluster machine should fetch it.
     NewerConfig(NodeId, torc_ring::ConfigVersion),
@@ -149,10 +149,10 @@ pub enum ClockFault {
     BoundNotStored,
 }
 
-/// What the shell counts and logs. The core counts nothing itself.
+/// An event for the shell's metrics and logs. The core keeps no counters itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The shard's clock has a new fault, or none any more.
+    /// The shard's clock fault changed; `None` if it cleared.
     Clock(Option<ClockFault>),
     /// Stored versions reach up to this timestamp, far ahead of the ordering time. The shell passes it on as
     /// [`crate::io::cluster::ClusterInput::IssuedAhead`].
@@ -172,29 +172,29 @@ pub enum Event {
         /// The request's id.
         trace: Bytes,
     },
-    /// This replica did, or refused, what it was asked.
+    /// This replica served or refused a request.
     Replica {
         /// `write`, `hint`, `repair`, `read`, `digest`, `list`, `watch`, `stand_in`.
         op: &'static str,
         /// `ok` or the reason.
         outcome: &'static str,
-        /// Who asked.
+        /// The requester.
         from: NodeId,
         /// The request's id.
         trace: Bytes,
     },
     /// A peer answered after this many microseconds.
     PeerLatency {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// How long.
+        /// The latency in microseconds.
         micros: u64,
     },
-    /// A read asked one replica more, because another was slow.
+    /// A read contacted an additional replica because another was slow.
     Hedged,
     /// A read found replicas that differ.
     ReadRepair {
-        /// How it mends them.
+        /// The read repair mode.
         mode: ReadRepair,
     },
     /// Equal versions with different content were merged: a fault somewhere.
@@ -202,16 +202,16 @@ pub enum Event {
         /// Partition of the key.
         partition: PartitionId,
     },
-    /// A hint is to be stored. Pairs with delivered, dropped, and those that wait.
+    /// A hint is being stored. Each one is later counted as delivered, dropped or pending.
     HintStored {
         /// Target.
         target: NodeId,
     },
-    /// So many hints wait for a target in this shard now.
+    /// The current number of this shard's pending hints for a target.
     Hints {
         /// Target.
         target: NodeId,
-        /// Waiting in this shard.
+        /// Pending hints in this shard.
         waiting: u64,
         /// Their bytes.
         bytes: u64,
@@ -222,10 +222,10 @@ pub enum Event {
         target: NodeId,
         /// How many.
         count: u64,
-        /// `bytes`, `age`, `full`, `left` (no owner is left to take it), `corrupt` (what it was is lost),
-        /// `closed` (older than what its target takes from clients).
+        /// `bytes`, `age`, `full`, `left` (no replica remains to take it), `corrupt` (unreadable),
+        /// `closed` (older than its target accepts from clients).
         reason: &'static str,
-        /// Partition; of a corrupt hint one of those that it may have been about.
+        /// The partition. For a corrupt hint, one of those that it may have belonged to.
         partition: PartitionId,
     },
     /// A hint was delivered.
@@ -235,66 +235,66 @@ pub enum Event {
     },
     /// A request was refused early.
     Shed {
-        /// Which bound.
+        /// The limit that was reached.
         reason: &'static str,
     },
-    /// Records were stored, durably, because another owner had them.
+    /// Records from another replica were durably stored.
     Synced {
-        /// The other owner.
+        /// The source replica.
         from: NodeId,
         /// Keys.
         keys: u64,
         /// Bytes of keys and records.
         bytes: u64,
-        /// For a ring change; else by anti-entropy.
+        /// True for a ring change, false for anti-entropy.
         transfer: bool,
     },
-    /// How far the shard's partitions are known to agree with their other owners.
+    /// Anti-entropy status of the shard's partitions.
     Agreement {
-        /// Microseconds since which the least verified pair of owners is known to agree.
+        /// Microseconds since the least recently verified replica pair was known to agree.
         age_us: u64,
-        /// Pairs of a partition and another owner.
+        /// Pairs of a partition and another replica.
         pairs: u64,
         /// Pairs that are in doubt, and will be compared first.
         doubts: u64,
     },
-    /// How far a ring change has come in this shard.
+    /// This shard's progress in a ring change.
     Progress {
         /// The joint ring version.
         ring: torc_ring::RingVersion,
-        /// Partitions of buckets that are complete.
+        /// Completed bucket partitions.
         done: u64,
-        /// Partitions of buckets that this shard gains or must check.
+        /// Bucket partitions that this shard gains or must check.
         total: u64,
         /// Bytes received for it so far.
         bytes: u64,
     },
-    /// The floor of a partition of a bucket was raised, durably.
+    /// The floor of a bucket partition was durably raised.
     FloorRaised {
         /// Partition.
         partition: PartitionId,
         /// The floor, in microseconds since 1970.
         floor_micros: u64,
     },
-    /// A raise was given up; another one is tried later.
+    /// A floor raise was aborted, and is retried later.
     FloorGivenUp {
         /// Partition.
         partition: PartitionId,
         /// `limit`, `confirm`, `close`, `compare`, `raise`.
         step: &'static str,
-        /// `dead`, `timeout`, `uneven`, or what a member said.
+        /// `dead`, `timeout`, `uneven`, or a member's refusal.
         reason: &'static str,
     },
-    /// So many records that were dead by their floor have been dropped from disk.
+    /// Records below their floor were deleted from disk.
     Collected {
         /// How many.
         count: u64,
     },
-    /// A copy that had missed a raise is equal to the others' again.
+    /// A replica that had missed a floor raise was rebuilt.
     Rebuilt {
         /// Partition.
         partition: PartitionId,
-        /// Records that the others do not hold any more, and that were dropped.
+        /// Records dropped because the other replicas no longer hold them.
         dropped: u64,
     },
     /// A rebuild ended early; it is tried again.
@@ -304,18 +304,18 @@ pub enum Event {
         /// `storage`, `session`, `busy`.
         reason: &'static str,
     },
-    /// What waits to be collected in this shard, and why it does; about once a second.
+    /// This shard's garbage collection status, emitted about once a second.
     Floors(FloorStatus),
-    /// A session with another owner ended early; it is tried again.
+    /// A sync session with another replica failed, and is retried.
     SyncFailed {
-        /// The other owner.
+        /// The other replica.
         peer: NodeId,
         /// Partition.
         partition: PartitionId,
         /// `timeout`, `ring_version`, `not_drained`, `not_owner`, `storage`, `peer`, `tree`.
         reason: &'static str,
     },
-    /// A write came for another purpose than a client's; how it was taken.
+    /// This replica received a hint or a read repair write.
     Repaired {
         /// Why it was sent.
         purpose: WritePurpose,
@@ -325,7 +325,7 @@ pub enum Event {
         /// `fast_read`, `slow_read`, `prepare`, `accept`, `confirm`, `conflict`, `failover`.
         step: &'static str,
     },
-    /// This owner applied writes to a sibling set.
+    /// This replica applied writes to a sibling set.
     SiblingsWritten {
         /// The key's bucket.
         bucket: BucketId,
@@ -341,7 +341,7 @@ mod tests {
     use crate::fixture::{config, member};
 
     #[test]
-    fn who_is_about_to_leave_stands_in_for_nobody() {
+    fn leaving_node_is_no_fallback_replica() {
         let may =
             |config| [1, 2, 9].map(|id| View::new(Clone::clone(&config)).may_stand_in(NodeId(id)));
         assert_eq!(may(config(3)), [true; 3]);

@@ -1,7 +1,7 @@
-//! What the core asks of a disk, and what the disk answers: data, no trait and no I/O.
+//! Storage queries, batches and results, as plain data without traits or I/O.
 //!
-//! A [`Batch`] is atomic: after a crash all of its writes are there or none. [`Batch::sync`] says what
-//! must have happened before the shell may report it as committed.
+//! A [`Batch`] is atomic across crashes. [`Batch::sync`] sets the durability that it needs before
+//! the shell may report it as committed.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ use crate::types::version::Digest;
 use crate::wire::message::RecordKey;
 use crate::wire::scan::{ScanPage, ScanRequest};
 
-/// Names a read that the shell has been asked for.
+/// Identifies a pending read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// Names a batch that the shell has been asked to commit.
+/// Identifies a pending commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommitId(pub u64);
 
@@ -28,7 +28,7 @@ pub struct CommitId(pub u64);
 pub struct Batch {
     /// In order.
     pub writes: Vec<Write>,
-    /// What "committed" means for it.
+    /// The required durability.
     pub sync: Sync,
 }
 
@@ -40,7 +40,7 @@ pub enum Sync {
     /// As the node's `durability` says.
     #[default]
     Policy,
-    /// After an fsync, whatever the node's durability says: what the protocol must not forget.
+    /// After an fsync, regardless of `durability`. For state that the protocol must not lose.
     Fsync,
 }
 
@@ -53,8 +53,8 @@ pub enum Write {
         key: RecordKey,
         /// The record.
         record: Record,
-        /// What is stored of the key, if anything, is older: the record may take its place. The core says so when
-        /// it commits; `false` is always right.
+        /// Any stored record of the key is older, so this one may simply overwrite it. The core
+        /// sets this at commit time; `false` is always safe.
         newest: bool,
     },
     /// Drop every record in the range.
@@ -64,28 +64,28 @@ pub enum Write {
         /// The key.
         key: RecordKey,
     },
-    /// Keep a hint.
+    /// Store a hint.
     HintPut {
-        /// Where.
+        /// The hint's key.
         at: HintKey,
-        /// What.
+        /// The hint.
         hint: Hint,
     },
     /// Drop a hint.
     HintDelete {
-        /// Where.
+        /// The hint's key.
         at: HintKey,
     },
     /// Set a piece of node state.
     StatePut {
-        /// Which.
+        /// The state key.
         key: StateKey,
-        /// Bytes whose form belongs to the writer.
+        /// Opaque bytes; the writer defines their format.
         value: Bytes,
     },
-    /// Forget a piece of node state.
+    /// Delete a piece of node state.
     StateDelete {
-        /// Which.
+        /// The state key.
         key: StateKey,
     },
     /// Add a key to the ordered index.
@@ -120,7 +120,7 @@ pub enum Write {
 }
 
 impl Write {
-    /// Has the record merged into the key's state.
+    /// Returns a write that merges `record` into the key's state.
     #[must_use]
     pub fn merge(key: RecordKey, record: Record) -> Self {
         let newest = false;
@@ -132,7 +132,7 @@ impl Write {
     }
 }
 
-/// Tokens of a bucket that a node has records of and does not own, as far as that goes on without a gap.
+/// A contiguous token range of a bucket in which a node has records that it does not own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Leftover {
     /// Bucket; it may be deleted.
@@ -143,14 +143,14 @@ pub struct Leftover {
     pub last: Token,
 }
 
-/// Number of slots that hints are kept in; a multiple of every possible number of shards, so that a node
-/// may restart with another number of them.
+/// Number of hint slots. It is a multiple of every possible shard count, so that a node can restart
+/// with a different one.
 pub const HINT_SLOTS: u8 = 64;
 
-/// Where a hint lies: ordered by target, slot, and the order in which hints came.
+/// A hint's storage key, ordered by target, slot and arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HintKey {
-    /// The owner that missed the write.
+    /// The replica that missed the write.
     pub target: NodeId,
     /// `partition % HINT_SLOTS`.
     pub slot: u8,
@@ -165,19 +165,19 @@ pub struct Hint {
     pub key: RecordKey,
     /// The record.
     pub record: Record,
-    /// Whether it counted towards a write quorum (sloppy): then no bound may drop it.
+    /// Whether it counted towards a sloppy write quorum. If so, no limit may drop it.
     pub counted: bool,
 }
 
 impl Hint {
-    /// What it counts for against the bound in bytes.
+    /// Returns its size for the byte limit on hints.
     #[must_use]
     pub fn weight(&self) -> u64 {
         (self.key.key.len() + self.record.len() + 64) as u64
     }
 }
 
-/// What waits for one target in one slot, as counted when the store is opened.
+/// Totals of the pending hints for one target and slot, counted when the store opens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HintTotal {
     /// Target.
@@ -190,7 +190,7 @@ pub struct HintTotal {
     pub counted: u64,
     /// Sum of their [`Hint::weight`]s.
     pub bytes: u64,
-    /// Greatest sequence number.
+    /// Highest sequence number.
     pub last_seq: u64,
 }
 
@@ -199,7 +199,7 @@ pub struct HintTotal {
 pub struct HintCounter(BTreeMap<(NodeId, u8), HintTotal>);
 
 impl HintCounter {
-    /// One more, with its [`Hint::weight`].
+    /// Counts a hint with its [`Hint::weight`].
     pub fn add(&mut self, at: HintKey, counted: bool, weight: u64) {
         let (target, slot) = (at.target, at.slot);
         let total = self.0.entry((target, slot)).or_insert(HintTotal {
@@ -216,7 +216,7 @@ impl HintCounter {
         total.last_seq = total.last_seq.max(at.seq);
     }
 
-    /// In order of target and slot.
+    /// Returns the totals, ordered by target and slot.
     #[must_use]
     pub fn totals(self) -> Vec<HintTotal> {
         self.0.into_values().collect()
@@ -236,25 +236,24 @@ impl HintCounter {
 /// A piece of node state; each has its own key on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StateKey {
-    /// This node's identity and name: written once, when the data directory is made.
+    /// This node's identity and name, written once when the data directory is created.
     Identity,
     /// Durable clock bound of one of this node's shards (its index), or of its cluster machine (255).
     HlcBound(u8),
-    /// A bound from above of every version that one of this node's shards (its index) has stored.
+    /// An upper bound on all versions stored by the shard with this index.
     NewestBound(u8),
     /// The clock bound that this node remembers of a peer.
     PeerBound(NodeId),
-    /// What this node has promised and accepted as an acceptor of that config version.
+    /// This node's Paxos acceptor state for that config version.
     Acceptor(ConfigVersion),
     /// The decided config of that version.
     Decided(ConfigVersion),
     /// The config version that this node has applied.
     Applied,
-    /// A note of a change that others are still to be told of, see [`crate::io::changes`]; numbered in the
-    /// order in which they came.
+    /// A pending change feed entry, numbered in arrival order. See [`crate::io::changes`].
     Change(Lane, u64),
-    /// The hash tree of a bucket's partition, as it was when the node stopped. Consumed at the start, so that
-    /// a life that ends without stopping leaves none.
+    /// A bucket partition's Merkle tree, saved at graceful shutdown. It is deleted at startup, so a
+    /// crash leaves no stale tree.
     Tree(BucketId, PartitionId),
     /// Floor, close and promise of a bucket's partition, see [`crate::shard::gc::Mark`].
     Floor(BucketId, PartitionId),
@@ -262,13 +261,12 @@ pub enum StateKey {
     Index,
 }
 
-/// A question to the disk.
+/// A storage query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
     /// The state of a key.
     Record(RecordKey),
-    /// Keys of a bucket within a range of tokens, in order of (token, key), and what their records say of
-    /// themselves.
+    /// Keys and record metadata of a bucket within a token range, in (token, key) order.
     List {
         /// Bucket.
         bucket: BucketId,
@@ -278,10 +276,10 @@ pub enum Query {
         last: Token,
         /// Only keys after this (token, key).
         after: Option<(Token, Bytes)>,
-        /// Only keys that begin so.
+        /// Only keys with this prefix.
         prefix: Bytes,
-        /// At most this many entries; the disk may stop earlier, also after looking at many keys that do
-        /// not begin with `prefix`, and says where it stopped.
+        /// Maximum number of entries. The store may stop earlier, for example after skipping many
+        /// keys without `prefix`, and reports where it stopped.
         limit: usize,
     },
     /// Keys and digests of a bucket within a range of tokens, in order of (token, key), read from disk with
@@ -295,7 +293,7 @@ pub enum Query {
         last: Token,
         /// Only keys after this (token, key).
         after: Option<(Token, Bytes)>,
-        /// At most this many; the disk may stop earlier, and says where it stopped.
+        /// Maximum number of entries. The store may stop earlier, and reports where it stopped.
         limit: usize,
     },
     /// Records of a bucket within a range of tokens, in order of (token, key).
@@ -308,14 +306,14 @@ pub enum Query {
         last: Token,
         /// Only keys after this (token, key).
         after: Option<(Token, Bytes)>,
-        /// Bytes of records; one more record may go over it.
+        /// Byte limit for records; the last one may exceed it.
         bytes: usize,
     },
-    /// The records of these keys; those that are not there are left out.
+    /// The records of these keys. Missing keys are omitted.
     Keys {
         /// In order, all of one bucket.
         keys: Vec<RecordKey>,
-        /// Bytes of records, after which the disk stops; one more record may go over it.
+        /// Byte limit for records; the last one may exceed it.
         bytes: usize,
     },
     /// Hints of one target and slot from a sequence number on (exclusive), in order.
@@ -344,51 +342,51 @@ pub enum Query {
     State(StateKey),
 }
 
-/// The disk's answer to a [`Query`].
+/// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// To [`Query::Record`].
+    /// Result of [`Query::Record`].
     Record(Option<Record>),
-    /// To [`Query::Page`] and [`Query::Keys`].
+    /// Result of [`Query::Page`] and [`Query::Keys`].
     Records {
         /// In order.
         entries: Vec<(RecordKey, Record)>,
-        /// Where the disk stopped; `None` at the end of the range, or after the last key.
+        /// Where the store stopped; `None` at the end of the range, or after the last key.
         reached: Option<(Token, Bytes)>,
     },
-    /// To [`Query::List`].
+    /// Result of [`Query::List`].
     List {
         /// In order.
         entries: Vec<(RecordKey, Outline)>,
-        /// Where the disk stopped; `None` at the end of the range.
+        /// Where the store stopped; `None` at the end of the range.
         reached: Option<(Token, Bytes)>,
     },
-    /// To [`Query::Digests`].
+    /// Result of [`Query::Digests`].
     Digests {
         /// In order.
         entries: Vec<DigestEntry>,
-        /// Where the disk stopped; `None` at the end of the range.
+        /// Where the store stopped; `None` at the end of the range.
         reached: Option<(Token, Bytes)>,
-        /// Bytes of keys and records that were looked at.
+        /// Bytes of keys and records examined.
         bytes: u64,
     },
-    /// To [`Query::Hints`]; `None` in place of a hint that is corrupt.
+    /// Result of [`Query::Hints`]; `None` for a corrupt hint.
     Hints(Vec<(HintKey, Option<Hint>)>),
-    /// To [`Query::Scan`].
+    /// Result of [`Query::Scan`].
     Scan {
         /// The response for the coordinator.
         page: ScanPage,
         /// Index entries that are not needed: their record is missing or deleted.
         orphans: Vec<RecordKey>,
     },
-    /// To [`Query::IndexKeys`]; empty at the end of the index.
+    /// Result of [`Query::IndexKeys`]; empty at the end of the index.
     IndexKeys(Vec<RecordKey>),
-    /// To [`Query::State`].
+    /// Result of [`Query::State`].
     State(Option<Bytes>),
 }
 
 impl Found {
-    /// The answer to [`Query::Digests`] where these records were looked at.
+    /// Builds the result of [`Query::Digests`] from the records examined.
     #[must_use]
     pub fn digests(found: Vec<(RecordKey, Record)>, reached: Option<(Token, Bytes)>) -> Self {
         let bytes = found
@@ -411,8 +409,9 @@ impl Found {
     }
 }
 
-/// What a disk that keeps its records in memory finds of a bucket between two tokens, both included, behind `after`:
-/// until it has `limit` records or so many bytes, and where it stopped then. For simulated disks.
+/// Reads a page of a bucket from an in-memory map, within an inclusive token range and after
+/// `after`. Stops at `limit` records or `bytes` bytes, and then also returns the position. For
+/// simulated disks.
 #[must_use]
 #[allow(clippy::type_complexity)]
 pub fn page(
@@ -451,16 +450,16 @@ pub struct DigestEntry {
     pub key: Bytes,
     /// Version and hash of its state.
     pub digest: Digest,
-    /// The least floor at which the state is dead ([`Record::dead_at`]); `None` for never.
+    /// The lowest floor at which it can be collected ([`Record::dead_at`]); `None` for never.
     pub dead_at: Option<Hlc>,
     /// The physical time at which its last value expires.
     pub last_expiry: Option<u64>,
 }
 
-/// Why the disk could not do what it was asked. It has said the details in the log.
+/// The reason why a storage operation failed. The store logs the details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum StoreError {
-    /// No room: writes are refused, reads served.
+    /// The disk is full: writes are refused, but reads are served.
     #[error("disk is full: writes are refused until space is freed")]
     Full,
     /// A checksum does not match.
@@ -509,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_ends_with_its_last_token_or_where_it_is_full() {
+    fn page_ends_at_last_token_or_limit() {
         let records: BTreeMap<_, _> = (1..=5).map(|token| (key_at(token), tombstone(1))).collect();
         let tokens = |first, last, after: Option<u64>, limit, bytes| {
             let range = (BucketId(1), Token(first), Token(last));

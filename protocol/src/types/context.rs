@@ -1,8 +1,8 @@
-//! What a client carries between its requests: the causal context, and the entity tag.
+//! The causal context and the entity tag, which a client carries between requests.
 //!
-//! A context says what its bearer has seen of one key. It goes to clients as an opaque token with a message
-//! authentication code over the key that it is of, for a forged one (far in the future, or of another key)
-//! could bury all later writes. Form, before URL-safe base64 without padding (big endian):
+//! A context records which versions of one key a client has seen. It is an opaque token with a MAC
+//! that also covers the key, because a forged context (far in the future, or from another key)
+//! could override all later writes. Format before URL-safe base64 without padding (big endian):
 //!
 //! ```text
 //! format u8 = 1   kind u8   kind 1: hlc u64, node u64
@@ -24,9 +24,9 @@ use crate::types::hlc::Hlc;
 use crate::types::siblings::{Causal, Dot};
 use crate::types::version::{Digest, Version};
 
-/// Greatest number of dots in a context, so that it fits into a header.
+/// Maximum number of dots in a context, so that it fits in a header.
 pub const CONTEXT_DOTS_MAX: usize = 128;
-/// Greatest length of a context's text, in bytes.
+/// Maximum length of an encoded context, in bytes.
 pub const CONTEXT_TEXT_MAX: usize = (2 + CONTEXT_DOTS_MAX * DOT_LEN + MAC_LEN).div_ceil(3) * 4;
 
 const FORMAT: u8 = 1;
@@ -38,7 +38,7 @@ const DOT_LEN: usize = 24;
 /// Separates this use of the cluster's secret from all others.
 const KEY_PURPOSE: &str = "torc 2026 causal context of a key";
 
-/// What a client has seen of a key.
+/// The versions of a key that a client has seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Context {
     /// In an `lww` or `linearizable` bucket: that version.
@@ -47,19 +47,19 @@ pub enum Context {
     Dots(Causal),
 }
 
-/// Why a context is not taken.
+/// The reason why a context is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ContextError {
-    /// Longer than any that was handed out.
+    /// Longer than any valid context.
     #[error("X-Torc-Context of {len} bytes exceeds the limit of {CONTEXT_TEXT_MAX}")]
     TooLong {
         /// Its length in bytes.
         len: usize,
     },
-    /// No URL-safe base64, or cut off.
+    /// Not URL-safe base64, or truncated.
     #[error("X-Torc-Context is malformed: send the exact value from a response for this key")]
     Malformed,
-    /// Made by another version of torc.
+    /// Issued by another version of torc.
     #[error(
         "X-Torc-Context has format {format}, kind {kind}, which this node does not support: read the key again"
     )]
@@ -69,7 +69,7 @@ pub enum ContextError {
         /// Second byte.
         kind: u8,
     },
-    /// Not made by this cluster, or not for this key.
+    /// Not issued by this cluster, or not for this key.
     #[error(
         "X-Torc-Context was not issued by this cluster for this key: send the value from a response for this key"
     )]
@@ -77,12 +77,12 @@ pub enum ContextError {
     /// More dots than fit.
     #[error("the key's context has {dots} entries, over the limit of {CONTEXT_DOTS_MAX}")]
     TooManyDots {
-        /// Dots that it has.
+        /// The number of dots.
         dots: usize,
     },
 }
 
-/// Makes and checks contexts. Made once per config from its secret.
+/// Signs and verifies contexts. Derived once per config from its secret.
 #[derive(Clone)]
 pub struct ContextKey([u8; 32]);
 
@@ -99,7 +99,7 @@ impl ContextKey {
         Self(blake3::derive_key(KEY_PURPOSE, &secret.0))
     }
 
-    /// The text that a client is handed for this key.
+    /// Encodes and signs a context for this key.
     ///
     /// # Errors
     /// When the context has too many dots.
@@ -134,7 +134,7 @@ impl ContextKey {
         Ok(URL_SAFE_NO_PAD.encode(bytes))
     }
 
-    /// The context in a client's text.
+    /// Verifies and decodes a client's context.
     ///
     /// # Errors
     /// When it was not made by [`Self::encode`] with this secret for this key.
@@ -181,8 +181,7 @@ impl ContextKey {
     }
 }
 
-/// Compares in a time that does not depend on where the two differ, so that nobody can guess a code byte
-/// by byte.
+/// Compares in constant time, so that an attacker cannot guess a MAC byte by byte.
 pub(crate) fn is_equal(a: &[u8; MAC_LEN], b: &[u8; MAC_LEN]) -> bool {
     let difference = a
         .iter()
@@ -230,7 +229,7 @@ fn dots_of(body: &[u8]) -> Result<Causal, ContextError> {
 /// The entity tag of a state, quotes included: `"hlc-node-hash"`, each of 16 hexadecimal digits.
 #[must_use]
 pub fn etag(digest: Digest) -> String {
-    // With room for all of it: `format!` would grow the text three times, for each answer.
+    // Preallocate: `format!` would reallocate three times per response.
     let mut text = String::with_capacity(3 * 16 + 4);
     let _ = write!(
         text,
@@ -240,8 +239,8 @@ pub fn etag(digest: Digest) -> String {
     text
 }
 
-/// The state in an entity tag, with or without quotes and the prefix of a weak one; `None` for tags that
-/// this store never hands out.
+/// Parses an entity tag, with or without quotes and the weak prefix. Returns `None` for tags that
+/// torc never issues.
 #[must_use]
 pub fn parse_etag(text: &str) -> Option<Digest> {
     let text = text.trim();
@@ -269,7 +268,7 @@ pub fn parse_etag(text: &str) -> Option<Digest> {
     parts.next().is_none().then_some(Digest { version, hash })
 }
 
-/// Whether a header of entity tags (`If-None-Match`, `If-Match`) names this state: `*` names every one.
+/// Whether an `If-None-Match` or `If-Match` header matches this digest. `*` matches any.
 #[must_use]
 pub fn etag_matches(header: &str, digest: Digest) -> bool {
     header.trim() == "*" || header.split(',').any(|tag| parse_etag(tag) == Some(digest))
@@ -293,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_is_this() {
+    fn context_encoding_is_stable() {
         let text = key(7)
             .encode(BucketId(1), b"k", &context(5, 6))
             .expect("small");
@@ -336,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_context_says_so() {
+    fn invalid_context_reports_its_error() {
         let decode = |text: &[u8]| key(7).decode(BucketId(1), b"k", text);
         assert_eq!(decode(b""), Err(ContextError::Malformed));
         assert_eq!(decode(b"not base64!"), Err(ContextError::Malformed));
@@ -382,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entity_tag_comes_back_in_all_its_forms() {
+    fn etag_parses_in_all_spellings() {
         let version = Version {
             hlc: Hlc(0xabc),
             node: NodeId(2),
@@ -424,7 +423,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn contexts_survive_the_way(hlc: u64, node: u64, name in prop::collection::vec(any::<u8>(), 0..9), dots in prop::collection::vec(any::<(u64, u64, u64)>(), 0..9)) {
+        fn contexts_round_trip(hlc: u64, node: u64, name in prop::collection::vec(any::<u8>(), 0..9), dots in prop::collection::vec(any::<(u64, u64, u64)>(), 0..9)) {
             let mut seen = Causal::new();
             for (node, epoch, hlc) in dots {
                 seen.insert(Dot { node: NodeId(node), epoch, hlc: Hlc(hlc) });
@@ -443,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_of_another_length_is_no_context() {
+    fn body_of_wrong_length_is_rejected() {
         assert!(version_of(&[0; VERSION_LEN]).is_ok());
         assert!(version_of(&[0; VERSION_LEN + 1]).is_err());
         assert!(dots_of(&[0; DOT_LEN]).is_ok());
@@ -452,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_never_shows_the_key() {
+    fn debug_output_hides_the_key() {
         assert_eq!(
             format!("{:?}", ContextKey::new(&Secret([1; 32]))),
             "ContextKey(..)"

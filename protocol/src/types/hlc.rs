@@ -28,31 +28,31 @@ pub struct Hlc(pub u64);
 pub const COUNTER_BITS: u32 = 12;
 /// Bits of the counter that hold the minting shard's index, so that shards never mint the same timestamp.
 pub const SHARD_BITS: u32 = 6;
-/// Greatest number of shards of a node; a power of two.
+/// Maximum number of shards per node; a power of two.
 pub const SHARDS_MAX: usize = 1 << SHARD_BITS;
 
-/// Room above a clock that runs ahead of the physical one, in microseconds: a node that is killed and
-/// restarted again and again must not run away by the whole of [`Pace::ahead`] each time.
+/// Headroom above an HLC that is ahead of the physical clock, in microseconds. It keeps a node in a
+/// crash loop from advancing by all of [`Pace::ahead`] on each restart.
 pub const BOUND_LEAD: u64 = SECOND / 2;
 
-/// Most room above the clock that a slow disk is given, in microseconds. Below what a start waits for the
-/// physical clock to pass the bound of the earlier life.
+/// Maximum headroom above the clock when the disk is slow, in microseconds. It is less than the
+/// time that a starting node waits for the physical clock to pass the previous run's bound.
 pub const SLOW_AHEAD_MAX: u64 = SECOND * 5 / 2;
 
-/// Pause after a bound that the disk refused, in microseconds.
+/// Delay before retrying a failed bound write, in microseconds.
 const RETRY_AFTER: u64 = SECOND / 4;
 
-/// How a clock keeps its durable bound.
+/// The policy for renewing a clock's durable bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
-    /// How far ahead of use the bound is made durable, in microseconds; it is renewed at half of that. At
-    /// least twice as long as the last renewal took, as far as [`SLOW_AHEAD_MAX`].
+    /// Distance of a new bound ahead of the clock, in microseconds; it is renewed halfway. It is
+    /// extended to twice the duration of the last renewal, up to [`SLOW_AHEAD_MAX`].
     pub ahead: u64,
-    /// Renewed only while somebody mints.
+    /// Renew only while timestamps are being requested.
     pub lazy: bool,
-    /// After a start nothing is minted before the physical clock has passed the bound of the earlier life.
-    /// Minting above it at once would be unique too, but would run ahead of the physical clock, and a
-    /// write through another node right after could get a smaller timestamp than an acknowledged one.
+    /// After a restart, mint nothing until the physical clock has passed the previous run's bound.
+    /// Minting above it immediately would be unique too, but ahead of the physical clock, so the
+    /// next write through another node could get a lower timestamp than an acknowledged one.
     pub patient: bool,
 }
 
@@ -110,38 +110,38 @@ impl fmt::Display for Hlc {
 pub struct HlcClock {
     shard: u64,
     pace: Pace,
-    /// Greatest timestamp minted or heard of.
+    /// Highest timestamp minted or observed.
     last: Hlc,
-    /// Durable promise: everything that was or will be minted before the next renewal lies below.
+    /// Durable exclusive upper bound on all timestamps minted before the next renewal.
     bound: Hlc,
-    /// The bound of the earlier life, while the physical clock has not passed it.
+    /// The previous run's bound, until the physical clock passes it.
     past: Option<Hlc>,
-    /// A renewal that is on its way to disk, and when it was asked for.
+    /// The renewal being persisted, and when it was requested.
     pending: Option<(Hlc, Wall)>,
-    /// When the last renewal was asked for, if it failed.
+    /// When the last renewal was requested, if it failed.
     failed: Option<Wall>,
     /// How long the last renewal took to become durable, in microseconds.
     took: u64,
-    /// Somebody minted, or wanted to, since the last renewal.
+    /// A timestamp was requested since the last renewal.
     wanted: bool,
-    /// A timestamp was requested in this life.
+    /// A timestamp was requested in this run.
     in_use: bool,
-    /// How far above the physical clock a heard timestamp may lie, in microseconds.
+    /// Maximum lead of an observed timestamp over the physical clock, in microseconds.
     drift_max: u64,
 }
 
 /// Why no timestamp can be minted now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MintError {
-    /// The durable bound must be raised first; [`HlcClock::renewal`] says to what.
+    /// The durable bound must be raised first; see [`HlcClock::renewal`].
     BoundReached,
-    /// The physical clock has not passed yet what the earlier life may have minted.
+    /// The physical clock has not yet passed the previous run's bound.
     Past,
 }
 
 impl HlcClock {
-    /// A clock for shard `shard` (below [`SHARDS_MAX`]) that mints only above `durable_bound`, the highest
-    /// bound that any earlier life of this node had made durable.
+    /// Creates the clock of `shard` (below [`SHARDS_MAX`]). It mints only above `durable_bound`,
+    /// the highest bound that any previous run of this node persisted.
     #[must_use]
     pub fn new(shard: u8, durable_bound: Hlc, drift_max: u64, pace: Pace) -> Self {
         assert!(
@@ -157,7 +157,7 @@ impl HlcClock {
             pending: None,
             failed: None,
             took: 0,
-            // The first bound is made durable before anybody asks, so that the first write need not wait.
+            // Persist the first bound eagerly, so that the first write need not wait.
             wanted: true,
             in_use: false,
             drift_max,
@@ -168,32 +168,32 @@ impl HlcClock {
         clock
     }
 
-    /// Greatest timestamp minted or heard of; what messages carry.
+    /// Returns the highest timestamp minted or observed, which messages carry.
     #[must_use]
     pub fn last(&self) -> Hlc {
         self.last
     }
 
-    /// The current time as a timestamp, without minting: for ages.
+    /// Returns the current timestamp without minting it, for computing ages.
     #[must_use]
     pub fn peek(&self, wall: Wall) -> Hlc {
         self.last.max(Hlc::from_micros(wall.0))
     }
 
-    /// A timestamp above all minted and heard before.
+    /// Mints a timestamp above all that were minted or observed.
     ///
     /// # Errors
-    /// When it would reach the durable bound, or the earlier life's has not passed.
+    /// If it would reach the durable bound, or the previous run's bound has not passed.
     pub fn mint(&mut self, wall: Wall) -> Result<Hlc, MintError> {
         self.mint_since(wall, wall)
     }
 
-    /// The same for a request that arrived at `arrived` and has waited since: where the durable bound does
-    /// not reach to `wall` any more (the disk was slow), its timestamp may lie after its arrival instead.
-    /// Whatever was acknowledged before the request began lies before that.
+    /// Like [`Self::mint`], for a request that has waited since `arrived`. If a slow disk has left
+    /// the durable bound behind `wall`, mints from the arrival time instead. That is still after
+    /// every write that was acknowledged before the request began.
     ///
     /// # Errors
-    /// The same.
+    /// As for [`Self::mint`].
     pub fn mint_since(&mut self, arrived: Wall, wall: Wall) -> Result<Hlc, MintError> {
         (self.wanted, self.in_use) = (true, true);
         if let Some(past) = self.past {
@@ -219,7 +219,7 @@ impl HlcClock {
         self.in_use
     }
 
-    /// The next timestamp of this shard above all that were minted and heard, and at or after `at`.
+    /// Returns this shard's next timestamp at or after `at`, above all minted or observed ones.
     fn next_after(&self, at: Wall) -> Hlc {
         let shard_mask = (1_u64 << SHARD_BITS) - 1;
         let floor = self.last.0.max(at.0 << COUNTER_BITS).saturating_add(1);
@@ -231,8 +231,8 @@ impl HlcClock {
         Hlc(next)
     }
 
-    /// Does not wait for the physical clock any longer: it was set back. What is minted from now on lies
-    /// above the earlier life's bound all the same.
+    /// Stops waiting for the physical clock, because it was set back. New timestamps are still
+    /// above the previous run's bound.
     pub fn stop_waiting(&mut self) {
         if let Some(past) = self.past.take() {
             assert!(past <= self.bound, "the durable bound never falls");
@@ -240,8 +240,8 @@ impl HlcClock {
         }
     }
 
-    /// Takes in a timestamp from a peer or a client's context. One that lies further above the physical
-    /// clock than the allowed drift is not taken in; answers whether it was.
+    /// Advances the clock to a timestamp from a peer or a client's context. Returns false, and
+    /// ignores it, if it is ahead of the physical clock by more than the allowed drift.
     pub fn observe(&mut self, heard: Hlc, wall: Wall) -> bool {
         if heard.micros() > wall.0.saturating_add(self.drift_max) {
             return false;
@@ -259,7 +259,7 @@ impl HlcClock {
         {
             return None;
         }
-        // A bound that has passed before it is durable is good for nothing.
+        // A bound is useless if the clock passes it before it is durable.
         let slow = self.took.saturating_mul(2).min(SLOW_AHEAD_MAX);
         let (ahead, lead) = (self.pace.ahead.max(slow), BOUND_LEAD.max(slow));
         let (now, last, bound) = (wall.0, self.last.micros(), self.bound.micros());
@@ -272,7 +272,7 @@ impl HlcClock {
         Some(next)
     }
 
-    /// The renewal is on disk.
+    /// Records that the renewal is durable.
     pub fn on_bound_durable(&mut self, wall: Wall) {
         if let Some((bound, asked)) = self.pending.take() {
             self.bound = self.bound.max(bound);
@@ -281,8 +281,8 @@ impl HlcClock {
         }
     }
 
-    /// The renewal failed; it will be asked for again after a pause, since a disk that refuses one write refuses the
-    /// next.
+    /// Records that the renewal failed. It is retried after a delay, since an immediate retry would
+    /// fail too.
     pub fn on_bound_failed(&mut self) {
         self.failed = self.pending.take().map(|(_, asked)| asked);
         self.wanted = true;
@@ -310,7 +310,7 @@ mod tests {
     fn nothing_is_minted_before_a_bound_is_durable() {
         let mut clock = HlcClock::new(0, Hlc(0), 60 * SECOND, Pace::BALLOTS);
         assert_eq!(clock.mint(Wall(1_000)), Err(MintError::BoundReached));
-        let bound = clock.renewal(Wall(1_000)).expect("asked for");
+        let bound = clock.renewal(Wall(1_000)).expect("a renewal is due");
         assert_eq!(clock.renewal(Wall(1_000)), None, "one renewal at a time");
         assert_eq!(
             clock.mint(Wall(1_000)),
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_that_the_disk_refused_is_not_asked_for_again_at_once() {
+    fn failed_renewal_is_retried_after_a_delay() {
         let mut clock = HlcClock::new(0, Hlc(0), 60 * SECOND, Pace::BALLOTS);
         let wall = Wall(100 * SECOND);
         assert!(clock.renewal(wall).is_some());
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_rise_when_the_wall_stands_still_or_jumps_back() {
+    fn timestamps_rise_despite_wall_clock_steps() {
         let mut clock = ready(3);
         let a = clock.mint(Wall(5_000)).expect("minted");
         let b = clock.mint(Wall(5_000)).expect("minted");
@@ -359,18 +359,18 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_mints_above_everything_of_the_earlier_life() {
+    fn restart_mints_above_the_previous_run() {
         let mut clock = ready(0);
         let before = clock.mint(Wall(2_000)).expect("minted");
         let mut again = HlcClock::new(0, clock.bound(), 60 * SECOND, Pace::BALLOTS);
         assert_eq!(again.mint(Wall(0)), Err(MintError::BoundReached));
-        again.renewal(Wall(0)).expect("asked for");
+        again.renewal(Wall(0)).expect("a renewal is due");
         again.on_bound_durable(Wall(0));
         assert!(again.mint(Wall(0)).expect("minted") > before);
     }
 
     #[test]
-    fn quick_restarts_do_not_carry_the_clock_away() {
+    fn quick_restarts_keep_the_bound_close() {
         let mut bound = Hlc(0);
         let wall = Wall(100 * SECOND);
         for _ in 0..20 {
@@ -387,18 +387,18 @@ mod tests {
         }
         assert!(
             bound.micros() <= wall.0 + 20 * SECOND,
-            "20 restarts within no time"
+            "20 immediate restarts"
         );
     }
 
     #[test]
-    fn writes_wait_until_the_physical_clock_has_passed_the_earlier_life() {
+    fn writes_wait_for_the_previous_bound_to_pass() {
         let bound = Hlc::from_micros(5 * SECOND);
         let mut clock = HlcClock::new(0, bound, 60 * SECOND, Pace::WRITES);
         assert_eq!(
             clock.last(),
             Hlc(0),
-            "peers are not told of times that nobody has minted"
+            "messages do not carry unminted timestamps"
         );
         assert_eq!(clock.mint(Wall(4 * SECOND)), Err(MintError::Past));
         clock.renewal(Wall(4 * SECOND));
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_is_not_waited_for_for_ever() {
+    fn clock_set_back_does_not_block_minting() {
         let bound = Hlc::from_micros(500 * SECOND);
         let mut clock = HlcClock::new(0, bound, 60 * SECOND, Pace::WRITES);
         assert_eq!(clock.mint(Wall(SECOND)), Err(MintError::Past));
@@ -423,13 +423,13 @@ mod tests {
         clock
             .mint(Wall(SECOND))
             .expect_err("the bound must be raised");
-        clock.renewal(Wall(SECOND)).expect("asked for");
+        clock.renewal(Wall(SECOND)).expect("a renewal is due");
         clock.on_bound_durable(Wall(0));
         assert!(clock.mint(Wall(SECOND)).expect("minted") > bound);
     }
 
     #[test]
-    fn an_idle_clock_does_not_trouble_the_disk() {
+    fn idle_clock_does_not_renew_its_bound() {
         let mut clock = HlcClock::new(0, Hlc(0), 60 * SECOND, Pace::WRITES);
         assert!(clock.renewal(Wall(SECOND)).is_some(), "once, at the start");
         clock.on_bound_durable(Wall(0));
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_beyond_the_drift_is_not_taken_in() {
+    fn timestamp_beyond_max_drift_is_ignored() {
         let mut clock = ready(0);
         assert!(clock.observe(Hlc::from_micros(59 * SECOND), Wall(0)));
         assert!(!clock.observe(Hlc::from_micros(61 * SECOND), Wall(0)));
@@ -449,12 +449,11 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_that_a_slow_disk_lets_pass_serves_those_that_came_before_and_the_next_reaches_further()
-     {
+    fn slow_renewal_serves_waiters_and_extends_next() {
         let mut clock = HlcClock::new(0, Hlc(0), 60 * SECOND, Pace::WRITES);
         let (arrived, done) = (Wall(100 * SECOND), Wall(102 * SECOND));
         assert_eq!(clock.mint(arrived), Err(MintError::BoundReached));
-        let bound = clock.renewal(arrived).expect("asked for");
+        let bound = clock.renewal(arrived).expect("a renewal is due");
         clock.on_bound_durable(done);
         assert_eq!(
             clock.mint(done),
@@ -463,7 +462,7 @@ mod tests {
         );
         let minted = clock.mint_since(arrived, done).expect("minted");
         assert!(arrived.0 <= minted.micros() && minted < bound);
-        let next = clock.renewal(done).expect("asked for");
+        let next = clock.renewal(done).expect("a renewal is due");
         assert_eq!(
             next.micros(),
             done.0 + SLOW_AHEAD_MAX,
@@ -474,17 +473,17 @@ mod tests {
     }
 
     #[test]
-    fn what_the_earlier_life_may_have_minted_is_not_minted_for_a_request_that_waited() {
+    fn waiting_request_mints_above_previous_run() {
         let past = Hlc::from_micros(100 * SECOND + SECOND / 4);
         let mut clock = HlcClock::new(0, past, 60 * SECOND, Pace::WRITES);
-        clock.renewal(Wall(100 * SECOND)).expect("asked for");
+        clock.renewal(Wall(100 * SECOND)).expect("a renewal is due");
         clock.on_bound_durable(Wall(103 * SECOND));
         let minted = clock.mint_since(Wall(100 * SECOND), Wall(103 * SECOND));
         assert!(minted.expect("minted") > past);
     }
 
     #[test]
-    fn a_timestamp_of_the_greatest_drift_is_taken_in() {
+    fn timestamp_at_max_drift_is_observed() {
         let mut clock = ready(0);
         assert!(clock.observe(Hlc::from_micros(60 * SECOND), Wall(0)));
     }

@@ -1,13 +1,13 @@
-//! A hash tree over one partition of one bucket: what two owners compare instead of their keys.
+//! The Merkle tree of one bucket partition, which replicas compare instead of their keys.
 //!
 //! A leaf covers an equal share of the partition's tokens and holds the wrapping sum of a keyed 128-bit
 //! hash of each (key, version, value hash) in it. A node's sum is the sum of its children's, so that two
 //! trees of different depth can be compared at every depth that both have.
 //!
-//! Invariants: sums do not depend on the order in which keys were met; a leaf that is not dirty has the sum
-//! of what is stored. The hash is keyed with the cluster's secret: without it nobody can craft keys whose
-//! hashes cancel out (Wagner, "A Generalized Birthday Problem", 2002, breaks unkeyed sums).
-//! Source: Merkle (1987); Dynamo (2007), section 4.7; sums after Bellare and Micciancio, "AdHash" (1997).
+//! Invariants: sums do not depend on key order, and a clean leaf's sum matches the stored data. The
+//! hash is keyed with the cluster's secret, so that clients cannot craft keys whose hashes cancel
+//! out (Wagner, "A Generalized Birthday Problem", 2002, breaks unkeyed sums). Source: Merkle
+//! (1987); Dynamo (2007), section 4.7; sums after Bellare and Micciancio, "AdHash" (1997).
 
 use std::ops::Range;
 
@@ -18,11 +18,11 @@ use crate::types::version::Digest;
 
 const KEY_PURPOSE: &str = "torc hash tree 2026 v1";
 
-/// Greatest depth: 4,096 leaves.
+/// Maximum depth: 4,096 leaves.
 pub const DEPTH_MAX: u8 = 12;
-/// Keys of a leaf that a tree aims at.
+/// Target number of keys per leaf.
 const LEAF_KEYS: u64 = 64;
-/// A tree whose leaves hold so many times more keys than that is built anew, with more leaves.
+/// A tree is rebuilt with more leaves once they exceed the target by this factor.
 const LEAF_KEYS_GROWTH: u64 = 4;
 
 /// Format of a stored tree.
@@ -31,7 +31,7 @@ const FORMAT: u8 = 1;
 const HEAD_LEN: usize = 2;
 const LEAF_LEN: usize = 21;
 
-/// The key of the leaves' hashes. Made once per config from its secret.
+/// The key for leaf hashes. Derived once per config from its secret.
 #[derive(Clone)]
 pub struct TreeKey([u8; 32]);
 
@@ -48,7 +48,7 @@ impl TreeKey {
         Self(blake3::derive_key(KEY_PURPOSE, &secret.0))
     }
 
-    /// What one key adds to its leaf.
+    /// Returns one key's contribution to its leaf's sum.
     #[must_use]
     pub fn hash(&self, key: &[u8], digest: &Digest) -> u128 {
         let mut fixed = [0; 24];
@@ -64,7 +64,7 @@ impl TreeKey {
     }
 }
 
-/// Where a tree lies in the space of tokens.
+/// The token range that a tree covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The partition.
@@ -96,8 +96,8 @@ impl Span {
     }
 }
 
-/// Sums, numbers of keys, and what of them is out of date. A tree of which nothing is known has many leaves, of
-/// which most turn out to be empty: these take no memory and no time.
+/// Sums, key counts and dirty flags per leaf. A tree starts with many leaves while its size is
+/// unknown. Most turn out to be empty, and those cost no memory or time.
 #[derive(Clone, Debug)]
 pub struct Tree {
     depth: u8,
@@ -105,27 +105,27 @@ pub struct Tree {
     flags: Vec<Flags>,
 }
 
-/// 64 leaves, or all where there are fewer; two empty lists as long as none of them holds a key.
+/// Up to 64 leaves. Both lists stay unallocated until one of the leaves holds a key.
 #[derive(Clone, Debug, Default)]
 struct Row {
     sums: Vec<u128>,
     keys: Vec<u32>,
 }
 
-/// What is so of 64 leaves, a bit for each.
+/// Flags for 64 leaves, one bit per leaf.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Flags {
-    /// What is stored may be something else by now.
+    /// The sum may be out of date.
     dirty: u64,
-    /// Written to since its present reading began.
+    /// Written since its current scan began.
     touched: u64,
-    /// Its sum was read at some time; without that it is no sum.
+    /// Scanned at least once; otherwise the sum is meaningless.
     read: u64,
-    /// It held nothing, and nothing but [`Tree::count`] has changed it since.
+    /// It started empty, and only [`Tree::count`] has changed it since.
     counted: u64,
 }
 
-/// The words in which the leaves `first..end` lie, and their bits in each.
+/// Returns the index and bit mask of each word that covers the leaves `first..end`.
 fn words(first: usize, end: usize) -> impl Iterator<Item = (usize, u64)> {
     (first / 64..end.div_ceil(64)).map(move |word| {
         let low = first.saturating_sub(word * 64);
@@ -158,7 +158,7 @@ impl Tree {
         }
     }
 
-    /// A tree of which nothing is known yet.
+    /// Returns a tree in which no leaf has been scanned.
     #[must_use]
     pub fn unknown(depth: u8) -> Self {
         let dirty = Flags {
@@ -189,8 +189,8 @@ impl Tree {
         Self::new(depth.min(DEPTH_MAX), blank)
     }
 
-    /// A record of that hash was written to that leaf, whose key had none. As long as nothing else is written there
-    /// the leaf need not be read from disk; otherwise it is out of date.
+    /// Adds the hash of a new key's record to a leaf. This avoids a scan as long as the leaf gets
+    /// no other writes; otherwise it becomes dirty.
     pub fn count(&mut self, at: usize, hash: u128) {
         if at < self.leaves() && self.flags[at / 64].counted & (1 << (at % 64)) != 0 {
             let (sum, keys) = self.leaf_mut(at);
@@ -201,7 +201,7 @@ impl Tree {
         }
     }
 
-    /// From now on every leaf is read from disk when it is written to.
+    /// Makes every later write mark its leaf dirty.
     pub fn stop_counting(&mut self) {
         for flags in &mut self.flags {
             flags.counted = 0;
@@ -218,7 +218,7 @@ impl Tree {
         1 << self.depth
     }
 
-    /// Memory that it takes when all leaves hold keys, in bytes, about.
+    /// Returns the approximate memory use in bytes when all leaves hold keys.
     pub fn weight(&self) -> usize {
         Self::weight_at(self.depth)
     }
@@ -236,14 +236,14 @@ impl Tree {
         dirty.sum::<u32>() as usize
     }
 
-    /// Keys, as they were counted when their leaves were last read.
+    /// Returns the number of keys as of each leaf's last scan.
     #[must_use]
     pub fn keys(&self) -> u64 {
         let keys = self.rows.iter().flat_map(|row| &row.keys);
         keys.map(|&keys| u64::from(keys)).sum()
     }
 
-    /// Sum and keys of a leaf that may hold some.
+    /// Returns a leaf's sum and key count, allocating its row if needed.
     fn leaf_mut(&mut self, at: usize) -> (&mut u128, &mut u32) {
         let width = self.leaves().min(64);
         let row = &mut self.rows[at / 64];
@@ -270,7 +270,7 @@ impl Tree {
         (all, count)
     }
 
-    /// A key of that leaf was written.
+    /// Marks a leaf dirty after a write.
     pub fn mark(&mut self, leaf: usize) {
         if leaf < self.leaves() {
             let flags = &mut self.flags[leaf / 64];
@@ -280,7 +280,7 @@ impl Tree {
         }
     }
 
-    /// The first leaves from `from` on that are out of date: the first of them and the last one in a row.
+    /// Returns the first and last leaf of the first run of dirty leaves at or after `from`.
     #[must_use]
     pub fn dirty_run(&self, from: usize) -> Option<(usize, usize)> {
         let first = self.find(from, |flags| flags.dirty)?;
@@ -297,7 +297,7 @@ impl Tree {
         })
     }
 
-    /// The reading of these leaves begins: what is written from now on makes them dirty again.
+    /// Starts a scan of these leaves. A write from now on keeps them dirty.
     pub fn begin(&mut self, first: usize, last: usize) {
         let end = (last + 1).min(self.leaves());
         for (word, bits) in words(first.min(end), end) {
@@ -305,7 +305,7 @@ impl Tree {
         }
     }
 
-    /// A leaf was read from its first to its last token.
+    /// Stores the result of a complete scan of a leaf.
     pub fn set(&mut self, at: usize, sum: u128, keys: u32) {
         if at < self.leaves() {
             self.set_empty(at, at + 1);
@@ -316,7 +316,7 @@ impl Tree {
         }
     }
 
-    /// The leaves `first..end` were read, and no key was there.
+    /// Records that a scan found the leaves `first..end` empty.
     pub fn set_empty(&mut self, first: usize, end: usize) {
         let end = end.min(self.leaves());
         let first = first.min(end);
@@ -333,7 +333,7 @@ impl Tree {
         }
     }
 
-    /// The sum of a node; `None` where the tree has none such, or has not read all of it yet.
+    /// Returns a node's sum, or `None` if the node does not exist or is not fully scanned.
     #[must_use]
     pub fn sum(&self, depth: u8, at: usize) -> Option<u128> {
         let width = 1_usize << self.depth.checked_sub(depth)?;
@@ -345,7 +345,7 @@ impl Tree {
         read.all(|all| all).then(|| self.total(first, end).0)
     }
 
-    /// The depth that fits so many keys, at most `depth_max`.
+    /// Returns the depth that suits this many keys, at most `depth_max`.
     #[must_use]
     pub fn fitting(keys: u64, depth_max: u8) -> u8 {
         let leaves = keys.div_ceil(LEAF_KEYS).max(1).next_power_of_two();
@@ -359,7 +359,7 @@ impl Tree {
             && self.keys() > (self.leaves() as u64) * LEAF_KEYS * LEAF_KEYS_GROWTH
     }
 
-    /// The same with fewer levels: leaves are joined.
+    /// Returns a shallower copy of the tree, with leaves merged.
     #[must_use]
     pub fn folded(&self, depth: u8) -> Self {
         if depth >= self.depth {
@@ -392,7 +392,7 @@ impl Tree {
         folded
     }
 
-    /// For the disk; `None` when it was never read to its end.
+    /// Encodes the tree for storage; `None` if it was never fully scanned.
     #[must_use]
     pub fn encode(&self) -> Option<Bytes> {
         self.sum(0, 0)?;
@@ -408,7 +408,7 @@ impl Tree {
         Some(out.freeze())
     }
 
-    /// What [`Tree::encode`] made; `None` for anything else.
+    /// Decodes the output of [`Tree::encode`]; `None` for anything else.
     #[must_use]
     pub fn decode(mut bytes: Bytes) -> Option<Self> {
         if bytes.len() < HEAD_LEN || bytes.get_u8() != FORMAT {
@@ -539,7 +539,7 @@ mod tests {
         }
 
         #[test]
-        fn a_stored_tree_comes_back(a in states(), depth in 0..6_u8, dirty in prop::collection::vec(0..64_usize, 0..5)) {
+        fn stored_tree_round_trips(a in states(), depth in 0..6_u8, dirty in prop::collection::vec(0..64_usize, 0..5)) {
             let mut tree = tree(&a, depth);
             for leaf in dirty {
                 tree.mark(leaf);
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn one_partition_of_the_whole_space_has_leaves_too() {
+    fn single_partition_spans_all_tokens() {
         let span = Span {
             partition: PartitionId(0),
             bits: 0,
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_during_the_reading_of_its_leaf_leaves_it_dirty() {
+    fn write_during_scan_keeps_leaf_dirty() {
         let mut tree = Tree::unknown(2);
         assert_eq!(tree.dirty_run(0), Some((0, 3)));
         assert_eq!(
@@ -588,13 +588,13 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_that_is_only_filled_is_not_read_and_one_that_is_written_to_as_well_is() {
+    fn counted_leaf_needs_no_scan_until_marked() {
         let mut tree = Tree::blank(1);
         assert_eq!((tree.dirty(), tree.keys(), tree.sum(0, 0)), (0, 0, Some(0)));
         tree.count(0, 3);
         tree.count(1, 4);
         tree.mark(1);
-        // Whether this key is another one than the one before, only the disk can tell.
+        // Only a scan can tell whether this key is new to the leaf.
         tree.count(1, 5);
         assert_eq!((tree.sum(1, 0), tree.dirty_run(0)), (Some(3), Some((1, 1))));
         tree.begin(1, 1);
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reading_touches_the_leaves_that_were_read_and_no_others() {
+    fn scan_cleans_only_its_own_leaves() {
         let mut tree = Tree::unknown(7);
         tree.begin(70, 70);
         tree.set(70, 5, 1);
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_behind_the_last_leaf_is_nothing() {
+    fn out_of_range_leaf_is_ignored() {
         let mut tree = Tree::blank(6);
         tree.count(64, 7);
         tree.mark(64);
@@ -645,14 +645,14 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_a_tree_is_reckoned() {
-        // Sixteen bytes of sum and four of number for a leaf, and four words for 64 of them.
+    fn weight_estimates_memory_use() {
+        // Each leaf has a 16-byte sum and a 4-byte count; each 64 leaves have four flag words.
         assert_eq!(Tree::unknown(0).weight(), 20 + 32);
         assert_eq!(Tree::unknown(DEPTH_MAX).weight(), 4_096 * 20 + 64 * 32);
     }
 
     #[test]
-    fn a_tree_is_outgrown_when_its_leaves_hold_four_times_what_they_should() {
+    fn tree_is_outgrown_at_four_times_target() {
         let mut tree = Tree::unknown(1);
         tree.set(0, 1, 500);
         tree.set(1, 1, 12);
@@ -665,19 +665,19 @@ mod tests {
     }
 
     #[test]
-    fn joined_leaves_are_as_good_as_the_worse_of_them() {
+    fn folded_leaf_is_dirty_if_any_part_is() {
         let mut tree = Tree::blank(8);
         tree.count(6, 5);
         tree.mark(131);
         let mut folded = tree.folded(7);
         assert_eq!((folded.dirty(), folded.dirty_run(0)), (1, Some((65, 65))));
-        // Written to since its reading began: that reading does not make it clean.
+        // The leaf was written after its scan began, so that scan leaves it dirty.
         folded.set(65, 1, 1);
         assert_eq!(folded.dirty_run(0), Some((65, 65)));
         folded.begin(65, 65);
         folded.set(65, 1, 1);
         assert_eq!(folded.dirty(), 0);
-        // All others go on being counted without a look at the disk.
+        // The other leaves still count new keys without a scan.
         folded.count(3, 4);
         folded.count(100, 4);
         assert_eq!((folded.dirty(), folded.sum(7, 3)), (0, Some(9)));
@@ -686,7 +686,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_leaves_have_a_sum_when_all_of_them_were_read() {
+    fn folded_leaf_has_sum_only_if_fully_scanned() {
         let mut tree = Tree::unknown(8);
         tree.begin(0, 255);
         for at in [0, 1, 2, 201] {
@@ -698,7 +698,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_tree_is_as_long_as_its_depth_says_and_no_deeper_than_allowed() {
+    fn decode_checks_length_and_depth() {
         let mut deepest = Tree::unknown(DEPTH_MAX);
         deepest.set_empty(0, deepest.leaves());
         let stored = deepest.encode().expect("read");
@@ -712,7 +712,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_never_shows_the_key() {
+    fn debug_output_hides_the_key() {
         assert_eq!(
             format!("{:?}", TreeKey::new(&Secret([1; 32]))),
             "TreeKey(..)"

@@ -1,10 +1,9 @@
-//! Writes that are accepted now and take effect later: the message that waits in a queue, the id by which
-//! its author asks for it, and what can be said of it.
+//! Queued writes, which are accepted now and applied later: the queue message, the id for status
+//! requests, and the status.
 //!
-//! Invariant: the version is minted when the write is accepted and travels with it, so that a message may
-//! be delivered any number of times, in any order, to any node. Message and id carry a message
-//! authentication code with a key of the cluster's own: whoever reaches the queue can lose writes or hand
-//! them in again, but makes no version. Forms (big endian):
+//! Invariant: the version is minted on acceptance and travels with the write, so a message may be delivered
+//! any number of times, in any order, to any node. Messages and ids carry a MAC under a cluster key: access
+//! to the queue allows dropping or replaying writes, but not forging versions. Formats (big endian):
 //!
 //! ```text
 //! message   format u8 = 1   bucket u32   w u8   length of the key u16   key   record   MAC 16
@@ -12,8 +11,8 @@
 //!           as URL-safe base64 without padding
 //! ```
 //!
-//! `w` is 0 for the bucket's default, 1..=16 for a number, 253 for one, 254 for quorum, 255 for all.
-//! Not here: how messages travel, and how a failure is kept.
+//! `w` is 0 for the bucket's default, 1..=16 for a number, 253 for one, 254 for quorum, 255 for
+//! all. This module does not cover transport or the recording of failures.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -30,9 +29,9 @@ const FORMAT: u8 = 1;
 const MAC_LEN: usize = 16;
 const MESSAGE_HEAD: usize = 8;
 const ID_HEAD: usize = 29;
-/// Greatest length of an id's text, in bytes.
+/// Maximum length of an encoded id, in bytes.
 pub const ID_TEXT_MAX: usize = (ID_HEAD + KEY_LEN_MAX + MAC_LEN).div_ceil(3) * 4;
-/// Greatest length of a message, in bytes.
+/// Maximum length of a message, in bytes.
 pub const MESSAGE_LEN_MAX: usize = MESSAGE_HEAD
     + KEY_LEN_MAX
     + HEADER_LEN
@@ -47,27 +46,27 @@ const W_ONE: u8 = 253;
 const W_QUORUM: u8 = 254;
 const W_ALL: u8 = 255;
 
-/// A write that waits.
+/// A queued write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Queued {
     /// Bucket.
     pub bucket: BucketId,
     /// 1..=1024 bytes.
     pub key: Bytes,
-    /// A value or a tombstone under the version of its acceptance.
+    /// A value or a tombstone, with the version minted on acceptance.
     pub record: Record,
     /// Replicas to wait for; the bucket's default otherwise.
     pub w: Option<Quorum>,
 }
 
-/// What an id says.
+/// The decoded id of a queued write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteId {
     /// Bucket.
     pub bucket: BucketId,
     /// The key that is written.
     pub key: Bytes,
-    /// The state that the write makes.
+    /// The digest of the written record.
     pub digest: Digest,
 }
 
@@ -79,27 +78,27 @@ impl WriteId {
     }
 }
 
-/// Why bytes are no message or id.
+/// The reason why a message or id cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueuedError {
-    /// Too short, too long, or lengths inside contradict each other.
+    /// Too short, too long, or with inconsistent lengths.
     #[error("it is malformed or truncated")]
     Malformed,
-    /// Made by another version of torc.
+    /// Issued by another version of torc.
     #[error("it has format {format}, which this node does not support")]
     Unknown {
         /// First byte.
         format: u8,
     },
-    /// Not made by this cluster.
+    /// Not issued by this cluster.
     #[error("it was not issued by this cluster")]
     Forged,
-    /// The record inside is none.
+    /// The embedded record is invalid.
     #[error(transparent)]
     Record(#[from] RecordError),
 }
 
-/// Makes and checks messages and ids. Made once per config from its secret.
+/// Signs and verifies messages and ids. Derived once per config from its secret.
 #[derive(Clone)]
 pub struct QueueKey {
     message: [u8; 32],
@@ -122,7 +121,7 @@ impl QueueKey {
         }
     }
 
-    /// The message of a write.
+    /// Encodes and signs a write as a message.
     #[must_use]
     pub fn encode(&self, write: &Queued) -> Vec<u8> {
         let len = MESSAGE_HEAD + write.key.len() + write.record.len() + MAC_LEN;
@@ -144,7 +143,7 @@ impl QueueKey {
         out
     }
 
-    /// The write in a message.
+    /// Verifies and decodes a message.
     ///
     /// # Errors
     /// When it was not made by [`Self::encode`] with this secret.
@@ -177,7 +176,7 @@ impl QueueKey {
         })
     }
 
-    /// The id by which the author of a write asks for it.
+    /// Returns the id with which the client queries the write's status.
     #[must_use]
     pub fn id(&self, write: &Queued) -> String {
         let digest = write.record.digest();
@@ -193,7 +192,7 @@ impl QueueKey {
         URL_SAFE_NO_PAD.encode(out)
     }
 
-    /// What an id says.
+    /// Verifies and decodes an id.
     ///
     /// # Errors
     /// When it was not made by [`Self::id`] with this secret.
@@ -226,7 +225,7 @@ impl QueueKey {
     }
 }
 
-/// What can be said of a queued write.
+/// The status of a queued write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteState {
     /// It has not been stored yet.
@@ -236,16 +235,17 @@ pub enum WriteState {
         /// A reader sees another write.
         superseded: bool,
     },
-    /// It was given up. Handed in again from the dead letters, it can still be applied.
+    /// It was dead-lettered. It can still be applied if it is requeued.
     Failed,
-    /// It was accepted so long ago that nothing is known of it any more.
+    /// It is too old for its outcome to be known.
     Forgotten,
 }
 
-/// What a read of the key at a quorum, and the note of a failure if there is one, say of a write.
+/// Derives a write's status from a quorum read of its key and from whether a failure was recorded.
 ///
-/// Nothing older than `lifetime_ms` is stored from a queue, nor is a tombstone or an expired value of that
-/// age collected, so within that time a key without a newer state has certainly not seen the write.
+/// Writes older than `lifetime_ms` are never applied from the queue, and younger tombstones and
+/// expired values are never collected. So within that time, a key without a newer record has not
+/// received the write.
 #[must_use]
 pub fn judge(
     id: &WriteId,
@@ -269,7 +269,7 @@ pub fn judge(
     }
 }
 
-/// Whether a write that was accepted then may not be stored from a queue any more.
+/// Whether a write accepted at `accepted_micros` is too old to be applied from the queue.
 #[must_use]
 pub fn is_too_old(accepted_micros: u64, (now_micros, lifetime_ms): (u64, u64)) -> bool {
     now_micros.saturating_sub(accepted_micros) > lifetime_ms.saturating_mul(1_000)
@@ -287,7 +287,7 @@ fn mac(key: &[u8; 32], signed: &[u8]) -> [u8; MAC_LEN] {
     mac
 }
 
-/// Everything before the MAC, when that is right.
+/// Verifies the MAC and returns the bytes before it.
 fn checked<'a>(key: &[u8; 32], bytes: &'a [u8]) -> Result<&'a [u8], QueuedError> {
     let Some((signed, given)) = bytes.split_last_chunk::<MAC_LEN>() else {
         return Err(QueuedError::Malformed);
@@ -348,7 +348,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_and_ids_come_back(
+        fn messages_and_ids_round_trip(
             name in prop::collection::vec(any::<u8>(), 1..=KEY_LEN_MAX),
             value in prop::option::of(prop::collection::vec(any::<u8>(), 0..99)),
             w in quorums(),
@@ -357,7 +357,7 @@ mod tests {
             prop_assert_eq!(key(1).decode(&key(1).encode(&sent).into()), Ok(sent.clone()));
             let id = key(1).id(&sent);
             prop_assert!(id.len() <= ID_TEXT_MAX);
-            let said = key(1).parse_id(id.as_bytes()).expect("made here");
+            let said = key(1).parse_id(id.as_bytes()).expect("a valid id");
             prop_assert_eq!((said.bucket, said.key, said.digest), (sent.bucket, sent.key, sent.record.digest()));
         }
 
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_is_byte_for_byte_stable() {
         let sent = write(b"k", None, Some(Quorum::Quorum));
         let id = "AQAAAAMAAAAAAABQAAAAAAAAAAAGSnEoUrAyKPprk3omxGDSl-UxZ_y4s1Antw";
         assert_eq!(key(7).id(&sent), id);
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_write_makes_a_message_of_the_greatest_length() {
+    fn largest_write_has_max_message_length() {
         let longest = Parts {
             version: version(5),
             expiry: Some(77),
@@ -453,12 +453,12 @@ mod tests {
         assert_eq!(
             judge(&id, soon, at(1_000_001), true),
             WriteState::Failed,
-            "what came later does not undo it"
+            "a later write does not hide the failure"
         );
         assert_eq!(
             judge(&id, soon, Some(id.digest), true),
             WriteState::Applied { superseded: false },
-            "handed in again"
+            "requeued"
         );
         let late = (11_000_001, 10_000);
         assert_eq!(judge(&id, late, None, false), WriteState::Forgotten);
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_key_fits_and_a_body_that_contradicts_itself_is_refused() {
+    fn max_key_fits_and_malformed_body_is_refused() {
         let signed = |change: &dyn Fn(&mut Vec<u8>), name: &[u8]| {
             let mut message = key(1).encode(&write(name, Some(b"v"), None));
             message.truncate(message.len() - MAC_LEN);
@@ -495,10 +495,10 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_as_long_as_its_bound_and_says_when_the_write_was_accepted() {
+    fn id_fits_limit_and_carries_accept_time() {
         let id = key(1).id(&write(&[b'k'; KEY_LEN_MAX], None, None));
         assert!(id.len() <= ID_TEXT_MAX && id.len() + 4 > ID_TEXT_MAX);
-        let said = key(1).parse_id(id.as_bytes()).expect("made here");
+        let said = key(1).parse_id(id.as_bytes()).expect("a valid id");
         assert_eq!(said.accepted_micros(), 5);
         let too_long = [id.as_bytes(), b"AAAA"].concat();
         assert_eq!(key(1).parse_id(&too_long), Err(QueuedError::Malformed));
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_never_shows_the_key() {
+    fn debug_output_hides_the_key() {
         assert_eq!(
             format!("{:?}", QueueKey::new(&Secret([1; 32]))),
             "QueueKey(..)"

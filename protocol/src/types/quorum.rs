@@ -1,29 +1,29 @@
-//! Counting answers: when a quorum is met, and when it cannot be met any more.
+//! Quorum counting: decides when a quorum is met, and when it has become impossible.
 //!
-//! Invariant: a node counts once, however often its answer arrives; in a joint config the current and the
-//! target owners are counted separately (Ongaro, "Consensus: Bridging Theory and Practice", section 4.3).
+//! Invariant: each node counts once, even if its response is duplicated. In a joint config, current and
+//! target replicas are counted separately (Ongaro, "Consensus: Bridging Theory and Practice", section 4.3).
 
 use std::sync::Arc;
 
 use torc_ring::{NodeId, Owners};
 
-/// What the answers so far amount to.
+/// The state of a quorum after the responses so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Some are missing, and enough may still come.
+    /// Not met yet, but still possible.
     Pending,
-    /// As many as required, in each ring.
+    /// Met in each ring.
     Met,
-    /// So many refused that the rest cannot be enough.
+    /// Too many replicas failed for it to be met.
     Unreachable,
 }
 
-/// Who is asked about a partition, and how many of them must answer, in each ring.
+/// A quorum requirement: a partition's replicas, and how many must respond in each ring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Need(Tally);
 
 impl Need {
-    /// Of so many owners, `required` says how many must answer; asked for each ring's actual number.
+    /// Creates a requirement. `required` maps each ring's replica count to its quorum size.
     #[must_use]
     pub fn new(owners: Owners<'_>, required: impl Fn(usize) -> usize) -> Self {
         let current = owners.current;
@@ -38,13 +38,13 @@ impl Need {
         })
     }
 
-    /// Nothing has been answered yet.
+    /// Returns an empty tally for this requirement.
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.0.clone()
     }
 
-    /// The same number of answers from fewer owners: those that `may` answer.
+    /// Restricts the replicas to those for which `may` is true, keeping the quorum sizes.
     #[must_use]
     pub fn only(self, may: impl Fn(NodeId) -> bool) -> Self {
         let Self(all) = self;
@@ -79,13 +79,13 @@ impl Need {
         })
     }
 
-    /// The owners of both rings.
+    /// The replicas of both rings.
     #[must_use]
     pub fn nodes(&self) -> &[NodeId] {
         self.0.nodes()
     }
 
-    /// In how many rings that node is an owner: one that is in both counts twice, and is asked only once.
+    /// Returns the number of rings in which `node` is a replica. If it is in both, one request counts in both.
     #[must_use]
     pub fn rings_of(&self, node: NodeId) -> usize {
         let Some(bit) = self.0.bit(node) else {
@@ -95,14 +95,14 @@ impl Need {
         is_in(self.0.current) + self.0.target.map_or(0, is_in)
     }
 
-    /// Whether the partition has two sets of owners.
+    /// Whether the partition has two replica sets.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         self.0.target.is_some()
     }
 
-    /// How many are required and how many there are of `able`, in the ring that lacks most; `None` when
-    /// they suffice.
+    /// Returns the required and available counts in the ring with the larger shortfall, or `None`
+    /// if the `able` replicas and `extra` fallback replicas suffice.
     #[must_use]
     pub fn shortage(&self, able: impl Fn(NodeId) -> bool, extra: usize) -> Option<(u8, u8)> {
         let mut tally = self.tally();
@@ -119,7 +119,7 @@ impl Need {
         lacks.then(|| (tally.required().max(1), tally.received()))
     }
 
-    /// One answer fewer in each ring: what a deliberate bug is content with.
+    /// Lowers each ring's quorum by one, for a mutant.
     pub(crate) fn lessened(mut self) -> Self {
         let lessen = |group: &mut Group| group.required -= u32::from(group.required > 1);
         lessen(&mut self.0.current);
@@ -128,7 +128,7 @@ impl Need {
     }
 }
 
-/// Answers of the owners of one partition. A copy shares the list of owners.
+/// The responses of one partition's replicas. Clones share the replica list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     nodes: Arc<[NodeId]>,
@@ -144,7 +144,7 @@ struct Group {
     required: u32,
 }
 
-/// Owners that a tally can hold: two rings of the greatest n.
+/// Maximum number of replicas in a tally: two rings at the maximum n.
 const NODES_MAX: usize = 2 * torc_ring::config::REPLICAS_MAX as usize;
 const _: () = assert!(NODES_MAX <= u32::BITS as usize);
 
@@ -169,7 +169,7 @@ impl Tally {
         }
     }
 
-    /// Waits for `required` of the current owners and, separately, for `required_target` of `target`.
+    /// Waits for `required` of `owners` and, separately, for `required_target` of `target`.
     #[must_use]
     pub fn joint(
         owners: &[NodeId],
@@ -204,13 +204,13 @@ impl Tally {
         }
     }
 
-    /// All owners, of both rings.
+    /// All replicas of both rings.
     #[must_use]
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
 
-    /// The owner did what it was asked. Answers whether that is news.
+    /// Records an acknowledgement. Returns whether it is this replica's first.
     pub fn ack(&mut self, node: NodeId) -> bool {
         let Some(bit) = self.bit(node) else {
             return false;
@@ -221,14 +221,14 @@ impl Tally {
         news
     }
 
-    /// The owner refused, or will not answer. A later [`Self::ack`] overrules it, it never overrules an ack.
+    /// Records that a replica refused or will not respond. An earlier or later [`Self::ack`] takes precedence.
     pub fn fail(&mut self, node: NodeId) {
         if let Some(bit) = self.bit(node) {
             self.failed |= bit & !self.acked;
         }
     }
 
-    /// What the answers amount to.
+    /// Returns the state of the quorum.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         assert_eq!(self.acked & self.failed, 0, "a replica has one outcome");
@@ -253,7 +253,7 @@ impl Tally {
         verdict
     }
 
-    /// Whether an answer of that owner would help: it belongs to a ring that lacks answers.
+    /// Whether an ack from `node` would help a ring that still lacks its quorum.
     #[must_use]
     pub fn helps(&self, node: NodeId) -> bool {
         let Some(bit) = self.bit(node).filter(|bit| self.acked & bit == 0) else {
@@ -265,30 +265,30 @@ impl Tally {
         lacks(self.current) || self.target.is_some_and(lacks)
     }
 
-    /// Answers required, in the ring that lacks more.
+    /// Acks required in the ring with the larger shortfall.
     #[must_use]
     pub fn required(&self) -> u8 {
         self.tightest().0 as u8
     }
 
-    /// Answers that came, in the ring that lacks more.
+    /// Acks received in the ring with the larger shortfall.
     #[must_use]
     pub fn received(&self) -> u8 {
         self.tightest().1 as u8
     }
 
-    /// Whether any owner has done it.
+    /// Whether any replica has acknowledged.
     #[must_use]
     pub fn any(&self) -> bool {
         self.acked != 0
     }
 
-    /// Owners that have not done it, in order.
+    /// Replicas that have not acknowledged, in order.
     pub fn missing(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.outside(self.acked)
     }
 
-    /// Owners that have neither done it nor refused, in order.
+    /// Replicas that have neither acknowledged nor failed, in order.
     pub fn silent(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.outside(self.acked | self.failed)
     }
@@ -300,7 +300,7 @@ impl Tally {
             .map(|(_, &node)| node)
     }
 
-    /// Whether answers are still awaited: owners that neither did it nor refused.
+    /// Whether any replica has neither acknowledged nor failed.
     #[must_use]
     pub fn waiting(&self) -> bool {
         (self.acked | self.failed).count_ones() as usize != self.nodes.len()
@@ -349,14 +349,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_does_not_count() {
+    fn ack_from_non_replica_is_ignored() {
         let mut tally = Tally::new(&[A, B, C], 1);
         assert!(!tally.ack(D));
         assert_eq!(tally.verdict(), Verdict::Pending);
     }
 
     #[test]
-    fn refusals_make_it_unreachable_and_a_late_ack_mends_that() {
+    fn late_ack_overrides_a_refusal() {
         let mut tally = Tally::new(&[A, B, C], 2);
         tally.fail(A);
         assert_eq!(tally.verdict(), Verdict::Pending);
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_of_both_rings_counts_in_both() {
+    fn replica_in_both_rings_counts_in_both() {
         assert_eq!([A, B, D].map(|node| joint(2).rings_of(node)), [2, 1, 1]);
         assert_eq!(joint(2).rings_of(NodeId(9)), 0);
         assert!(joint(2).is_joint());
@@ -408,8 +408,8 @@ mod tests {
     }
 
     #[test]
-    fn fewer_may_answer_and_as_many_have_to() {
-        // Without A and C: B is left of the current owners, D and E of the target's.
+    fn excluding_replicas_keeps_quorum_size() {
+        // Without A and C, the current ring has only B, and the target ring D and E.
         let fewer = joint(2).only(|node| node != A && node != C);
         assert_eq!(fewer.nodes(), [B, D, E]);
         let mut tally = fewer.tally();
@@ -426,21 +426,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lacking_is_told_of_the_ring_that_lacks_most() {
+    fn shortage_reports_the_worse_ring() {
         assert_eq!(joint(2).shortage(|node| node != B, 0), None);
         assert_eq!(joint(2).shortage(|node| node == A, 0), Some((2, 1)));
         assert_eq!(
             joint(2).shortage(|node| node == B || node == C, 0),
             Some((2, 0))
         );
-        // Stand-ins are for those that come first.
+        // Fallback replicas replace the first unavailable replicas.
         assert_eq!(joint(2).shortage(|node| node == A || node == D, 1), None);
         assert_eq!(joint(2).shortage(|node| node == A, 1), Some((2, 1)));
         assert_eq!(joint(2).shortage(|node| node == A, 3), None);
     }
 
     #[test]
-    fn who_neither_answered_nor_refused_is_silent() {
+    fn silent_lists_replicas_without_response() {
         let mut tally = Tally::new(&[A, B, C], 2);
         tally.ack(A);
         tally.fail(B);

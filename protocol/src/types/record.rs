@@ -1,7 +1,7 @@
 //! The stored state of a key: one join-semilattice, used by every path that moves a value.
 //!
-//! A [`Record`] is its own encoding: the same bytes lie on disk, go over the wire and are compared, so
-//! that neither a replica nor a coordinator ever copies a value to look at it. Layout (big endian):
+//! A [`Record`] is its own encoding: the same bytes are stored, sent and compared, so neither a
+//! replica nor a coordinator copies a value to inspect it. Layout (big endian):
 //!
 //! ```text
 //! byte   0      1     2        10       18      26        34        36
@@ -28,11 +28,11 @@ pub(crate) use self::register::client_bytes;
 
 /// Bytes before content type and value.
 pub const HEADER_LEN: usize = 36;
-/// Greatest length of a content type, in bytes.
+/// Maximum length of a content type, in bytes.
 pub const CONTENT_TYPE_MAX: usize = 256;
-/// Greatest length of a key, in bytes.
+/// Maximum length of a key, in bytes.
 pub const KEY_LEN_MAX: usize = 1024;
-/// Greatest configurable limit of a value's length, in bytes.
+/// Highest configurable limit on a value's length, in bytes.
 pub const VALUE_LEN_MAX: usize = 64 << 20;
 
 pub(crate) const FORMAT: u8 = 1;
@@ -47,7 +47,7 @@ pub(crate) const DIGEST: std::ops::Range<usize> = 2..26;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record(Bytes);
 
-/// What a [`Record`] is.
+/// The kind of a [`Record`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// One value.
@@ -60,13 +60,13 @@ pub enum Kind {
     Register,
 }
 
-/// Why bytes are no record.
+/// The reason why a record cannot be decoded or merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Too short to be one.
+    /// Shorter than a record's header.
     #[error("record of {len} bytes is truncated")]
     Truncated {
-        /// Bytes that there are.
+        /// The actual length in bytes.
         len: usize,
     },
     /// A format that this version does not know.
@@ -80,15 +80,15 @@ pub enum RecordError {
     /// The content does not match its hash.
     #[error("record content does not match its checksum")]
     Checksum,
-    /// Lengths inside contradict each other.
+    /// Its internal lengths are inconsistent.
     #[error("record is malformed")]
     Malformed,
-    /// Two records that can never be of one key.
+    /// The two records belong to different conflict modes.
     #[error("records of different conflict modes cannot be merged")]
     Incompatible,
 }
 
-/// The parts of a value to be made into a record.
+/// The fields of a value record.
 #[derive(Clone, Copy, Debug)]
 pub struct Parts<'a> {
     /// Version that the coordinator minted.
@@ -102,7 +102,7 @@ pub struct Parts<'a> {
 }
 
 impl Record {
-    /// A value. A content type above its limit is cut off (the facade refuses such requests).
+    /// Creates a value record. Truncates an overlong content type; the front end rejects such requests.
     #[must_use]
     pub fn value(parts: Parts<'_>) -> Self {
         Self::build(KIND_VALUE, parts)
@@ -139,7 +139,7 @@ impl Record {
         Self(buf.freeze())
     }
 
-    /// Takes over bytes that [`crate::types::siblings`] has put together.
+    /// Fills in the header of a set that [`crate::types::siblings`] has encoded.
     pub(crate) fn from_siblings(mut buf: BytesMut, digest_version: Version) -> Self {
         buf[0] = FORMAT;
         buf[1] = KIND_SIBLINGS;
@@ -150,10 +150,10 @@ impl Record {
         Self(buf.freeze())
     }
 
-    /// Takes bytes from disk or wire, checking form and checksum.
+    /// Validates the format and checksum of bytes from disk or the wire.
     ///
     /// # Errors
-    /// Says what is wrong with them.
+    /// If the bytes are not a valid record.
     pub fn parse(bytes: Bytes) -> Result<Self, RecordError> {
         check(&bytes)?;
         Ok(Self(bytes))
@@ -165,7 +165,7 @@ impl Record {
         &self.0
     }
 
-    /// The same in memory of its own: a record from the wire keeps all that came with it.
+    /// Returns a copy in its own allocation. A record from the wire keeps its whole frame alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
@@ -198,7 +198,7 @@ impl Record {
         self.0.len()
     }
 
-    /// What it is.
+    /// Returns the record's kind.
     #[must_use]
     pub fn kind(&self) -> Kind {
         match self.0[1] {
@@ -209,7 +209,7 @@ impl Record {
         }
     }
 
-    /// Version; of siblings, the greatest of their dots.
+    /// Returns the version; for a sibling set, that of its highest dot.
     #[must_use]
     pub fn version(&self) -> Version {
         Version {
@@ -224,8 +224,8 @@ impl Record {
         digest(&self.0)
     }
 
-    /// When the value ceases to be visible, in microseconds since 1970. `None` for siblings: each of them
-    /// has its own.
+    /// Returns when the value expires, in microseconds since 1970. `None` for a sibling set, whose
+    /// values expire individually.
     #[must_use]
     pub fn expiry(&self) -> Option<u64> {
         expiry(&self.0)
@@ -254,7 +254,7 @@ impl Record {
     }
 }
 
-/// What a record says of itself without its value.
+/// A record's metadata, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outline {
     /// Version and content hash.
@@ -271,7 +271,7 @@ pub struct Outline {
     pub value_len: u64,
 }
 
-/// Of bytes that passed [`check`].
+/// Returns the digest of bytes that passed [`check`].
 pub(crate) fn digest(bytes: &[u8]) -> Digest {
     Digest {
         version: Version {
@@ -282,7 +282,7 @@ pub(crate) fn digest(bytes: &[u8]) -> Digest {
     }
 }
 
-/// Where the content type ends and the value begins, and where that ends.
+/// Returns the byte range of the value, which follows the content type.
 pub(crate) fn value_range(bytes: &[u8]) -> std::ops::Range<usize> {
     match bytes[1] {
         KIND_VALUE => {
@@ -300,16 +300,16 @@ pub(crate) fn expiry(bytes: &[u8]) -> Option<u64> {
     }
 }
 
-/// The digest of encoded bytes, after a look at their form and checksum; copies nothing.
+/// Validates the format and checksum of an encoded record and returns its digest, without copying.
 ///
 /// # Errors
-/// Says what is wrong with them.
+/// If the bytes are not a valid record.
 pub fn check_digest(bytes: &[u8]) -> Result<Digest, RecordError> {
     check(bytes)?;
     Ok(digest(bytes))
 }
 
-/// The digest of encoded bytes that passed [`Record::parse`] at some time.
+/// Returns the digest of encoded bytes that have passed [`Record::parse`].
 #[must_use]
 pub fn digest_of(bytes: &[u8]) -> Option<Digest> {
     (bytes.len() >= HEADER_LEN).then(|| digest(bytes))
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_what_was_put() {
+    fn value_record_keeps_its_fields() {
         let parts = Parts {
             version: version(5, 6),
             expiry: Some(77),
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn siblings_and_a_plain_state_are_never_of_one_key() {
+    fn sibling_set_and_value_do_not_merge() {
         let dot = siblings::Dot {
             node: NodeId(1),
             epoch: 1,
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expiry_that_no_timestamp_can_hold_never_comes() {
+    fn out_of_range_expiry_is_never_collected() {
         let greatest = u64::MAX >> crate::types::hlc::COUNTER_BITS;
         let dead_at = |expiry| value_until(expiry).dead_at();
         assert_eq!(dead_at(greatest), Some(Hlc::from_micros(greatest)));
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_checksum_does_not_make_a_record() {
+    fn malformed_record_fails_despite_checksum() {
         let with = |record: &Record, change: &dyn Fn(&mut Vec<u8>)| {
             let mut bytes = record.as_bytes().to_vec();
             change(&mut bytes);

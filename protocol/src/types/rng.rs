@@ -1,8 +1,8 @@
 //! A small seeded generator for jitter and identifiers that need not be secret.
 //!
-//! The core draws nothing from the operating system: the shell hands in the seed, the simulator hands in
-//! its own, and the same seed gives the same run.
-//! Source: Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators" (2014): SplitMix64.
+//! The core takes no randomness from the operating system. The shell or the simulator supplies the
+//! seed, and the same seed gives the same run. Source: Steele, Lea, Flood, "Fast Splittable
+//! Pseudorandom Number Generators" (2014): SplitMix64.
 
 /// SplitMix64. Not for secrets.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn between_stays_between() {
+    fn between_respects_its_bounds() {
         let mut rng = Rng::new(0);
         assert!((0..1_000).all(|_| (3..9).contains(&rng.between(3, 9))));
         assert_eq!(rng.between(5, 5), 5);

@@ -1,12 +1,12 @@
 //! Sets of concurrent values (`siblings` buckets): dotted version vector sets, their encoding and merge.
 //!
-//! Each write is named by a [`Dot`]; a set holds the dots whose values nobody has replaced, and as its
-//! context all dots that it has ever seen, as one highest dot per (node, dot epoch). A dot that the context
-//! covers and that is not in the set was replaced: that is how a merge tells "not seen yet" from "gone".
-//! The context is exact because a key's dots of one (node, epoch) are minted one after the other on a state
-//! that holds the earlier ones.
+//! A [`Dot`] identifies each write. A set holds the dots whose values have not been replaced, and a
+//! context of all dots that it has seen, stored as the highest dot per (node, dot epoch). A dot
+//! that the context covers but the set lacks was replaced; this is how a merge distinguishes unseen
+//! writes from replaced ones. The context is exact because a key's dots of one (node, epoch) are
+//! minted sequentially, each on a state that includes the earlier ones.
 //!
-//! Layout behind the 26 bytes that all records share (see [`crate::types::record`]; big endian):
+//! Layout after the 26 bytes that all records share (see [`crate::types::record`]; big endian):
 //!
 //! ```text
 //! context entries u16   siblings u16
@@ -45,26 +45,26 @@ const DOT_LEN: usize = 24;
 const SIBLING_LEN: usize = DOT_LEN + 16 + 8 + 1 + 2 + 4;
 const FLAG_TOMBSTONE: u8 = 1;
 
-/// Greatest number of context entries, and of siblings, that the encoding holds. (Writers stop far below.)
+/// Maximum number of context entries, and of siblings, in the encoding. Writes are limited far below it.
 pub const ENTRIES_MAX: usize = u16::MAX as usize;
-/// From this many siblings on a warning is due.
+/// The number of siblings that triggers a warning.
 pub const SIBLINGS_WARN: usize = 25;
 /// No write may grow a set beyond this many siblings.
 pub const SIBLINGS_REFUSE: usize = 100;
 /// No write may grow a set's values beyond this many bytes, so that the merged sets of all replicas fit in a message.
 pub const SIBLINGS_BYTES_MAX: usize = 8 << 20;
 
-/// Names one write of one key.
+/// Identifies one write of one key.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
 )]
 pub struct Dot {
-    /// The owner that minted it.
+    /// The replica that minted it.
     #[bincode(with_serde)]
     pub node: NodeId,
-    /// Changes when that owner may have lost what it had minted for the key.
+    /// Changes when that replica may have lost the dots that it minted for the key.
     pub epoch: u64,
-    /// When.
+    /// The timestamp.
     pub hlc: Hlc,
 }
 
@@ -79,24 +79,24 @@ impl Dot {
     }
 }
 
-/// What a set, or a reader of it, has seen: the highest dot per (node, epoch).
+/// The version vector of a set or a reader: the highest dot seen per (node, epoch).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Causal(BTreeMap<(NodeId, u64), Hlc>);
 
 impl Causal {
-    /// Has seen nothing: the context of a blind write.
+    /// Returns the empty context, as used by a blind write.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes in a dot and all earlier ones of its node and epoch.
+    /// Adds a dot, and with it all earlier ones of its node and epoch.
     pub fn insert(&mut self, dot: Dot) {
         let highest = self.0.entry((dot.node, dot.epoch)).or_insert(dot.hlc);
         *highest = dot.hlc.max(*highest);
     }
 
-    /// Takes in everything that another has seen.
+    /// Adds all dots of `other`.
     pub fn extend(&mut self, other: &Self) {
         other.dots().for_each(|dot| self.insert(dot));
     }
@@ -145,10 +145,10 @@ impl FromIterator<Dot> for Causal {
     }
 }
 
-/// A value among concurrent ones. Ordered by content, which decides between two of one dot (a fault).
+/// One concurrent value. The ordering by content breaks the tie if a fault gives two values one dot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sibling {
-    /// Identity of the client's write, drawn by the node that took it in and kept through its retries.
+    /// The id of the client's write, assigned by its coordinator and kept across retries.
     pub write: u128,
     /// Microseconds since 1970; `None` for never. Never `Some(0)`.
     pub expiry: Option<u64>,
@@ -156,7 +156,7 @@ pub struct Sibling {
     pub content: Option<Content>,
 }
 
-/// What a sibling that is no deletion holds.
+/// The content of a sibling that is not a deletion.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Content {
     /// At most [`CONTENT_TYPE_MAX`] bytes; empty for none.
@@ -171,7 +171,7 @@ impl Sibling {
     }
 }
 
-/// A set of siblings, taken apart. Contents share the record's memory.
+/// A decoded sibling set. Its contents share the record's memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Siblings {
     context: Causal,
@@ -179,7 +179,7 @@ pub struct Siblings {
 }
 
 impl Siblings {
-    /// Takes a record apart.
+    /// Decodes a record.
     ///
     /// # Errors
     /// When it is of another kind.
@@ -190,14 +190,14 @@ impl Siblings {
         }
     }
 
-    /// Everything that this set has seen: what a reader is handed, and sends with its next write.
+    /// Returns all dots that this set has seen. A reader sends them back with its next write.
     #[must_use]
     pub fn context(&self) -> &Causal {
         &self.context
     }
 
-    /// One sibling per write, the one with the greatest dot, in order of their dots; deletions and expired
-    /// ones too.
+    /// Returns the sibling with the highest dot of each write, in dot order, including deleted and
+    /// expired ones.
     pub fn siblings(&self) -> impl Iterator<Item = (Dot, &Sibling)> {
         let mut last: BTreeMap<u128, Dot> = BTreeMap::new();
         for (dot, sibling) in &self.dots {
@@ -243,8 +243,8 @@ impl Siblings {
         self.dots.values().any(|sibling| sibling.write == write)
     }
 
-    /// A client's write: replaces exactly what its author had `seen`, and keeps what is concurrent to it.
-    /// `dot` was freshly minted by the owner of this state, above everything in `seen` and in the set.
+    /// Applies a client's write: replaces exactly the values in `seen`, and keeps concurrent ones.
+    /// This replica must have freshly minted `dot`, above everything in `seen` and in the set.
     pub fn write(&mut self, seen: &Causal, dot: Dot, sibling: Sibling) {
         if self.holds(sibling.write) {
             return;
@@ -278,10 +278,10 @@ impl Siblings {
         self.context.extend(&other.context);
     }
 
-    /// The record.
+    /// Encodes the set as a record.
     ///
     /// # Errors
-    /// When nothing was ever written, or there is more of something than the encoding holds.
+    /// If nothing was ever written, or a count or length exceeds the limits of the encoding.
     pub fn to_record(&self) -> Result<Record, RecordError> {
         let version = self.context.version().ok_or(RecordError::Malformed)?;
         if self.context.len() > ENTRIES_MAX || self.dots.len() > ENTRIES_MAX {
@@ -344,7 +344,7 @@ fn put_dot(out: &mut BytesMut, dot: Dot) {
     out.put_u64(dot.hlc.0);
 }
 
-/// A place in an encoded set; every step checks that what it takes is there.
+/// A bounds-checked cursor over an encoded set.
 struct Reader<'a> {
     rest: &'a [u8],
     at: usize,
@@ -424,7 +424,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Goes through an encoded set, checks that it is the one encoding of a set, and hands each part on.
+/// Parses an encoded set, checks that the encoding is canonical, and passes each part to a callback.
 fn walk(
     bytes: &[u8],
     mut on_seen: impl FnMut(Dot),

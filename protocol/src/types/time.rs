@@ -1,10 +1,10 @@
-//! Time as data: the core never looks at a clock, it is told.
+//! Time as data. The core never reads a clock; the caller passes in the time.
 
-/// Microseconds on a clock that never goes back and has no meaning beyond this process. For deadlines.
+/// Monotonic time in microseconds, meaningful only within this process. Used for deadlines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mono(pub u64);
 
-/// Microseconds since 1970 as the machine believes; jumps in both directions. For versions and expiry.
+/// Wall-clock time in microseconds since 1970. It may jump either way. Used for versions and expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Wall(pub u64);
 
@@ -23,7 +23,7 @@ pub const MS: u64 = 1_000;
 pub const SECOND: u64 = 1_000_000;
 
 impl Mono {
-    /// This moment and `us` microseconds, saturating.
+    /// Adds `us` microseconds, saturating.
     #[must_use]
     pub fn plus(self, us: u64) -> Self {
         Self(self.0.saturating_add(us))
@@ -53,14 +53,14 @@ impl Now {
     }
 }
 
-/// Notices that the wall clock has jumped, by comparing it with the monotonic one: long before peers'
-/// clocks can be compared, and before the jump gets into a version or a durable bound.
+/// Detects wall-clock jumps by comparison with the monotonic clock. This is much faster than
+/// comparing with peers, and catches a jump before it reaches a version or a durable bound.
 #[derive(Clone, Copy, Debug)]
 pub struct JumpGuard {
-    /// Wall minus monotonic time, in microseconds, as it was some time ago, when the clock was trusted.
+    /// The baseline of wall minus monotonic time, in microseconds, from when the clock was trusted.
     offset: i128,
-    /// The same of later, and since when: it takes its place when peers have compared their clocks. (Else small
-    /// steps, one a day, would add up to a jump.)
+    /// The next baseline and when it was sampled. It replaces `offset` once there has been time to
+    /// compare with peers. Otherwise small daily steps would add up to a jump.
     next: (i128, Mono),
     /// A jump beyond this many microseconds is distrusted.
     allowed: u64,
@@ -68,8 +68,8 @@ pub struct JumpGuard {
     since: Option<(Mono, i128)>,
 }
 
-/// So long a jump is distrusted, in microseconds; peers' clocks have been compared by then, and whoever
-/// has no peers goes on with the clock that it has.
+/// Time for which a jump is distrusted, in microseconds. By then the clock has been compared with
+/// the peers', and a node without peers continues with its own clock.
 const JUMP_DISTRUST: u64 = 10 * SECOND;
 
 impl JumpGuard {
@@ -84,7 +84,7 @@ impl JumpGuard {
         }
     }
 
-    /// Looks at the clocks; answers whether the wall clock may be used.
+    /// Checks the clocks, and returns whether the wall clock may be used.
     pub fn look(&mut self, now: Now) -> bool {
         let moved = (offset(now) - self.offset).unsigned_abs();
         if moved <= u128::from(self.allowed) {
@@ -128,14 +128,14 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_is_distrusted_until_it_is_taken_back_or_has_been_judged() {
+    fn jump_is_distrusted_until_undone_or_timeout() {
         let mut guard = JumpGuard::new(at(0, 100), 60 * SECOND);
         assert!(guard.look(at(10, 115)), "a correction within the drift");
         assert!(!guard.look(at(11, 7_300)));
-        assert!(guard.look(at(12, 112)), "taken back");
+        assert!(guard.look(at(12, 112)), "the jump was undone");
         assert!(!guard.look(at(13, 7_300)));
         assert!(!guard.look(at(20, 7_307)));
-        assert!(guard.look(at(24, 7_311)), "the peers have had their say");
+        assert!(guard.look(at(24, 7_311)), "the distrust has timed out");
         assert!(guard.look(at(25, 7_312)));
     }
 
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_that_peers_had_time_to_judge_do_not_add_up() {
+    fn spaced_steps_do_not_add_up_to_a_jump() {
         let mut guard = JumpGuard::new(at(0, 0), 60 * SECOND);
         for step in 1..=20 {
             for second in 0..30 {
@@ -158,6 +158,6 @@ mod tests {
             }
         }
         assert!(guard.look(at(640, 640 + 840)));
-        assert!(!guard.look(at(641, 641 + 880)), "two at once do");
+        assert!(!guard.look(at(641, 641 + 880)), "two quick steps add up");
     }
 }

@@ -14,9 +14,9 @@ use crate::types::hlc::Hlc;
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
 )]
 pub struct Version {
-    /// When.
+    /// The timestamp.
     pub hlc: Hlc,
-    /// By whom.
+    /// The node that minted it.
     #[bincode(with_serde)]
     pub node: NodeId,
 }
@@ -27,13 +27,13 @@ impl fmt::Display for Version {
     }
 }
 
-/// What two replicas compare instead of values: version and hash of the content. Two records are the
-/// same if and only if their digests are (but for collisions of a 64-bit hash within one version).
+/// A record's version and content hash, which replicas compare instead of values. Two records are
+/// equal if and only if their digests are, barring a 64-bit hash collision within one version.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
 )]
 pub struct Digest {
-    /// Version; of a set of siblings, the greatest of their dots.
+    /// The version; for a sibling set, that of its highest dot.
     pub version: Version,
     /// Hash of the content, expiry and content type included.
     pub hash: u64,
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_read_when_and_by_whom() {
+    fn version_displays_timestamp_and_node() {
         let version = Version {
             hlc: Hlc::from_micros(7),
             node: NodeId(0xab),

@@ -1,4 +1,4 @@
-//! The stored form of an acceptor's vote on a configuration.
+//! The storage format of an acceptor's vote on a configuration.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub enum AcceptorError {
     /// Too short, or of another format.
     #[error("stored acceptor state of {len} bytes is malformed or was written by a newer version")]
     Malformed {
-        /// Bytes that there are.
+        /// The actual length in bytes.
         len: usize,
     },
     /// The accepted configuration in it cannot be read.
@@ -32,7 +32,7 @@ const ACCEPTOR_FORMAT: u8 = 1;
 const BALLOT_LEN: usize = 16;
 
 impl Acceptor {
-    /// The bytes to be stored: format, promised ballot, and if something was accepted its ballot and
+    /// Encodes the format byte, the promised ballot and, if a value was accepted, its ballot and
     /// [`wire::encode_config`].
     ///
     /// # Errors

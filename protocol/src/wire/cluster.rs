@@ -1,7 +1,7 @@
-//! What the cluster machines of two nodes say to each other.
+//! Messages between the cluster state machines of two nodes.
 //!
-//! Configurations travel as [`Blob`]s of [`crate::wire::encode_config`], so that a node that only passes
-//! one on need not take it apart; whoever takes one in decodes and validates it.
+//! Configurations travel as [`Blob`]s from [`crate::wire::encode_config`], so a node can forward
+//! one without decoding it. A node that uses one decodes and validates it.
 
 use torc_ring::{ClusterId, ConfigVersion, Member, NodeId, RingVersion};
 
@@ -10,34 +10,34 @@ use crate::paxos::Ballot;
 use crate::types::hlc::Hlc;
 use crate::wire::Blob;
 
-/// Version of this conversation; a joiner that speaks another one is refused.
+/// Version of the cluster protocol. A joiner with a different one is refused.
 pub const CLUSTER_PROTOCOL: u32 = 1;
-/// Greatest number of joiners of one change.
+/// Maximum number of joiners in one change.
 pub const JOINERS_MAX: usize = 64;
-/// Greatest number of configurations in one [`ClusterMessage::Configs`].
+/// Maximum number of configurations in one [`ClusterMessage::Configs`].
 pub const CONFIGS_MAX: usize = 16;
 
-/// Between cluster machines.
+/// A message between cluster state machines.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum ClusterMessage {
-    /// Are you there, and what do you know?
+    /// A heartbeat that carries the sender's config versions and clock bound.
     Ping {
         /// Repeated by the pong.
         seq: u64,
-        /// Where the sender stands.
+        /// The sender's state.
         standing: Standing,
     },
-    /// Answer to a ping.
+    /// Response to a ping.
     Pong {
-        /// The ping's.
+        /// The ping's sequence number.
         seq: u64,
         /// The sender's wall clock, in microseconds since 1970.
         wall: u64,
-        /// Where the sender stands.
+        /// The sender's state.
         standing: Standing,
     },
-    /// A node that has started asks whether it has forgotten something. Answered by everybody, at any time.
+    /// A starting node checks whether its disk was rolled back. Every node responds, at any time.
     StartCheck {
         /// The clock bound that it found on its disk.
         bound: Hlc,
@@ -45,20 +45,20 @@ pub enum ClusterMessage {
         #[bincode(with_serde)]
         cluster: ClusterId,
     },
-    /// Answer to a start check.
+    /// Response to a start check.
     StartChecked {
-        /// The asker's bound, repeated.
+        /// The requester's bound, echoed.
         bound: Hlc,
-        /// The highest clock bound that the sender remembers of the asker; 0 for none.
+        /// The requester's highest clock bound that the sender remembers; 0 for none.
         remembered: Hlc,
     },
-    /// The sender belongs to another cluster and talks about nothing else with the receiver.
+    /// The sender belongs to another cluster and refuses further exchange.
     Foreign {
         /// The sender's cluster.
         #[bincode(with_serde)]
         cluster: ClusterId,
     },
-    /// Asks for decided configurations. Answered to everybody, members or not.
+    /// Requests decided configurations. Non-members get a response too.
     Fetch {
         /// Those after this version, in order; `None` for the newest alone.
         #[bincode(with_serde)]
@@ -88,29 +88,29 @@ pub enum ClusterMessage {
         /// The joiner.
         #[bincode(with_serde)]
         member: Member,
-        /// The member that it comes in place of, by name or id.
+        /// The name or id of the member that it replaces.
         replaces: Option<String>,
     },
-    /// Not now: fetch the present configuration and ask again after a while.
+    /// The cluster is busy: fetch the current configuration and retry later.
     JoinBusy,
-    /// No.
+    /// The join is refused.
     JoinRefused {
-        /// Why.
+        /// The reason.
         refusal: JoinRefusal,
     },
-    /// Before anything is proposed: can you reach these nodes?
+    /// Asks a member whether it can reach the joiners, before the change is proposed.
     Probe {
-        /// Names the change for its proposer.
+        /// The leader's id for the change.
         change: u64,
         /// The joiners.
         #[bincode(with_serde)]
         joiners: Vec<Member>,
     },
-    /// Answer to a probe; comes again when more joiners were reached.
+    /// Response to a probe, sent again whenever another joiner is reached.
     Probed {
-        /// The probe's.
+        /// The probe's change id.
         change: u64,
-        /// Joiners that were reached at the address that they gave.
+        /// Joiners that were reached at their advertised address.
         #[bincode(with_serde)]
         reached: Vec<NodeId>,
     },
@@ -122,14 +122,14 @@ pub enum ClusterMessage {
         /// The proposer's ballot.
         ballot: Ballot,
     },
-    /// Answer to [`ClusterMessage::Prepare`].
+    /// Response to [`ClusterMessage::Prepare`].
     Promise {
         /// The config version.
         #[bincode(with_serde)]
         version: ConfigVersion,
         /// The ballot promised.
         ballot: Ballot,
-        /// What was accepted before, and in which ballot.
+        /// The previously accepted ballot and value, if any.
         accepted: Option<(Ballot, Blob)>,
     },
     /// Paxos, second phase.
@@ -139,7 +139,7 @@ pub enum ClusterMessage {
         /// The configuration, which holds its version.
         config: Blob,
     },
-    /// Answer to [`ClusterMessage::Accept`].
+    /// Response to [`ClusterMessage::Accept`].
     Accepted {
         /// The config version.
         #[bincode(with_serde)]
@@ -147,7 +147,7 @@ pub enum ClusterMessage {
         /// The ballot in which it was accepted.
         ballot: Ballot,
     },
-    /// Answer to either phase: a higher ballot was promised.
+    /// Response to either phase: a higher ballot was promised.
     Rejected {
         /// The config version.
         #[bincode(with_serde)]
@@ -168,30 +168,30 @@ pub enum ClusterMessage {
         #[bincode(with_serde)]
         version: ConfigVersion,
     },
-    /// How far are you with this joint phase? Answered by nodes that have applied it.
+    /// Requests a member's progress in a joint phase. Only nodes that have applied it respond.
     Ask {
         /// The joint ring version.
         #[bincode(with_serde)]
         ring: RingVersion,
-        /// The sender drives it: nobody else needs to.
+        /// The sender is the driver, so no other member needs to take over.
         drives: bool,
     },
-    /// The sender has applied this joint ring version, and is so far with it. This is the word that a switch
-    /// rests on.
+    /// The sender has applied this joint ring version and reports its progress. The switch relies on these reports.
     Progress {
         /// The joint ring version.
         #[bincode(with_serde)]
         ring: RingVersion,
-        /// How far.
+        /// The progress.
         progress: Progress,
     },
-    /// The sender may have lost records: the next config shall say so, under a ring version above this one.
+    /// The sender may have lost records. It asks to be listed as recovering, under a ring version
+    /// above this one.
     Lost {
-        /// The newest ring version on its disk when its life began.
+        /// The newest ring version on its disk at startup.
         #[bincode(with_serde)]
         above: RingVersion,
     },
-    /// The sender, which was said to recover, has covered the others under this ring version.
+    /// The recovering sender has merged from the other replicas under this ring version.
     Recovered {
         /// The ring version.
         #[bincode(with_serde)]
@@ -199,7 +199,7 @@ pub enum ClusterMessage {
     },
 }
 
-/// What a node tells of itself with every ping and pong.
+/// The sender's state, included in every ping and pong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct Standing {
     /// Its cluster, if it knows one.
@@ -223,9 +223,9 @@ pub enum JoinRefusal {
         "the cluster uses cluster protocol {cluster}, this node {joiner}: install the same version of torc"
     )]
     Protocol {
-        /// The cluster's.
+        /// The cluster's protocol version.
         cluster: u32,
-        /// The joiner's.
+        /// The joiner's protocol version.
         joiner: u32,
     },
     /// The joiner's configuration is another cluster's.
@@ -267,13 +267,13 @@ pub enum JoinRefusal {
         /// Members that it has.
         count: u32,
     },
-    /// The member that the joiner comes in place of is not there.
+    /// The member to be replaced does not exist.
     #[error("no member is named `{name}`: check --replace")]
     NoSuchMember {
         /// The name given.
         name: String,
     },
-    /// The member that the joiner comes in place of is alive.
+    /// The member to be replaced is alive.
     #[error(
         "member `{name}` is still alive, and only a dead member can be replaced: stop it first, \
          or join without --replace and decommission it"
@@ -282,12 +282,12 @@ pub enum JoinRefusal {
         /// The name given.
         name: String,
     },
-    /// An operator took back the change that was to take the joiner in.
+    /// An operator aborted the change that would have added the joiner.
     #[error(
         "an operator aborted this node's join: to join again, empty its data directory and restart it"
     )]
     Aborted,
-    /// Too few members can reach the joiner at the address that it gives.
+    /// Too few members can reach the joiner at its advertised address.
     #[error(
         "only {reached} of {members} members can reach this node at {address}: check --peer, and \
          that the firewall allows UDP"
@@ -303,21 +303,21 @@ pub enum JoinRefusal {
 }
 
 impl JoinRefusal {
-    /// Whether asking again cannot help.
+    /// Whether retrying is pointless.
     #[must_use]
     pub fn is_final(&self) -> bool {
         !matches!(self, Self::Unreachable { .. } | Self::Alive { .. })
     }
 }
 
-/// How far one member is with a joint phase.
+/// One member's progress in a joint phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct Progress {
-    /// Everything that it gains is there, durably.
+    /// All data that it gains is durably stored.
     pub covered: bool,
-    /// Partitions of buckets that are complete.
+    /// Completed bucket partitions.
     pub done: u64,
-    /// Partitions of buckets that it gains or must check.
+    /// Bucket partitions that it gains or must check.
     pub total: u64,
     /// Bytes that it has received for the change.
     pub bytes: u64,

@@ -1,17 +1,17 @@
-//! What nodes say to each other to raise the floor of a partition (see [`crate::wire::message::PeerBody::Floor`]).
+//! Messages that raise a partition's floor (see [`crate::wire::message::PeerBody::Floor`]).
 //!
-//! Every question belongs to one ring version and is refused at any other one. Repeating a question does no
-//! harm: whoever is asked answers when it is true, and it stays true as long as the ring version holds.
+//! Every request belongs to one ring version and is refused at any other. Requests are idempotent: a
+//! node responds once the condition holds, and it keeps holding for as long as the ring version does.
 
 use torc_ring::{BucketId, PartitionId, RingVersion};
 
 use crate::types::hlc::Hlc;
 use crate::wire::message::OpId;
 
-/// One question or answer about the floor of a bucket's partition.
+/// A request or response about a bucket partition's floor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct FloorMessage {
-    /// Names the step that it belongs to; the answer repeats it.
+    /// Identifies the step; the response echoes it.
     pub op: OpId,
     /// Ring version of the sender when it was sent.
     #[bincode(with_serde)]
@@ -22,81 +22,81 @@ pub struct FloorMessage {
     /// Partition: decides which shard takes the message, on both sides.
     #[bincode(with_serde)]
     pub partition: PartitionId,
-    /// The sender's own floor there.
+    /// The sender's floor for the partition.
     pub floor: Hlc,
-    /// What is said.
+    /// The payload.
     pub body: FloorBody,
 }
 
-/// The two directions.
+/// The payload of a [`FloorMessage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub enum FloorBody {
-    /// A question.
+    /// A request.
     Ask(FloorAsk),
-    /// An answer.
+    /// A response.
     Answer(FloorAnswer),
 }
 
-/// A step of a raise, or what a new owner wants to know.
+/// A step of a floor raise, or a new replica's query for the close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub enum FloorAsk {
-    /// To an owner: how far could the floor be raised, by your own clock?
+    /// To a replica: report the highest floor that its own clock allows.
     Limit,
-    /// To a member: confirm, durably, that you hold, create and take no counted hint up to `to`.
+    /// To a member: durably promise not to hold, create or accept a counted hint up to `to`.
     Confirm {
-        /// Greatest timestamp, inclusive.
+        /// Highest timestamp, inclusive.
         to: Hlc,
     },
-    /// To an owner: close up to `to`, durably.
+    /// To a replica: durably close up to `to`.
     Close {
-        /// Greatest timestamp, inclusive.
+        /// Highest timestamp, inclusive.
         to: Hlc,
     },
-    /// To an owner: compare your copy with those of the owners whose ids are greater, now.
+    /// To a replica: run anti-entropy now with the replicas that have higher ids.
     Compare {
-        /// What the owners have closed.
+        /// The timestamp up to which the replicas have closed.
         to: Hlc,
     },
-    /// To an owner: all have compared; raise your floor.
+    /// To a replica: raise the floor, since all replicas have compared.
     Raise {
         /// The new floor.
         to: Hlc,
     },
-    /// To a current owner, from one that gains the partition: how far have you closed?
+    /// To a current replica, from one that gains the partition: report the close.
     Inherit,
 }
 
-/// An answer to a [`FloorAsk`].
+/// A response to a [`FloorAsk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub enum FloorAnswer {
-    /// To [`FloorAsk::Limit`].
+    /// Response to [`FloorAsk::Limit`].
     Limit {
-        /// Greatest timestamp that this owner would close now.
+        /// Highest timestamp that this replica would close now.
         upto: Hlc,
     },
-    /// It is done, and durable.
+    /// The step is complete and durable.
     Done,
-    /// To [`FloorAsk::Inherit`].
+    /// Response to [`FloorAsk::Inherit`].
     Closed {
-        /// The highest close of this owner.
+        /// This replica's highest close.
         upto: Hlc,
     },
-    /// No.
+    /// The request was refused.
     Refused(FloorRefusal),
 }
 
-/// Why a step is not done. The raise is given up; another one is tried later.
+/// The reason why a node refuses a step. The raise is aborted and retried later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
 pub enum FloorRefusal {
     /// The two nodes are at different ring versions.
     RingVersion,
-    /// Not an owner, or the partition moves.
+    /// It is not a replica, or the partition is moving.
     NotOwner,
-    /// It does not serve, has not drained, is rebuilding its copy, or its clock is off.
+    /// It is not serving, has not drained, is rebuilding the partition, or distrusts its clock.
     NotReady,
-    /// Its floor is another one than the sender's.
+    /// Its floor differs from the sender's.
     Uneven,
-    /// By its own clock that is not old enough.
+    /// The timestamp is too recent by its own clock.
     TooYoung,
     /// It holds a hint that counted towards a write.
     Hints,

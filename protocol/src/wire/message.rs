@@ -1,5 +1,4 @@
-//! What nodes say to each other. Requests and replies are separate enums, so that a mismatch of the two
-//! does not compile.
+//! Peer messages. Requests and replies are separate enums, so confusing them is a compile error.
 //!
 //! Every message carries the sender's clock. Everything about keys carries the ring version at which it
 //! was sent, and the receiver refuses another one (protocol, section 4).
@@ -19,8 +18,8 @@ use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
 use crate::wire::scan::{ScanPage, ScanRequest};
 use crate::wire::sync::SyncMessage;
 
-/// Identity of one exchange, unique for its sender across restarts: the shard's index in the top
-/// [`OpId::SHARD_BITS`] bits, then a number that starts at random.
+/// Identifies a request and its reply, uniquely per sender and across restarts: the shard's index
+/// in the top [`OpId::SHARD_BITS`] bits, then a counter with a random start.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
 )]
@@ -46,7 +45,7 @@ impl OpId {
     }
 }
 
-/// A key as replicas know it.
+/// The full key of a record on a replica.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordKey {
     /// Bucket; by id, so that a recreated bucket never sees old records.
@@ -58,7 +57,7 @@ pub struct RecordKey {
 }
 
 impl RecordKey {
-    /// The same in memory of its own: a key from the wire keeps all that came with it.
+    /// Returns a copy in its own allocation. A key from the wire keeps its whole frame alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         let key = Bytes::copy_from_slice(&self.key);
@@ -66,7 +65,7 @@ impl RecordKey {
     }
 }
 
-/// Greatest length of a request's id in logs, in bytes.
+/// Maximum length of a request's id in logs, in bytes.
 pub const TRACE_LEN_MAX: usize = 128;
 
 /// A message between two nodes.
@@ -75,21 +74,21 @@ pub const TRACE_LEN_MAX: usize = 128;
 pub struct PeerMessage {
     /// The sender's clock.
     pub hlc: Hlc,
-    /// What it says.
+    /// The payload.
     pub body: PeerBody,
 }
 
-/// The five conversations.
+/// The payload of a [`PeerMessage`].
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum PeerBody {
-    /// A coordinator asks a replica.
+    /// A coordinator's request to a replica.
     Request(Request),
-    /// A replica answers.
+    /// A replica's reply.
     Reply(Reply),
     /// Between the cluster machines: config, agreement, joins, clocks. No ring version is checked.
     Cluster(ClusterMessage),
-    /// Between two owners of a partition that make their copies equal.
+    /// Anti-entropy or transfer between two replicas of a partition.
     Sync(SyncMessage),
     /// Between the members that raise the floor of a partition.
     Floor(FloorMessage),
@@ -99,20 +98,20 @@ pub enum PeerBody {
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Request {
-    /// Names the exchange; the reply repeats it.
+    /// Identifies the request; the reply echoes it.
     pub op: OpId,
     /// Ring version of the sender when it was sent.
     #[bincode(with_serde)]
     pub ring: RingVersion,
-    /// Microseconds that are left until nobody waits for the reply any more.
+    /// Microseconds until the request's deadline.
     pub remaining_us: u32,
     /// The request's id in logs; at most [`TRACE_LEN_MAX`] bytes.
     pub trace: Blob,
-    /// What is asked for.
+    /// The operation.
     pub kind: RequestKind,
 }
 
-/// Why a record is sent; decides what the replica counts, nothing else.
+/// The reason why a record is sent. It selects the replica's admission checks and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
 pub enum WritePurpose {
     /// A client's write. The only kind whose version must lie within the clock drift.
@@ -123,7 +122,7 @@ pub enum WritePurpose {
     Repair,
 }
 
-/// What a coordinator asks for.
+/// The operation that a coordinator requests.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum RequestKind {
@@ -133,17 +132,17 @@ pub enum RequestKind {
         key: RecordKey,
         /// The record.
         record: Record,
-        /// Why.
+        /// The reason for the write.
         purpose: WritePurpose,
-        /// Fsync before the ack, whatever the node's durability says.
+        /// Fsync before the ack, regardless of the node's durability setting.
         fsync: bool,
         /// For a read's write-back: the highest floor that the read has seen. For a new sibling set: its
         /// minter's floor. 0 for everything else.
         floor: Hlc,
     },
-    /// Keep this write for `target`, which is dead, and count as a replica of it (sloppy quorum).
+    /// Store this write as a fallback replica for the dead `target` (sloppy quorum).
     StandIn {
-        /// The owner that missed it.
+        /// The replica that missed it.
         #[bincode(with_serde)]
         target: NodeId,
         /// The key.
@@ -168,16 +167,16 @@ pub enum RequestKind {
         partition: PartitionId,
         /// Only keys after this one.
         after: Option<Cursor>,
-        /// Only keys that begin so.
+        /// Only keys with this prefix.
         prefix: Blob,
         /// At most this many.
         limit: u32,
     },
-    /// Say so once when the key's state is another one than `known`, or at once if it is already.
+    /// Reply once, as soon as the key's digest differs from `known`.
     Watch {
         /// The key.
         key: RecordKey,
-        /// The state that the watcher knows.
+        /// The digest that the watcher has seen.
         known: Option<Digest>,
     },
     /// A request to an acceptor of a consensus register.
@@ -259,7 +258,7 @@ pub struct SiblingWrite {
     pub fsync: bool,
 }
 
-/// A place in a bucket's order of keys.
+/// A position in a bucket's (token, key) order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Cursor {
@@ -274,24 +273,24 @@ pub struct Cursor {
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Reply {
-    /// The exchange that it belongs to.
+    /// The id of the request.
     pub op: OpId,
     /// Ring version of the replica when it answered.
     #[bincode(with_serde)]
     pub ring: RingVersion,
-    /// The replica's floor of the partition at which what it says was read.
+    /// The replica's floor for the partition at the time of the read.
     pub floor: Hlc,
-    /// The answer.
+    /// The result.
     pub kind: ReplyKind,
 }
 
-/// What a replica answers.
+/// The result in a replica's reply.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum ReplyKind {
     /// The write is durable; this version is stored now.
     Written {
-        /// Greatest version known to be stored.
+        /// Highest version known to be stored.
         stored: Version,
     },
     /// The hint is durable.
@@ -308,9 +307,9 @@ pub enum ReplyKind {
     },
     /// Keys.
     Listed(Listed),
-    /// The watched key has another state now.
+    /// The watched key or range has changed.
     Changed,
-    /// No.
+    /// The request was refused.
     Refused(Refusal),
     /// A reply about a consensus register.
     Register(RegisterReply),
@@ -329,7 +328,7 @@ pub enum ReplyKind {
 pub struct Listed {
     /// In order of (token, key); tombstones and expired values included.
     pub entries: Vec<ListEntry>,
-    /// Up to where the replica looked; `None` when it reached the end of the partition.
+    /// Where the replica stopped; `None` at the end of the partition.
     pub reached: Option<Cursor>,
 }
 
@@ -337,7 +336,7 @@ pub struct Listed {
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct ListEntry {
-    /// Where it is.
+    /// The token and key.
     pub at: Cursor,
     /// Its state's digest.
     pub digest: Digest,
@@ -349,7 +348,7 @@ pub struct ListEntry {
     pub value_len: u64,
 }
 
-/// Why a replica does not do what it was asked.
+/// The reason why a replica refuses a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
 pub enum Refusal {
     /// The two nodes are at different ring versions; this is the replica's config version.
@@ -360,19 +359,19 @@ pub enum Refusal {
     },
     /// It does not own the partition.
     NotOwner,
-    /// The time was over before the work began.
+    /// The deadline expired before the work began.
     Expired,
     /// Its disk is full: it serves reads and refuses writes.
     DiskFull,
-    /// It has too much to do.
+    /// It is overloaded.
     Overloaded,
     /// The version lies further from its clock than the allowed drift.
     ClockDrift,
-    /// It could not read or write; it says why in its own log.
+    /// A storage operation failed; its log has the details.
     Storage,
-    /// The version is not above what this owner has closed: such versions it takes only from other owners.
+    /// The version is at or below this replica's close, so it is accepted only from other replicas.
     Closed,
-    /// It owns the partition newly, and does not know yet how far the others have closed it.
+    /// It is a new replica of the partition and has not yet learned the others' closes.
     Inheriting,
     /// The write would grow a sibling set beyond its limits.
     TooManySiblings,
@@ -396,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exchange_names_the_shard_that_began_it() {
+    fn op_id_encodes_the_sending_shard() {
         for (shard, number) in [(0, 7), (5, 0), (63, u64::MAX)] {
             assert_eq!(OpId::new(shard, number).shard(), shard);
         }

@@ -65,7 +65,7 @@ pub enum AcceptorRequest {
     Deleted(Digest),
 }
 
-/// A request from a coordinator to the owner that proposes for it.
+/// A request from a coordinator to the replica that proposes for it.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum ProposerRequest {

@@ -50,7 +50,7 @@ pub struct ScanEntry {
     /// False for a register that has expired, has a higher promise or may not be durable: only its
     /// acceptors can read it.
     pub is_vote: bool,
-    /// What a client sees; `None` if the key is deleted or expired.
+    /// The metadata that a client sees; `None` if the key is deleted or expired.
     pub live: Option<Summary>,
     /// The live value, if it was requested and is small.
     pub record: Option<Record>,

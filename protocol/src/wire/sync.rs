@@ -1,10 +1,10 @@
-//! What owners of a partition say to each other to become equal: anti-entropy and transfer.
+//! Anti-entropy and transfer messages between the replicas of a partition.
 //!
-//! The side that began a session asks, the other one answers and remembers nothing between two questions,
-//! so that a session survives nothing and costs nothing to begin anew. Every question is of one ring
-//! version, and is refused at any other one, and by a node that has not yet drained and durably applied
-//! that version: what it accepted under an older one may still be on its way to its disk.
-//! Bound: a message is at most [`SYNC_BYTES_MAX`] and one record long.
+//! The initiator of a session sends requests. The responder keeps no state between them, so a
+//! session needs no recovery and is cheap to restart. Every request belongs to one ring version. A
+//! node refuses it at any other version, and until it has drained and durably applied that version,
+//! because writes that it accepted earlier may still be uncommitted. A message holds at most
+//! [`SYNC_BYTES_MAX`] plus one record.
 
 use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
@@ -13,26 +13,26 @@ use crate::types::record::Record;
 use crate::types::version::Digest;
 use crate::wire::message::{Cursor, OpId};
 
-/// Bytes of records or digests in one message; the last record may go over it.
+/// Byte limit for the records or digests in one message; the last record may exceed it.
 pub const SYNC_BYTES_MAX: usize = 256 << 10;
-/// Sums of nodes that may be asked for at a time.
+/// Maximum number of tree nodes in one request for sums.
 pub const SUMS_MAX: usize = 8_192;
-/// Keys that may be asked for by name at a time.
+/// Maximum number of keys in one pull request.
 pub const KEYS_MAX: usize = 1_024;
-/// Keys in one page of digests.
+/// Maximum number of keys in one page of digests.
 pub const DIGESTS_MAX: usize = 2_000;
-/// What a digest counts for against a budget, in bytes: about what it takes on the wire.
+/// The budget cost of a digest, in bytes: roughly its size on the wire.
 pub(crate) const DIGEST_BYTES: u64 = 64;
 
 const _: () = assert!(SUMS_MAX * 16 <= SYNC_BYTES_MAX);
 
-/// One question or answer about a partition.
+/// A request or response about a partition.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct SyncMessage {
-    /// The session; its name is the asking side's.
+    /// The session id, chosen by the initiator.
     pub session: OpId,
-    /// Rises with each question of a session; the answer repeats it.
+    /// Increases with each request of a session; the response echoes it.
     pub number: u32,
     /// Ring version of the sender when it was sent.
     #[bincode(with_serde)]
@@ -40,28 +40,28 @@ pub struct SyncMessage {
     /// The partition: decides which shard takes the message, on both sides.
     #[bincode(with_serde)]
     pub partition: PartitionId,
-    /// The sender's floor at which what it says was read, where it speaks of one bucket; 0 otherwise.
+    /// The sender's floor at the time of the read if the message concerns one bucket; 0 otherwise.
     pub floor: Hlc,
-    /// What is said.
+    /// The payload.
     pub body: SyncBody,
 }
 
-/// The two directions.
+/// The payload of a [`SyncMessage`].
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum SyncBody {
-    /// A question.
+    /// A request.
     Ask {
-        /// Microseconds that are left until nobody waits for the answer any more.
+        /// Microseconds until the request's deadline.
         remaining_us: u32,
-        /// The question.
+        /// The request.
         ask: SyncAsk,
     },
-    /// An answer.
+    /// A response.
     Answer(SyncAnswer),
 }
 
-/// A question to another owner of a partition.
+/// A request to another replica of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum SyncAsk {
@@ -78,7 +78,7 @@ pub enum SyncAsk {
         bucket: BucketId,
         /// Levels below the root.
         depth: u8,
-        /// Which of that level, at most [`SUMS_MAX`].
+        /// Node indexes within that level, at most [`SUMS_MAX`].
         nodes: Vec<u16>,
     },
     /// Keys and digests within a range, in order.
@@ -100,7 +100,7 @@ pub enum SyncAsk {
         /// In order, at most [`KEYS_MAX`].
         keys: Vec<Cursor>,
     },
-    /// Merge these records, and answer when they are fsynced.
+    /// Merge these records, and respond once they are fsynced.
     Push {
         /// Bucket.
         #[bincode(with_serde)]
@@ -116,12 +116,12 @@ pub enum SyncAsk {
         /// Only keys after this one.
         after: Option<Cursor>,
     },
-    /// The asking side has compared everything and found, or made, both sides equal.
+    /// The initiator has compared all data, and both replicas are now equal.
     Verified {
-        /// Since when, in microseconds before now.
+        /// Microseconds since the time at which they were known to be equal.
         age_us: u64,
     },
-    /// The partition's copy at this node may lack writes: compare it soon.
+    /// The given node's replica of the partition may lack writes: compare it soon.
     Doubt {
         /// The node.
         #[bincode(with_serde)]
@@ -130,7 +130,7 @@ pub enum SyncAsk {
 }
 
 impl SyncAsk {
-    /// The bucket that it is about, if it is about one.
+    /// Returns the bucket of a request that concerns a single one.
     #[must_use]
     pub fn bucket(&self) -> Option<BucketId> {
         match self {
@@ -144,54 +144,54 @@ impl SyncAsk {
     }
 }
 
-/// An answer to a [`SyncAsk`].
+/// A response to a [`SyncAsk`].
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum SyncAnswer {
-    /// To [`SyncAsk::Roots`], in the order of the question.
+    /// Response to [`SyncAsk::Roots`], in request order.
     Roots(Vec<Root>),
-    /// To [`SyncAsk::Sums`], in the order of the question.
+    /// Response to [`SyncAsk::Sums`], in request order.
     Sums {
-        /// Levels below the root that the tree has now; when it is less than what was asked for, there are
-        /// no sums.
+        /// The tree's current depth. If it is less than the requested depth, there are no sums.
         depth: u8,
         /// The sums.
         sums: Vec<u128>,
     },
-    /// To [`SyncAsk::Digests`].
+    /// Response to [`SyncAsk::Digests`].
     Digests {
         /// In order of (token, key).
         entries: Vec<(Cursor, Digest)>,
-        /// Up to where it looked; `None` when it reached the end of the range.
+        /// Where the responder stopped; `None` at the end of the range.
         reached: Option<Cursor>,
     },
-    /// To [`SyncAsk::Pull`] and [`SyncAsk::Page`].
+    /// Response to [`SyncAsk::Pull`] and [`SyncAsk::Page`].
     Records {
-        /// In order of (token, key). Keys that are not there are left out.
+        /// In (token, key) order. Missing keys are omitted.
         entries: Vec<SyncEntry>,
-        /// Up to where it looked; `None` when it came to the end.
+        /// Where the responder stopped; `None` at the end.
         reached: Option<Cursor>,
     },
-    /// To [`SyncAsk::Push`]: they are fsynced.
+    /// Response to [`SyncAsk::Push`]: the records are fsynced.
     Stored,
-    /// To [`SyncAsk::Verified`] and [`SyncAsk::Doubt`].
+    /// Response to [`SyncAsk::Verified`] and [`SyncAsk::Doubt`].
     Noted,
-    /// No.
+    /// The request was refused.
     Refused(SyncRefusal),
 }
 
 /// The root of a tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct Root {
-    /// The sum of all.
+    /// The sum of all leaves.
     pub sum: u128,
     /// Levels below the root.
     pub depth: u8,
     /// Number of keys.
     pub keys: u64,
-    /// Floor of the copy.
+    /// The replica's floor.
     pub floor: Hlc,
-    /// The copy is whole: its owner neither covers others in a ring change nor rebuilds it.
+    /// The replica is complete: it is neither receiving the partition in a ring change nor
+    /// rebuilding it.
     pub whole: bool,
 }
 
@@ -206,32 +206,32 @@ pub struct SyncEntry {
 }
 
 impl SyncEntry {
-    /// What it counts for against [`SYNC_BYTES_MAX`] and a budget.
+    /// Returns its size in bytes, for [`SYNC_BYTES_MAX`] and for budgets.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.at.key.0.len() + self.record.len() + 32
     }
 }
 
-/// Why a question is not answered.
+/// The reason why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
 pub enum SyncRefusal {
-    /// The two nodes are at different ring versions; this is the answering node's config version.
+    /// The ring versions differ; carries the responder's config version.
     RingVersion {
         /// Config version that it has applied.
         #[bincode(with_serde)]
         config: torc_ring::ConfigVersion,
     },
-    /// It is of this ring version, but writes that it accepted before may still be on their way.
+    /// It has this ring version, but writes that it accepted earlier may still be uncommitted.
     NotDrained,
     /// It does not own the partition, or knows no such bucket.
     NotOwner,
-    /// Not now: it has more to do than its budget allows. Ask the same again later.
+    /// It is over its budget. Retry the same request later.
     Busy {
-        /// How much later, in microseconds.
+        /// The retry delay, in microseconds.
         after_us: u32,
     },
-    /// It could not read or write, or has no room, or the question makes no sense.
+    /// A storage operation failed, the disk is full, or the request is invalid.
     Failed,
 }
 
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_weighs_what_it_takes_in_a_message() {
+    fn entry_weight_approximates_wire_size() {
         let entry = SyncEntry {
             at: Cursor {
                 token: crate::fixture::key(0).token,

@@ -36,7 +36,7 @@ fn merged(a: &Siblings, b: &Siblings) -> Siblings {
 }
 
 #[test]
-fn concurrent_writes_are_both_kept_and_a_write_with_their_context_replaces_both() {
+fn concurrent_writes_stay_until_replaced() {
     let (mut a, mut b) = (Siblings::default(), Siblings::default());
     a.write(&Causal::new(), dot(1, 10), value(1, "milk"));
     b.write(&Causal::new(), dot(2, 11), value(2, "eggs"));
@@ -117,7 +117,7 @@ fn a_deletion_and_an_expired_value_are_not_visible() {
 }
 
 #[test]
-fn a_record_and_its_reader_agree_on_what_is_visible_when_a_write_has_two_dots() {
+fn write_with_two_dots_has_one_visibility() {
     let mut first = Siblings::default();
     first.write(&Causal::new(), dot(1, 10), value(5, "kept for ever"));
     let mut again = Siblings::default();
@@ -133,7 +133,7 @@ fn a_record_and_its_reader_agree_on_what_is_visible_when_a_write_has_two_dots() 
 }
 
 #[test]
-fn the_bytes_are_these() {
+fn encoding_is_byte_for_byte_stable() {
     let mut set = Siblings::default();
     set.write(&Causal::new(), dot(3, 5), value(9, "v"));
     let record = set.to_record().expect("encodes");
@@ -192,10 +192,10 @@ fn other_encodings_of_a_set_are_refused() {
     }
 }
 
-/// What three owners do with a key; each step names one of them by its index.
+/// An operation on a key with three replicas, which are identified by index.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A client that read at the second owner so many steps ago writes at the first one.
+    /// A client writes at replica `at`, with the context of replica `read_at` unless `blind`.
     Write {
         at: usize,
         read_at: usize,
@@ -203,9 +203,9 @@ enum Step {
         delete: bool,
         retry: bool,
     },
-    /// The first owner gets the second one's state.
+    /// The first replica merges the second one's state.
     Sync(usize, usize),
-    /// An owner loses its data and gets a new epoch.
+    /// A replica loses its data and gets a new epoch.
     Wipe(usize),
 }
 
@@ -218,7 +218,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Runs the steps and answers every state that any owner ever had.
+/// Runs the steps and returns every state that any replica had.
 fn history(steps: &[Step]) -> Vec<Siblings> {
     let mut owners = vec![Siblings::default(); 3];
     let mut epochs = [1_u64; 3];
@@ -283,7 +283,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_is_what_was_put_together(steps in prop::collection::vec(step(), 1..40)) {
+    fn sibling_set_survives_a_round_trip(steps in prop::collection::vec(step(), 1..40)) {
         for state in history(&steps) {
             let record = state.to_record().expect("encodes");
             let parsed = Record::parse(record.as_bytes().clone()).expect("parses");
@@ -291,7 +291,7 @@ proptest! {
         }
     }
 
-    /// Nothing is lost: a write is in the merge of all owners, or somebody who saw it replaced it.
+    /// A write without a context keeps all existing siblings.
     #[test]
     fn a_blind_write_loses_nothing(steps in prop::collection::vec(step(), 1..40), at in 0..3_u64) {
         let mut states = history(&steps);
@@ -319,7 +319,7 @@ proptest! {
 }
 
 #[test]
-fn of_two_contents_of_one_dot_the_greater_one_stays_whoever_holds_it() {
+fn greater_content_wins_for_the_same_dot() {
     let set = |text| {
         let mut set = Siblings::default();
         set.write(&Causal::new(), dot(1, 1), value(1, text));
@@ -332,7 +332,7 @@ fn of_two_contents_of_one_dot_the_greater_one_stays_whoever_holds_it() {
     }
 }
 
-/// A set whose context and whose siblings have so many entries.
+/// Returns a set with `nodes` context entries and `siblings` siblings.
 fn set_of(nodes: u64, siblings: u64) -> Siblings {
     let mut set = Siblings::default();
     for node in 1..=nodes {
@@ -350,7 +350,7 @@ fn set_of(nodes: u64, siblings: u64) -> Siblings {
 }
 
 #[test]
-fn a_set_has_as_many_entries_as_its_encoding_can_count() {
+fn encoding_limits_the_entry_count() {
     let most = ENTRIES_MAX as u64;
     for (nodes, siblings) in [(most, 1), (1, most)] {
         let record = set_of(nodes, siblings).to_record().expect("fits");
@@ -363,7 +363,7 @@ fn a_set_has_as_many_entries_as_its_encoding_can_count() {
 }
 
 #[test]
-fn contents_that_are_too_long_are_no_siblings() {
+fn oversized_content_is_rejected() {
     let of = |type_len: usize, value_len: usize| {
         let content = Content {
             content_type: vec![b't'; type_len].into(),
@@ -383,7 +383,7 @@ fn contents_that_are_too_long_are_no_siblings() {
 }
 
 #[test]
-fn an_encoded_deletion_has_neither_type_nor_value_and_lengths_have_bounds() {
+fn decode_checks_tombstones_and_lengths() {
     let mut set = Siblings::default();
     set.write(&Causal::new(), dot(1, 1), value(1, "v"));
     let version = set.context.version().expect("a dot");

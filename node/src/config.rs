@@ -1,7 +1,7 @@
-//! The node's settings: one validated value, made once from file, environment and flags, and handed down.
+//! The node's settings, validated once at startup from file, environment and flags.
 //!
-//! `torc.toml` is overridden by `TORC_...` environment variables, and these by flags. Nothing here reads
-//! that file or the environment: [`Layers`] is handed their content.
+//! `TORC_...` environment variables override `torc.toml`, and flags override both. This module reads neither the file
+//! nor the environment: the caller passes their contents to [`Layers`].
 
 mod error;
 mod keys;
@@ -36,10 +36,10 @@ pub fn parse_config(text: &str) -> Result<Settings, SettingsError> {
     layers.settings()
 }
 
-/// Everything that a node is told when it starts.
+/// A node's startup settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Name for people, unique in the cluster.
+    /// Human-readable name, unique in the cluster.
     pub name: String,
     /// Data directory.
     pub data: PathBuf,
@@ -57,9 +57,9 @@ pub struct Settings {
     pub zone: String,
     /// Relative share of the ring.
     pub weight: u32,
-    /// How this node comes by its cluster. A data directory that knows its cluster needs neither.
+    /// Whether to bootstrap, join or resume. A data directory that already belongs to a cluster just resumes.
     pub start: Start,
-    /// Folder of the cluster's CA certificate and this node's own; `None`: a development CA (loopback only).
+    /// Directory with the cluster's CA certificate and this node's certificate; `None`: development CA (loopback only).
     pub pki: Option<PathBuf>,
     /// When a write counts as durable.
     pub durability: Durability,
@@ -69,32 +69,31 @@ pub struct Settings {
     pub legacy_api: bool,
     /// Tokens, TLS, CORS and rate limits.
     pub security: Security,
-    /// The dead member, by name or id, whose place this node takes when it joins.
+    /// Name or id of the dead member that this node replaces when it joins.
     pub replace: Option<String>,
     /// Number of partitions as a power of two; only used at bootstrap.
     pub partition_bits: u8,
-    /// Number of shards, a power of two of at most 32 (the clock's last index is the cluster machine's).
+    /// Number of shards, a power of two up to 32 (the last HLC index is reserved for the cluster state machine).
     pub shards: usize,
     /// Bytes from which the default sizes of caches and buffers are derived.
     pub memory: u64,
-    /// Bounds of the HTTP facade.
+    /// HTTP server limits.
     pub limits: Limits,
-    /// Deadline of requests that name none.
+    /// Default request deadline.
     pub deadline: Duration,
-    /// Greatest deadline that a request may ask for.
+    /// Maximum deadline that a request may specify.
     pub deadline_max: Duration,
-    /// Beyond this drift from the majority's clocks a node takes no fresh writes.
+    /// Clock drift from the majority beyond which a node refuses new writes.
     pub clock_drift_max: Duration,
     /// Beyond this drift a node warns.
     pub clock_drift_warn: Duration,
-    /// Greatest rate at which partitions are received, and handed out, in a ring change, in bytes per
-    /// second; 0 for no limit.
+    /// Maximum rate of receiving, and of sending, partitions in a ring change, in bytes per second; 0 for no limit.
     pub transfer_rate: u64,
     /// Bounds of hinted handoff.
     pub hints: Hints,
     /// Anti-entropy.
     pub antientropy: AntiEntropy,
-    /// How often a partition's floor is raised at most, on average; zero for never.
+    /// Minimum average interval between raises of a partition's floor; zero disables them.
     pub floor_interval: Duration,
     /// Interval of gossip rounds.
     pub gossip_interval: Duration,
@@ -107,8 +106,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// How old a tombstone has to be before it may be collected: older than any write of a client can be on
-    /// its way, by the clocks of the coordinator and of each owner, and than any that waits in the queue.
+    /// Returns the minimum age at which a tombstone may be collected. It exceeds the time that a client write can be in
+    /// flight, allowing for the coordinator's and each replica's clock drift, or can wait in the queue.
     #[must_use]
     pub fn floor_margin(&self) -> Duration {
         let micros = |time: Duration| time.as_micros() as u64;
@@ -121,12 +120,12 @@ impl Settings {
     }
 }
 
-/// How a node comes by its cluster.
+/// How a node finds its cluster at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// The data directory knows.
+    /// Resume in the cluster recorded in the data directory.
     Resume,
-    /// Make a new cluster with this node as its only member.
+    /// Create a new cluster with this node as its only member.
     Bootstrap,
     /// Join the cluster of the nodes at these peer addresses.
     Join(Vec<String>),
@@ -143,44 +142,44 @@ pub enum Durability {
     Os,
 }
 
-/// Bounds of the HTTP facade.
+/// HTTP server limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Greatest value in bytes, at most 64 MiB.
+    /// Maximum value size in bytes, at most 64 MiB.
     pub value_bytes: usize,
-    /// Greatest number of open connections of a listener.
+    /// Maximum open connections per listener.
     pub connections: usize,
-    /// Greatest number of requests in work at a time.
+    /// Maximum requests in flight.
     pub requests: usize,
-    /// Greatest number of bytes of bodies, of requests and answers, in memory at a time.
+    /// Maximum total bytes of request and response bodies in memory.
     pub bodies: usize,
-    /// Time within which a request's head must have arrived.
+    /// Timeout for receiving a request's headers.
     pub header_timeout: Duration,
-    /// Time within which a request's body must have arrived.
+    /// Timeout for receiving a request's body.
     pub body_timeout: Duration,
-    /// Greatest size of a request's head in bytes.
+    /// Maximum size of a request's headers in bytes.
     pub header_bytes: usize,
-    /// Time that a graceful stop may take.
+    /// Graceful shutdown timeout.
     pub shutdown: Duration,
 }
 
 /// Bounds of hinted handoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hints {
-    /// Greatest bytes of hints kept for one target.
+    /// Maximum bytes of hints stored per target.
     pub bytes_per_target: u64,
     /// Hints older than this are dropped.
     pub age: Duration,
-    /// Greatest rate of delivery to one target, in bytes per second.
+    /// Maximum delivery rate per target, in bytes per second.
     pub rate: u64,
 }
 
-/// What keeps copies equal in the background.
+/// Settings for background replica repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AntiEntropy {
-    /// Age of agreement that is aimed at.
+    /// Target for the time since a replica was last verified.
     pub age_target: Duration,
-    /// Greatest rate of reading and sending, in bytes per second; 0 for no limit.
+    /// Maximum rate of reading and sending, in bytes per second; 0 for no limit.
     pub rate: u64,
     /// Rate of the scan that rereads everything, in bytes per second; 0 for none.
     pub scan_rate: u64,

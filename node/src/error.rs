@@ -1,4 +1,4 @@
-//! Why a node does not run.
+//! Fatal node errors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,37 +15,37 @@ use crate::pki::PkiError;
 use crate::transport::TransportError;
 use crate::transport::gossip::GossipError;
 
-/// Why a node cannot start, or may not go on.
+/// An error that prevents a node from starting or forces it to exit.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// Its disk.
+    /// Storage failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// Its cluster state.
+    /// The persisted cluster state is unusable.
     #[error(transparent)]
     Persisted(#[from] PersistedError),
-    /// Its certificates.
+    /// The certificates are unusable.
     #[error(transparent)]
     Pki(#[from] PkiError),
-    /// Its admin token file.
+    /// The admin token file is unusable.
     #[error("--admin-token-file: {0}")]
     AdminToken(String),
-    /// Its peer listener.
+    /// The peer transport failed.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// Its gossip.
+    /// Gossip failed.
     #[error(transparent)]
     Gossip(#[from] GossipError),
-    /// Its HTTP listeners.
+    /// The HTTP listeners failed.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// No identity could be drawn or stored.
+    /// The node identity could not be stored.
     #[error("cannot store the node identity in the data directory: {0}")]
     Identity(StoreError),
-    /// The operating system gives no random numbers.
+    /// The operating system's random number generator failed.
     #[error("cannot get random numbers from the operating system")]
     Random,
-    /// The data directory is another node's.
+    /// The data directory belongs to another node.
     #[error(
         "this data directory belongs to node `{found}`, not `{given}`: use a separate --data \
          directory, or start it with its original --name"
@@ -61,7 +61,7 @@ pub enum NodeError {
         "cannot read the node identity: the data directory is corrupt or was written by a newer version"
     )]
     DamagedIdentity,
-    /// The node has no cluster and was not told of one.
+    /// The node belongs to no cluster, and neither `bootstrap` nor `join` is set.
     #[error(
         "this data directory belongs to no cluster: start with --bootstrap to create one, or with \
          --join ADDRESS to join one"
@@ -73,9 +73,9 @@ pub enum NodeError {
          address (changing addresses needs a ring change)"
     )]
     OtherAddress {
-        /// In the config.
+        /// Address in the config.
         known: String,
-        /// Given.
+        /// Address in the settings.
         given: String,
     },
     /// Another process has this node's identity.
@@ -86,7 +86,7 @@ pub enum NodeError {
         /// How the other process was noticed.
         evidence: String,
     },
-    /// It was bootstrapped although it is a member of a running cluster.
+    /// The node was bootstrapped although it is a member of a running cluster.
     #[error(
         "a running cluster has `{name}` as a member at this address, but --bootstrap has created a second cluster here. Empty the data directory and start the node with `--join ADDRESS --replace {name}`"
     )]
@@ -94,7 +94,7 @@ pub enum NodeError {
         /// This node's name.
         name: String,
     },
-    /// A forced recovery has excluded it.
+    /// A forced recovery has excluded this node.
     #[error(
         "a forced recovery has excluded this node, as `{by}` reports. Its data is untouched; to add the machine again, start it with an empty data directory and --join"
     )]
@@ -102,62 +102,62 @@ pub enum NodeError {
         /// The member that refused it.
         by: String,
     },
-    /// No cluster takes it in.
+    /// The cluster refused the join.
     #[error("the cluster refused to let this node join: {0}")]
     JoinRefused(JoinRefusal),
-    /// There is no new cluster here.
+    /// Bootstrap was refused.
     #[error(transparent)]
     BootstrapRefused(BootstrapRefusal),
-    /// It has forgotten what it once had on disk.
+    /// The disk was rolled back or has lost persisted state.
     #[error(
         "this node's data is older than peer {peer} has seen (clock bound {own} on disk, \
          {remembered} at the peer): it is a stale copy or has lost writes. Empty the data \
          directory and join as a new node"
     )]
     Amnesia {
-        /// Who remembers more.
+        /// The peer that has seen a higher clock bound.
         peer: NodeId,
-        /// What the peer remembers.
+        /// The clock bound that the peer has recorded.
         remembered: Hlc,
-        /// What is on disk.
+        /// The clock bound on disk.
         own: Hlc,
     },
-    /// It is no member any more.
+    /// The node is no longer a member.
     #[error(
         "this node was removed from the ring by config version {version}; its data directory can be emptied"
     )]
     Removed {
-        /// By which version.
+        /// The config version that removed it.
         version: u64,
     },
-    /// It has left the ring, and changes that only it would have told of were not told.
+    /// The node left the ring with change events that no other node will publish.
     #[error(
         "this node has left the ring, but the queue did not accept its remaining change events \
          ({count} unpublished): change feed consumers must re-read recently written keys"
     )]
     Untold {
-        /// How many.
+        /// Number of unpublished events.
         count: u64,
     },
-    /// It may open too few files.
+    /// The open file limit is too low.
     #[error(
         "the open file limit is {limit}, but a node needs {least}: raise it (ulimit -n, LimitNOFILE=)"
     )]
     Files {
-        /// How many it may open.
+        /// The current limit.
         limit: usize,
-        /// How many it needs.
+        /// The required minimum.
         least: usize,
     },
     /// A side service cannot be set up.
     #[error(transparent)]
     Side(#[from] SideError),
-    /// A part of it has ended unexpectedly.
+    /// An internal task exited unexpectedly.
     #[error("an internal task exited unexpectedly; see the log")]
     Stopped,
 }
 
-/// Why the facade does not start.
+/// An error starting the HTTP server.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// The certificate or key cannot be used.
@@ -174,12 +174,12 @@ pub enum HttpError {
         flag: &'static str,
         /// The address.
         address: SocketAddr,
-        /// What the system says.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// Why a side service cannot be set up. (That it is away is no reason.)
+/// An error setting up a side service. An unreachable service is not an error.
 #[derive(Debug, thiserror::Error)]
 pub enum SideError {
     /// Its CA file cannot be used.
@@ -190,13 +190,13 @@ pub enum SideError {
     Password {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
     /// The client library refuses the settings.
     #[error("invalid cache settings: {0}")]
     Cache(#[from] redis::RedisError),
-    /// Waiting notes of changes cannot be counted.
+    /// The unpublished change events cannot be counted.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }

@@ -1,4 +1,4 @@
-//! Why settings were refused. Each message names the key, where it stood, and what would be right.
+//! Settings errors. Each message names the key, its origin and the expected value.
 
 use std::fmt;
 
@@ -35,9 +35,9 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Why settings were refused.
+/// An error in the settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the error messages document the variants
 pub enum SettingsError {
     #[error("the file has {bytes} bytes; the limit for a configuration file is {limit}")]
     TooLarge { bytes: usize, limit: usize },

@@ -1,5 +1,5 @@
-//! The table of all keys: name, kind with its range, default, meaning. File, environment, flags, error
-//! messages and the documented defaults are all made from it, so that they cannot differ.
+//! The table of all keys: name, type and range, default, description. File, environment and flag parsing, error
+//! messages and the documented defaults all derive from it, so they cannot diverge.
 
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::units::{format_duration, format_size};
 
-/// What a key's value looks like.
+/// The type of a key's value.
 #[derive(Clone, Debug)]
 pub(super) enum Kind {
     /// 1–64 bytes of `a-z A-Z 0-9 _ - .`.
@@ -32,14 +32,14 @@ pub(super) enum Kind {
     AutoOrPower(u64),
     /// A size with a unit, in bytes.
     Size(RangeInclusive<u64>),
-    /// A time with a unit, in milliseconds.
+    /// A duration with a unit, in milliseconds.
     Time(RangeInclusive<u64>),
     /// One of these words.
     Word(&'static [&'static str]),
 }
 
 impl Kind {
-    /// What would have been right, for "... is not {this}".
+    /// Describes the valid values, for "... is not {this}".
     pub(super) fn expected(&self) -> String {
         match self {
             Self::Name => "a name of 1-64 bytes of a-z A-Z 0-9 _ - .".to_owned(),
@@ -77,7 +77,7 @@ impl Kind {
         }
     }
 
-    /// The range, for the documentation of the defaults; empty where the default shows it all.
+    /// Describes the range for the documented defaults; empty if the default is self-explanatory.
     fn range(&self) -> String {
         let show = |millis: &u64| format_duration(Duration::from_millis(*millis));
         match self {
@@ -101,13 +101,12 @@ impl Kind {
 pub(super) struct Key {
     /// Name with its section, `limits.value_bytes`.
     pub(super) name: &'static str,
-    /// What its value looks like.
     pub(super) kind: Kind,
-    /// Default as it stands in a file, quotes included; `None` where there is none.
+    /// Default as written in a file, including quotes; `None` if there is none.
     pub(super) default: Option<&'static str>,
     /// An example for a key without a default.
     example: &'static str,
-    /// Meaning, one or more whole sentences.
+    /// Description, in complete sentences.
     doc: &'static str,
 }
 
@@ -154,7 +153,7 @@ const TIB: u64 = 1 << 40;
 const SECOND: u64 = 1_000;
 const HOUR: u64 = 3_600_000;
 
-/// Names of the durabilities.
+/// Valid values of `durability`.
 pub(super) const DURABILITIES: &[&str] = &["fsync", "interval", "os"];
 
 /// All keys, sections together, in the order in which they are documented.
@@ -472,13 +471,13 @@ pub(super) static KEYS: &[Key] = &[
     ),
 ];
 
-/// Keys of earlier versions that mean nothing any more, and why; they are passed by with a warning.
+/// Obsolete keys, each with the reason. They are ignored with a warning.
 static RETIRED: &[(&str, &str)] = &[(
     "ring_changes_preview",
     "ring changes are always enabled; remove it from the configuration",
 )];
 
-/// Why a key of an earlier version is no longer needed.
+/// Returns the reason that a key is obsolete, if it is.
 pub(super) fn retired(name: &str) -> Option<&'static str> {
     RETIRED
         .iter()
@@ -486,7 +485,7 @@ pub(super) fn retired(name: &str) -> Option<&'static str> {
         .map(|(_, why)| *why)
 }
 
-/// The same for the environment variable that overrode it.
+/// Like `retired`, for the key's environment variable.
 pub(super) fn retired_variable(variable: &str) -> Option<&'static str> {
     retired(&variable.strip_prefix("TORC_")?.to_ascii_lowercase())
 }
@@ -521,7 +520,7 @@ fn section(name: &str) -> &str {
 pub(super) fn nearest(unknown: &str) -> Option<&'static str> {
     let leaf = |name: &str| name.rsplit('.').next().unwrap_or_default().to_owned();
     let length = unknown.chars().count();
-    // What is much longer than any key is not a slip of one.
+    // A name much longer than any key is not a typo.
     if length > 64 {
         return None;
     }
@@ -550,7 +549,7 @@ fn distance(left: &str, right: &str) -> usize {
     row.last().copied().unwrap_or_default()
 }
 
-/// The documented defaults, as a file that is accepted unchanged and changes nothing.
+/// Returns the documented defaults as a valid configuration file that is equivalent to an empty one.
 #[must_use]
 pub fn default_config() -> String {
     let mut text = String::from(
@@ -613,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn slips_are_recognised_and_nonsense_is_not() {
+    fn nearest_key_matches_only_typos() {
         assert_eq!(nearest("nmae"), Some("name"));
         assert_eq!(nearest("limit.value_bytes"), Some("limits.value_bytes"));
         assert_eq!(nearest("value_bytes"), Some("limits.value_bytes"));

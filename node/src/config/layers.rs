@@ -1,7 +1,7 @@
-//! File, environment and flags, laid over each other, and the validated [`Settings`] made from them.
+//! Merges file, environment and flags into validated [`Settings`].
 //!
-//! Invariant: what is not in [`super::keys`] is refused, wherever it stands. Reads neither files nor the
-//! environment itself; the caller hands both in.
+//! Invariant: a key that is not in [`super::keys`] is rejected in every source. This module reads neither files nor the
+//! environment; the caller passes in both.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,14 +19,14 @@ use super::security::is_origin;
 use super::units::{format_duration, parse_duration, parse_size};
 use super::{AntiEntropy, Durability, Hints, Limits, Settings, Start, Storage};
 
-/// Greatest size of a configuration file in bytes.
+/// Maximum size of a configuration file in bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
-/// Greatest number of addresses, or of buckets, in a list.
+/// Maximum number of addresses or buckets in a list.
 const JOIN_MAX: usize = 100;
-/// Bytes of a refused value that an error shows.
+/// Maximum characters of a rejected value shown in an error.
 const SHOWN_MAX: usize = 80;
 
-/// Variables that begin with `TORC_` and are no settings of a node: the command line's and the build's own.
+/// `TORC_` variables that belong to the CLI or the build and are not node settings.
 const FOREIGN_VARIABLES: &[&str] = &[
     "TORC_ADMIN_URL",
     "TORC_BACKUP_IDENTITY",
@@ -47,7 +47,7 @@ const FOREIGN_VARIABLES: &[&str] = &[
     "TORC_WITHOUT_DOCKER",
 ];
 
-/// A value before it is known what it should be.
+/// A value that has not been checked against its key's type yet.
 #[derive(Clone, Debug)]
 enum Raw {
     Text(String),
@@ -65,13 +65,13 @@ pub struct Layers {
 }
 
 impl Layers {
-    /// Nothing but the defaults.
+    /// Starts with only the defaults.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Lays the text of a `torc.toml` over what is there.
+    /// Applies the text of a `torc.toml` on top of the current values.
     ///
     /// # Errors
     /// When it is not TOML, or holds an unknown key.
@@ -115,14 +115,13 @@ impl Layers {
         Ok(())
     }
 
-    /// Lays environment variables over what is there; those that do not begin with `TORC_` are passed by.
+    /// Applies environment variables on top of the current values, ignoring those without the `TORC_` prefix.
     ///
-    /// Passed by are also the command line's own (`TORC_NODE_URL`, `TORC_ADMIN_URL`, `TORC_LOG`) and what
-    /// Kubernetes puts into each container beside a service called `torc` (`TORC_SERVICE_HOST`,
-    /// `TORC_PORT_8081_TCP`).
+    /// Also ignores the CLI's variables (`TORC_NODE_URL`, `TORC_ADMIN_URL`, `TORC_LOG`) and those that Kubernetes
+    /// injects into containers for a service named `torc` (`TORC_SERVICE_HOST`, `TORC_PORT_8081_TCP`).
     ///
     /// # Errors
-    /// When one that begins with `TORC_` is none of these and no key either.
+    /// When any other `TORC_` variable matches no key.
     pub fn environment(
         &mut self,
         variables: impl IntoIterator<Item = (String, Option<String>)>,
@@ -156,7 +155,7 @@ impl Layers {
         Ok(())
     }
 
-    /// Lays flags over what is there: key, value, and the flag as the user wrote it.
+    /// Applies flags on top of the current values. Each item is the key, the value, and the flag as the user wrote it.
     ///
     /// # Errors
     /// When a key is unknown.
@@ -176,13 +175,13 @@ impl Layers {
         Ok(())
     }
 
-    /// What was passed by although an earlier version knew it; for the log.
+    /// Returns warnings about ignored obsolete keys, for the log.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// Whether `name` was a key once and means nothing any more.
+    /// Returns whether `name` is obsolete, and records a warning if so.
     fn passes_by(&mut self, name: &str, origin: &Origin) -> bool {
         let Some(why) = keys::retired(name) else {
             return false;
@@ -193,7 +192,7 @@ impl Layers {
     }
 
     fn lay(&mut self, layer: Vec<(&'static Key, Raw, Origin)>) {
-        // How a node starts is one choice with two keys: whoever names one of them has chosen.
+        // `bootstrap` and `join` form one choice: a layer that sets either overrides both.
         if layer
             .iter()
             .any(|(key, ..)| matches!(key.name, "bootstrap" | "join"))
@@ -206,10 +205,10 @@ impl Layers {
         }
     }
 
-    /// The validated settings.
+    /// Returns the validated settings.
     ///
     /// # Errors
-    /// Names the first key whose value is not what it should be, or that does not go with another.
+    /// Names the first key whose value is invalid or conflicts with another.
     pub fn settings(&self) -> Result<Settings, SettingsError> {
         let http = self.socket("http")?;
         let peer = self.socket("peer")?;
@@ -279,7 +278,7 @@ impl Layers {
         Ok(settings)
     }
 
-    /// What holds between keys.
+    /// Checks constraints between keys.
     fn check(&self, settings: &Settings) -> Result<(), SettingsError> {
         for (smaller, low, greater, high) in [
             (
@@ -394,7 +393,7 @@ impl Layers {
         }
     }
 
-    /// For keys that have a default: a missing value there is refused like a wrong one.
+    /// Reads a key that has a default, so a missing value is an error.
     fn required<T>(
         &self,
         name: &'static str,
@@ -581,7 +580,7 @@ fn bad(key: &'static Key, raw: &Raw, origin: &Origin) -> SettingsError {
     }
 }
 
-/// On one line, and not too long for one.
+/// Escapes and truncates `text` to fit on one line.
 fn shown(text: &str) -> String {
     let mut short: String = text
         .chars()

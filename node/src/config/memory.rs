@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_sizes_whatever_is_not_set() {
+    fn unset_sizes_derive_from_memory() {
         let small = parse_config("memory = \"512MiB\"").unwrap();
         assert_eq!(small.storage.block_cache, 64 << 20);
         assert_eq!(small.limits.bodies, 128 << 20);

@@ -1,4 +1,4 @@
-//! Settings of the side services: cache and queue. A node without them is whole.
+//! Settings of the optional side services: cache and queue.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,43 +8,43 @@ use super::keys::{Key, Kind, key, optional};
 use super::layers::Layers;
 use super::security::SideTls;
 
-/// The read cache: a Redis of its own.
+/// The read cache: a dedicated Redis.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cache {
-    /// Where it is.
+    /// Location of the Redis server.
     pub place: CachePlace,
     /// Whether connections use TLS.
     pub tls: SideTls,
-    /// User, where Redis has users.
+    /// User name, if Redis uses ACLs.
     pub user: Option<String>,
     /// File that holds the password.
     pub password_file: Option<PathBuf>,
     /// File that holds the sentinels' password, where they have one.
     pub sentinel_password_file: Option<PathBuf>,
-    /// Greatest age of what is served from it.
+    /// Maximum age of a cached value.
     pub ttl: Duration,
-    /// Buckets whose reads may be served from it although they do not say `r=one`.
+    /// Buckets whose reads may be served from the cache even without `r=one`.
     pub buckets: Vec<String>,
-    /// Greatest number of keys.
+    /// Maximum number of keys.
     pub keys: u64,
-    /// Greatest size of Redis in bytes.
+    /// Maximum Redis memory use in bytes.
     pub bytes: u64,
-    /// Greatest value that is kept, in bytes.
+    /// Maximum size of a cached value in bytes.
     pub value_bytes: usize,
-    /// Time within which Redis must have answered; else it is bypassed.
+    /// Redis timeout, after which the cache is bypassed.
     pub budget: Duration,
 }
 
-/// Where a cache is.
+/// Location of the Redis server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CachePlace {
     /// One server, `host:port`.
     Server(String),
-    /// Whatever server the sentinels call the master.
+    /// The master that the sentinels report.
     Sentinels {
         /// `host:port` of each.
         addresses: Vec<String>,
-        /// The name by which they know it.
+        /// Name of the master in Sentinel.
         master: String,
     },
 }
@@ -62,13 +62,13 @@ pub struct Queue {
     pub user: String,
     /// File that holds the password; `None`: RabbitMQ's default one, which works on loopback only.
     pub password_file: Option<PathBuf>,
-    /// Greatest number of writes that wait.
+    /// Maximum number of queued writes.
     pub length: u64,
-    /// Age from which on a queued write is not stored any more, and nothing is known of it.
+    /// Age at which a queued write is no longer applied and its status is forgotten.
     pub lifetime: Duration,
-    /// Tell of every applied change.
+    /// Publish every applied change.
     pub changes: bool,
-    /// Greatest number of notes of changes that wait on this node.
+    /// Maximum number of unpublished change events on this node.
     pub changes_max: u64,
 }
 
@@ -77,7 +77,7 @@ const TIB: u64 = 1 << 40;
 const SECOND: u64 = 1_000;
 const DAY: u64 = 86_400_000;
 
-/// Their keys.
+/// Keys of the cache and queue sections.
 pub(super) static KEYS: &[Key] = &[
     optional(
         "cache.redis",

@@ -17,7 +17,7 @@ fn refused(text: &str) -> String {
 }
 
 #[test]
-fn the_documented_defaults_are_accepted_unchanged_and_change_nothing() {
+fn documented_defaults_equal_empty_config() {
     let from_text = parse_config(&default_config()).expect("the defaults are valid");
     assert_eq!(from_text, parse_config("").expect("an empty file is valid"));
     assert_eq!(from_text.name, "node-1");
@@ -32,7 +32,7 @@ fn every_commented_example_is_accepted_too() {
     let text: String = default_config()
         .lines()
         .map(|line| match line.strip_prefix("# ") {
-            // One server and sentinels mutually exclusive.
+            // `redis` and `sentinels` are mutually exclusive.
             Some(rest) if rest.starts_with("redis =") => String::new(),
             Some(rest) if rest.split(' ').nth(1) == Some("=") => format!("{rest}\n"),
             _ => format!("{line}\n"),
@@ -76,7 +76,7 @@ fn each_source_overrides_the_one_before() {
 }
 
 #[test]
-fn how_a_node_starts_is_one_choice() {
+fn bootstrap_and_join_are_exclusive() {
     let both = refused("bootstrap = true\njoin = [\"a:1\"]");
     assert!(both.contains("mutually exclusive"), "{both}");
     let mut layers = Layers::new();
@@ -92,7 +92,7 @@ fn how_a_node_starts_is_one_choice() {
 }
 
 #[test]
-fn who_takes_a_dead_members_place_joins() {
+fn replace_requires_join_address() {
     let alone = refused("replace = \"node-3\"");
     assert!(alone.contains("add --join"), "{alone}");
     let settings = parse_config("join = [\"a:1\"]\nreplace = \"node-3\"").expect("both");
@@ -100,7 +100,7 @@ fn who_takes_a_dead_members_place_joins() {
 }
 
 #[test]
-fn a_key_that_is_no_longer_needed_is_passed_by_with_a_warning_wherever_it_stands() {
+fn obsolete_key_warns_in_every_source() {
     let mut layers = Layers::new();
     layers
         .file("name = \"n\"\nring_changes_preview = \"whatever\"")
@@ -126,7 +126,7 @@ fn a_key_that_is_no_longer_needed_is_passed_by_with_a_warning_wherever_it_stands
 }
 
 #[test]
-fn unknown_keys_are_refused_with_the_nearest_name_wherever_they_stand() {
+fn unknown_key_error_suggests_nearest() {
     for (text, expected) in [
         (
             "nmae = \"x\"",
@@ -166,7 +166,7 @@ fn unknown_keys_are_refused_with_the_nearest_name_wherever_they_stand() {
 }
 
 #[test]
-fn variables_of_others_are_left_alone() {
+fn foreign_variables_are_ignored() {
     let foreign = variables(&[
         ("TORC_SERVICE_HOST", "10.0.0.1"),
         ("TORC_PORT", "tcp://10.0.0.1:80"),
@@ -186,7 +186,7 @@ fn variables_of_others_are_left_alone() {
 }
 
 #[test]
-fn bad_values_name_key_place_and_what_is_right() {
+fn bad_value_error_has_key_origin_and_range() {
     for (text, expected) in [
         (
             "weight = 0",
@@ -244,7 +244,7 @@ fn bad_values_name_key_place_and_what_is_right() {
 }
 
 #[test]
-fn beyond_loopback_a_node_wants_to_be_told_that_this_is_meant() {
+fn non_loopback_listener_needs_opt_in() {
     let message = refused("http = \"10.1.2.3:8081\"");
     assert!(
         message.contains("authentication is disabled") && message.contains("--insecure"),
@@ -256,12 +256,12 @@ fn beyond_loopback_a_node_wants_to_be_told_that_this_is_meant() {
     assert!(message.contains("advertise_http"), "{message}");
     let open = "http = \"0.0.0.0:8081\"\npeer = \"[::]:7081\"\ninsecure = true\npki = \"/etc/torc/pki\"\n\
                 advertise_http = \"node-1:8081\"\nadvertise_peer = \"[2001:db8::1]:7081\"";
-    let settings = parse_config(open).expect("all is said");
+    let settings = parse_config(open).expect("valid");
     assert_eq!(settings.advertise_peer, "[2001:db8::1]:7081");
 }
 
 #[test]
-fn what_is_deleted_is_kept_for_longer_than_anything_can_be_on_its_way() {
+fn floor_margin_outlasts_writes_in_flight() {
     let settings = parse_config("").expect("the defaults");
     assert_eq!(settings.floor_margin(), Duration::from_secs(60 + 2 * 60));
     let queue = "deadline_max = \"5s\"\n[clock]\ndrift_max = \"2s\"\n[queue]\nbrokers = [\"127.0.0.1:5672\"]\n\
@@ -318,7 +318,7 @@ proptest! {
     }
 
     #[test]
-    fn every_slip_of_one_letter_is_refused_and_named(
+    fn one_letter_typo_gets_a_suggestion(
         key in proptest::sample::select(leaves()),
         at in any::<prop::sample::Index>(),
         letter in "[a-z]",
@@ -328,7 +328,7 @@ proptest! {
         prop_assume!(!leaves().contains(&slip));
         let error = parse_config(&format!("{slip} = 1")).expect_err("unknown");
         let named = matches!(error, SettingsError::UnknownKey { nearest: Some(_), .. });
-        // A dot is a section's name too: a slip in it makes the section itself unknown.
+        // A typo in the section part of a dotted key makes the section itself unknown.
         prop_assert!(named || slip.contains('.'), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Sizes and times as people write them: `64MiB`, `250ms`.
+//! Human-readable sizes and durations: `64MiB`, `250ms`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const SIZES: [(&str, u64); 7] = [
     ("B", 1),
 ];
 
-/// In milliseconds. Longest first, so that what is printed is shortest.
+/// Units in milliseconds, largest first so that the output is shortest.
 const TIMES: [(&str, u64); 5] = [
     ("d", 86_400_000),
     ("h", 3_600_000),
@@ -21,20 +21,20 @@ const TIMES: [(&str, u64); 5] = [
     ("ms", 1),
 ];
 
-/// Reads a size in bytes: a whole number and one of `B KiB MiB GiB TiB kB MB`. `None` for anything else,
-/// a missing unit and what exceeds `u64` included.
+/// Parses a size in bytes: an integer and one of `B KiB MiB GiB TiB kB MB`. Returns `None` for anything else, including
+/// a missing unit or `u64` overflow.
 #[must_use]
 pub fn parse_size(text: &str) -> Option<u64> {
     scaled(text, &SIZES)
 }
 
-/// Reads a time: a whole number and one of `ms s m h d`. `None` for anything else, a missing unit included.
+/// Parses a duration: an integer and one of `ms s m h d`. Returns `None` for anything else, such as a missing unit.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
     scaled(text, &TIMES).map(Duration::from_millis)
 }
 
-/// Reads a time to live of at least 1 ms: seconds (`60`), or numbers with units (`1h30m`).
+/// Parses a TTL of at least 1 ms: seconds (`60`), or numbers with units (`1h30m`).
 #[must_use]
 pub fn parse_ttl(text: &str) -> Option<Duration> {
     let ttl = match text.parse() {
@@ -46,14 +46,14 @@ pub fn parse_ttl(text: &str) -> Option<Duration> {
     (millis > 0).then_some(Duration::from_millis(millis))
 }
 
-/// Writes a size so that [`parse_size`] reads the same.
+/// Formats a size so that it round-trips through [`parse_size`].
 #[must_use]
 pub fn format_size(bytes: u64) -> String {
     let binary = SIZES.iter().filter(|(unit, _)| unit.ends_with("iB"));
     print(bytes, binary, "B")
 }
 
-/// Writes a time, in whole milliseconds, so that [`parse_duration`] reads the same.
+/// Formats a duration, in whole milliseconds, so that it round-trips through [`parse_duration`].
 #[must_use]
 pub fn format_duration(time: Duration) -> String {
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_are_written_short() {
+    fn formatting_uses_largest_exact_unit() {
         assert_eq!(format_size(64 << 20), "64MiB");
         assert_eq!(format_size(1025), "1025B");
         assert_eq!(format_size(0), "0B");
@@ -117,7 +117,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back(amount in any::<u64>()) {
+        fn sizes_and_durations_round_trip(amount in any::<u64>()) {
             prop_assert_eq!(parse_size(&format_size(amount)), Some(amount));
             let time = Duration::from_millis(amount);
             prop_assert_eq!(parse_duration(&format_duration(time)), Some(time));

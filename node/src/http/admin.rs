@@ -29,7 +29,7 @@ const JSON: &str = "application/json";
     responses((status = 200, description = "All series", content((String = "text/plain"), (String = "application/openmetrics-text")))),
 )]
 pub(super) fn metrics(call: &Call<'_>) -> Response<Body> {
-    // Text is written to memory: that cannot fail.
+    // Encoding into memory cannot fail.
     let text = Scrape::of(call.handle()).encode().unwrap_or_default();
     let offered = ["text/plain", "application/openmetrics-text"];
     let (text, kind) = match request::accepts(call.heads.accept, &offered) {
@@ -109,7 +109,7 @@ pub(super) async fn verify(call: &Call<'_>) -> Reply {
     Ok(json_response(&verified))
 }
 
-/// Bucket and key that the query names; the bucket is `default` without a name.
+/// Returns the bucket and key from the query. The bucket defaults to `default`.
 pub(super) fn named_key(call: &Call<'_>) -> Result<(String, Bytes), Refused> {
     let (mut name, mut key) = (None, None);
     query::for_each_bytes(
@@ -175,7 +175,7 @@ pub(super) fn cluster(call: &Call<'_>) -> Reply {
 )]
 pub(super) async fn status(call: &Call<'_>) -> Reply {
     let (handle, view) = (call.handle(), plain(call)?);
-    // The verdict is defined on the part of `/ring` that clients read.
+    // The status is computed from the client-visible part of `/ring`.
     let ring: RingView = serde_json::from_value(json!(views::ring(handle, &view)))
         .map_err(|_| Problem::internal())?;
     let cluster = views::cluster(handle, &view);
@@ -185,7 +185,7 @@ pub(super) async fn status(call: &Call<'_>) -> Reply {
         None
     };
     let age = views::agreement(handle).age_seconds;
-    // It computes the owners of every partition.
+    // CPU-heavy: computes the replicas of every partition.
     let status = tokio::task::spawn_blocking(move || {
         Status::judge(&ring, &cluster, change.as_ref(), Some(age))
     });
@@ -238,7 +238,7 @@ pub(super) fn bucket_name(call: &Call<'_>) -> Result<String, Refused> {
         .map_err(|error| keys::refuse_path(error, path))
 }
 
-/// The view, for resources that take no parameters and answer JSON.
+/// Returns the view for a route that takes no parameters and responds with JSON.
 pub(super) fn plain(call: &Call<'_>) -> Result<std::sync::Arc<View>, Refused> {
     no_parameters(call)?;
     json_is_accepted(call)?;
@@ -251,7 +251,7 @@ fn json_is_accepted(call: &Call<'_>) -> Result<(), Refused> {
         .ok_or_else(|| Problem::not_acceptable(JSON))
 }
 
-/// Puts bytes into JSON: as text where they are UTF-8, else as base64 and `"encoding":"base64"`.
+/// Sets a JSON field to `bytes`: as text if they are UTF-8, otherwise as base64 with `"encoding":"base64"`.
 pub(super) fn put_text(object: &mut Value, name: &str, bytes: &[u8]) {
     let (text, encoding) = views::text(bytes);
     object[name] = text.into();

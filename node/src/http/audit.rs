@@ -35,7 +35,7 @@ pub(super) fn denial(call: &Call<'_>, problem: &Problem) {
 pub(super) async fn action(call: &Call<'_>, work: impl Future<Output = Reply>) -> Reply {
     struct Entry<'a> {
         call: &'a Call<'a>,
-        /// Described first, while a token that it revokes still exists.
+        /// Computed before the action runs, while a token that it revokes still exists.
         action: String,
         status: Option<u16>,
     }

@@ -1,9 +1,8 @@
-//! `POST /kv/{bucket}/_batch`: up to a thousand operations, a line of JSON each, answered a line each in
+//! `POST /kv/{bucket}/_batch`: up to 1,000 operations, one JSON line each. The response has one line per operation, in
 //! the same order, each with its own status.
 //!
-//! It is no transaction, and every answer says so in `X-Torc-Batch`: operations succeed and fail one by
-//! one. Those on different keys run side by side, a few at a time; those on the same key one after the
-//! other, in the order of their lines.
+//! A batch is not a transaction, as `X-Torc-Batch` states in every response: operations succeed or fail individually.
+//! Operations on different keys run with bounded concurrency; those on the same key run sequentially, in line order.
 //!
 //! A batch holds its body, the values decoded from it, a bounded number of read values, and one rendered line.
 
@@ -42,9 +41,9 @@ mod line;
 
 const NDJSON: &str = "application/x-ndjson";
 const LINES_MAX: usize = 1_000;
-/// Least bound of a whole batch in bytes; where one value may be larger, a batch may too.
+/// Batch size limit in bytes. It is raised if necessary to fit a value of the maximum size.
 pub(super) const BYTES_MAX: usize = room::BATCH_BYTES_MAX;
-/// Operations in work at a time.
+/// Maximum operations in flight per batch.
 const IN_FLIGHT: usize = 32;
 /// Expected size of the values that one batch has read and not yet sent, in bytes.
 const READ_AHEAD_BYTES: usize = 8 << 20;
@@ -136,7 +135,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         trace: call.trace.clone(),
         bucket,
         time,
-        // From here on: what it takes to send a large batch has a limit of its own.
+        // The deadline starts now, because the upload has its own timeout.
         until: together.then(|| Instant::now() + time),
         text,
     };
@@ -157,7 +156,7 @@ fn split(text: &[u8]) -> impl Iterator<Item = &[u8]> {
         .filter(|line| !line.is_empty())
 }
 
-/// What every operation of a batch has in common.
+/// State shared by all operations of a batch.
 struct Worker {
     /// Only in a `siblings` bucket.
     contexts: Option<Contexts>,
@@ -166,11 +165,11 @@ struct Worker {
     room: Room,
     trace: Bytes,
     bucket: BucketId,
-    /// For each operation.
+    /// Timeout per operation.
     time: Duration,
-    /// For all of them, where the client has set a deadline.
+    /// Deadline for the whole batch, if the client set one.
     until: Option<Instant>,
-    /// The whole batch, which counts as a body in memory until the last line is answered.
+    /// The request body, which counts against the memory budget until the last line has its response.
     #[allow(dead_code, reason = "dropped with the batch")]
     text: Bytes,
 }
@@ -191,7 +190,7 @@ fn run(
     struct Running<F: Future> {
         ahead: std::iter::Peekable<std::vec::IntoIter<Planned>>,
         working: FuturesOrdered<F>,
-        /// Keys of what is in work: the next line on one of them waits until all of that is done.
+        /// Keys of the operations in flight. A line on one of these keys waits until all of those operations finish.
         busy: BTreeSet<Bytes>,
         /// The expected size of a read value: the limit at first, then a decaying maximum of those seen.
         value_bytes: usize,
@@ -398,7 +397,7 @@ pub(super) fn are_text(key: &[u8], value: &[u8]) -> bool {
     !inflates && str::from_utf8(key).is_ok() && str::from_utf8(value).is_ok()
 }
 
-/// Key and value in one line share one encoding: text only where both are.
+/// Adds key and value to a line. They share one encoding: text only if both are text.
 fn with_texts(mut line: Json, key: &[u8], value: &[u8]) -> Json {
     if are_text(key, value) {
         line["key"] = json!(String::from_utf8_lossy(key));

@@ -1,4 +1,4 @@
-//! Bodies: what goes out, and how what comes in is gathered within its bounds.
+//! Response bodies, and reading request bodies within their size and time limits.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -17,8 +17,8 @@ use super::conn::{PIECE, Taking};
 use super::problem::{Problem, Refused};
 use crate::room::{self, Room};
 
-/// A response's body. HTTP/2 gets it in pieces, so that a peer that takes nothing any more is told from a slow one. It
-/// keeps the request's guard until hyper has taken its last byte.
+/// A response body. On HTTP/2 it is sent in chunks, to distinguish a stalled peer from a slow one. It holds the
+/// request's guard until hyper has consumed its last byte.
 pub(super) struct Body {
     content: Content,
     guard: Option<Guard>,
@@ -55,7 +55,7 @@ impl Body {
         }
     }
 
-    /// Chunks as they come; an error is the stream's own business to put into words.
+    /// Creates a streamed body. The stream must encode any errors in its own chunks.
     pub(super) fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
         Self {
             content: Content::Stream(Box::pin(chunks)),
@@ -81,11 +81,11 @@ impl Body {
         self
     }
 
-    /// The work is done, and what is left is to hand it over: others get the place, and this one counts as memory.
-    /// What is still being made keeps its place.
+    /// Releases the request slot of a complete response and charges its body to the memory budget instead. A streamed
+    /// response keeps its slot.
     ///
     /// # Errors
-    /// When there is no room for it.
+    /// When the memory budget is exhausted.
     pub(super) fn within(self, guard: &Guard) -> Result<Self, Refused> {
         let Content::Full(bytes) = self.content else {
             return Ok(self);
@@ -102,7 +102,7 @@ impl Body {
                 guard.leave();
                 Ok(Self::full(share.hold(bytes)))
             }
-            // It may say that something was written: then it is not for refusal.
+            // A small response may acknowledge a write, so it must not be replaced with an error.
             None if small => Ok(Self::full(bytes)),
             None => Err(guard.no_room()),
         }
@@ -160,7 +160,7 @@ impl http_body::Body for Body {
     }
 }
 
-/// Gathers a request's body: at most `limit` bytes, within `limits.body_timeout` from now.
+/// Reads a request body of at most `limit` bytes, within `limits.body_timeout` from now.
 pub(super) async fn gather(
     guard: &Guard,
     mut body: Incoming,
@@ -176,12 +176,12 @@ pub(super) async fn gather(
     }
     let reading = read_all(guard, &mut body, limit, hint.lower() as usize);
     tokio::pin!(reading);
-    // Most bodies came together with their head: no timer for them.
+    // Most bodies arrive together with the headers and need no timer.
     let at_once = std::future::poll_fn(|cx| Poll::Ready(reading.as_mut().poll(cx))).await;
     if let Poll::Ready(result) = at_once {
         return result;
     }
-    // The rest comes when its sender likes: others get the place meanwhile.
+    // The client controls how long the rest takes, so release the request slot meanwhile.
     let was_placed = guard.leave();
     let patience = guard.facade.handle.settings().limits.body_timeout;
     let result = tokio::time::timeout(patience, reading).await;
@@ -199,7 +199,7 @@ async fn read_all(
     limit: usize,
     expected: usize,
 ) -> Result<Bytes, Refused> {
-    // A length that is only announced reserves this much at most.
+    // Maximum bytes reserved up front on the basis of `Content-Length` alone.
     const RESERVE_MAX: usize = 1 << 20;
     let room: &Room = &guard.facade.room;
     let uncounted = if guard.conn.is_http2() {
@@ -241,7 +241,7 @@ async fn read_all(
             break;
         }
     }
-    // A stream that was reset with NO_ERROR, as proxies do whose own client has gone, ends like a whole body.
+    // A stream reset with NO_ERROR, which proxies send when their client disconnects, looks like a complete body.
     if guard.conn.is_http2() && !body.is_end_stream() {
         return Err(Problem::truncated_body());
     }

@@ -1,5 +1,5 @@
-//! `/kv?key=` and `/cache/stats`: a drop-in for clients of the earlier service, on bucket `default`.
-//! Errors have that service's shape, `{"detail": …}`.
+//! `/kv?key=` and `/cache/stats`: a drop-in replacement for the legacy service, on bucket `default`. Errors use that
+//! service's format, `{"detail": …}`.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -24,7 +24,7 @@ use super::writes;
 use crate::service::views;
 use crate::side::cache::CacheState;
 
-/// Room for the JSON around key and value, and for escapes in them.
+/// Allowance for the JSON around key and value, and for escapes in them.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
 #[derive(ToSchema)]
@@ -78,7 +78,7 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
         query::for_each(call.parts.uri.query().unwrap_or(""), &[], |_, _| Ok(()))?;
     }
     let limits = &call.handle().settings().limits;
-    // A character of JSON may take six bytes to write one.
+    // A JSON escape can take six bytes per byte of the value.
     let room = limits
         .value_bytes
         .saturating_mul(6)
@@ -152,7 +152,7 @@ pub(super) async fn get(call: &Call<'_>) -> Result<Response<Body>, Refused> {
 pub(super) async fn delete(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let key = key(call)?;
     if !legacy::applies(call) {
-        // The cache may be behind: a key that was just put has to be found.
+        // Bypass the cache, which may be stale: a key that was just written must be found.
         find(call, key.clone(), false).await?;
     }
     write(call, key, None, "deleted").await
@@ -191,10 +191,10 @@ fn target(call: &Call<'_>, key: Bytes) -> Result<Target, Refused> {
     Target::new(call.view()?, DEFAULT_BUCKET, key)
 }
 
-/// The value and whether the cache had it, or the older service's 404.
+/// Returns the value and whether it came from the cache, or the legacy service's 404.
 async fn find(call: &Call<'_>, key: Bytes, may_be_cached: bool) -> Result<(Record, bool), Refused> {
     let target = target(call, key)?;
-    // A read that names several replicas is answered by them.
+    // A read with an explicit `r` above one bypasses the cache.
     let r = (!may_be_cached).then_some(match target.r {
         Quorum::One | Quorum::Count(1) => Quorum::Quorum,
         r => r,
@@ -225,7 +225,7 @@ async fn find(call: &Call<'_>, key: Bytes, may_be_cached: bool) -> Result<(Recor
     }
 }
 
-/// Through the queue where there is one, else at once, which is then called `done`.
+/// Writes through the queue if there is one. Otherwise writes directly and responds with `done` as the detail.
 async fn write(
     call: &Call<'_>,
     key: Bytes,

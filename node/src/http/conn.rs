@@ -1,11 +1,11 @@
-//! One connection's socket, as hyper sees it, and what is known of the connection beside hyper.
+//! The socket wrapper that hyper reads and writes, and per-connection state tracked outside hyper.
 //!
-//! hyper answers a request head that it cannot parse by itself, with a bare status line and without a
-//! hook. [`Guarded`] stands between hyper and the socket and knows when a response of ours can be on its
-//! way; whatever hyper writes outside such times is its own refusal and is replaced by a problem document.
+//! hyper responds to unparsable request headers itself, with a bare status line, and offers no hook. [`Guarded`] sits
+//! between hyper and the socket and tracks when one of our responses may be in progress. Anything that hyper writes at
+//! other times is its own error response, and is replaced with a problem document.
 //!
-//! Invariant: bytes of a response of ours are never looked into, so no stored value can be mistaken for
-//! such a refusal. The phase decides, not the content.
+//! Invariant: the bytes of our own responses are never inspected, so a stored value cannot be mistaken for such an
+//! error. The connection's phase decides, not the content.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,9 +26,9 @@ use super::problem;
 /// First bytes of HTTP/2 with prior knowledge.
 pub(super) const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Bytes of an answer that its peer has to take in the time that it may keep one waiting.
+/// Minimum bytes of a response that the peer must read per stall timeout.
 pub(super) const PIECE: usize = 64 << 10;
-/// Head and body of an answer are copied together up to so many bytes.
+/// Headers and body are copied into one write up to this total size in bytes.
 const JOINED_BYTES_MAX: usize = 4 << 10;
 
 const IDLE: u8 = 0;
@@ -36,41 +36,41 @@ const HEAD: u8 = 1;
 const BUSY: u8 = 2;
 const DRAINING: u8 = 3;
 
-/// What is known of a connection; shared by its socket, its requests and its watchdog.
+/// Connection state shared by the socket, the requests and the watchdog.
 #[derive(Debug)]
 pub(super) struct Conn {
     pub(super) peer: SocketAddr,
     opened: Instant,
-    /// HTTP/1 only: between requests, within a head, within a request, or its response is being flushed.
+    /// HTTP/1 only: idle, reading headers, handling a request, or flushing its response.
     phase: AtomicU8,
     /// Requests whose response is not written yet.
     active: AtomicU32,
     /// Requests so far.
     served: AtomicU32,
-    /// Milliseconds after `opened` since when an incomplete head waits for its rest, plus one; 0: none does.
+    /// When incomplete headers began waiting for more bytes, in milliseconds after `opened` plus one; 0 if none wait.
     head_since: AtomicU64,
-    /// Milliseconds after `opened` since when the peer takes no bytes, or next to none, plus one; 0: it does.
+    /// When the peer (almost) stopped reading, in milliseconds after `opened` plus one; 0 if it is reading.
     stalled_since: AtomicU64,
-    /// HTTP/1 only: the target of the request whose head was read last has a `#`, from which on it is cut off.
+    /// HTTP/1 only: the latest request's target contains a `#`, at which hyper truncates it.
     fragment: AtomicBool,
     /// The peer has closed its sending side.
     eof: AtomicBool,
-    /// HTTP/2 only: requests of whose answer the peer has to take more, and since when.
+    /// HTTP/2 only: requests whose response is waiting for the peer to read, and since when.
     offered: OnceLock<Mutex<BTreeMap<u32, Instant>>>,
 }
 
-/// How a connection fares when its watchdog looks.
+/// The result of a watchdog check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Health {
-    /// All is well; look again after this long.
+    /// Healthy; check again after this long.
     Fine(Duration),
-    /// A request's head did not arrive in time.
+    /// The request headers did not arrive in time.
     HeadTooSlow,
-    /// The peer takes nothing.
+    /// The peer has stopped reading.
     Stalled,
-    /// It leaves one answer of several alone.
+    /// The peer has stopped reading one HTTP/2 response.
     Untaken,
-    /// No request is under way.
+    /// No request is in flight.
     Idle,
 }
 
@@ -90,7 +90,7 @@ impl Conn {
         }
     }
 
-    /// It speaks HTTP/2, where a peer can leave one answer alone and take another.
+    /// Marks the connection as HTTP/2, where a peer can stall one response while reading another.
     pub(super) fn set_http2(&self) {
         self.offered.get_or_init(Mutex::default);
     }
@@ -115,7 +115,7 @@ impl Conn {
         offered.values().min().map(Instant::elapsed)
     }
 
-    /// A request's head is complete. Answers its number on the connection.
+    /// Records that a request's headers are complete. Returns its sequence number on the connection.
     pub(super) fn request_begins(&self) -> u32 {
         self.phase.store(BUSY, Ordering::Release);
         self.head_since.store(0, Ordering::Relaxed);
@@ -123,13 +123,13 @@ impl Conn {
         self.served.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Its response has been handed to hyper whole, or was given up.
+    /// Records that a response was fully handed to hyper, or abandoned.
     pub(super) fn request_ends(&self) {
         self.phase.store(DRAINING, Ordering::Release);
         self.active.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Whether the request that has just begun lacks the end of its target. Said once.
+    /// Returns whether the new request's target was truncated at a `#`, and clears the flag.
     pub(super) fn take_fragment(&self) -> bool {
         self.fragment.load(Ordering::Relaxed) && self.fragment.swap(false, Ordering::Relaxed)
     }
@@ -159,7 +159,7 @@ impl Conn {
         }
     }
 
-    /// Looks at the deadlines: `head` for a request's head, `stall` for a peer that takes no bytes.
+    /// Checks the timeouts: `head` for request headers, `stall` for a peer that has stopped reading.
     pub(super) fn health(&self, head: Duration, stall: Duration) -> Health {
         let (stalled, untaken) = (self.waiting(&self.stalled_since), self.untaken());
         if let Some(waited) = stalled.max(untaken) {
@@ -178,8 +178,8 @@ impl Conn {
     }
 }
 
-/// An answer that an HTTP/2 peer takes piece by piece. It lasts until the last one is on its way, also where hyper
-/// has long let go of the body.
+/// Tracks an HTTP/2 peer's progress in reading a response. Lives until the last chunk is sent, even if hyper dropped
+/// the body long before.
 #[derive(Debug)]
 pub(super) struct Taking {
     conn: Arc<Conn>,
@@ -187,7 +187,7 @@ pub(super) struct Taking {
 }
 
 impl Taking {
-    /// The peer has to take the first piece from now on.
+    /// Starts the stall timer for the first chunk.
     pub(super) fn begin(conn: &Arc<Conn>, request: u32) -> Arc<Self> {
         conn.set_offered(request, true);
         Arc::new(Self {
@@ -196,7 +196,7 @@ impl Taking {
         })
     }
 
-    /// The next piece: the peer has taken what came before it.
+    /// Restarts the stall timer for the next chunk, since the peer has read the previous ones.
     pub(super) fn offer(self: &Arc<Self>, bytes: Bytes) -> Bytes {
         struct Offered(
             Bytes,
@@ -211,7 +211,7 @@ impl Taking {
         Bytes::from_owner(Offered(bytes, Arc::clone(self)))
     }
 
-    /// There is nothing for the peer to take until more is made.
+    /// Stops the stall timer until the next chunk is produced.
     pub(super) fn pause(&self) {
         self.conn.set_offered(self.request, false);
     }
@@ -228,22 +228,22 @@ pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Socket for T {}
 
-/// The socket.
+/// The socket wrapper.
 pub(super) struct Guarded {
     stream: Box<dyn Socket>,
     conn: Arc<Conn>,
-    /// Read already, to find out which HTTP it is.
+    /// Bytes already read to detect the HTTP version.
     prefix: Bytes,
-    /// HTTP/1: responses of hyper's own are replaced.
+    /// On HTTP/1, hyper's own error responses are replaced.
     http1: bool,
-    /// Bytes of the first line of the head that is being read, and whether they are all of it.
+    /// Length so far of the current request line, and whether it is complete.
     line: (usize, bool),
-    /// What has come of that line when it comes in parts, as the first one of a connection does.
+    /// Buffers the request line when it arrives in parts, as a connection's first one does.
     parts: Vec<u8>,
     header_bytes: usize,
-    /// A replacement that is being written, and how long the text was that it replaces.
+    /// The replacement being written, and the length of the text that it replaces.
     replacement: Option<(Bytes, usize)>,
-    /// Bytes that the peer has taken since it last kept an answer waiting.
+    /// Bytes that the peer has read since it last stalled.
     taken: usize,
 }
 
@@ -263,7 +263,7 @@ impl Guarded {
         }
     }
 
-    /// Reads until it is clear which HTTP the client speaks; true for HTTP/2. Cancel safe.
+    /// Reads until the HTTP version is known, and returns true for HTTP/2. Cancel safe.
     pub(super) async fn speaks_http2(&mut self) -> io::Result<bool> {
         let mut first = [0_u8; 24];
         let mut filled = 0;
@@ -283,7 +283,7 @@ impl Guarded {
         Ok(!self.http1)
     }
 
-    /// Whether anything was received at all.
+    /// Returns whether nothing has been received yet.
     pub(super) fn is_silent(&self) -> bool {
         self.prefix.is_empty() && self.conn.served() == 0
     }
@@ -303,7 +303,7 @@ impl Guarded {
             while tokio::time::timeout(PAUSE_MAX, self.stream.read(&mut scrap)).await?? > 0 {}
             io::Result::Ok(())
         };
-        // Whether the peer was still there to hear it does not matter.
+        // It does not matter whether the peer received the response.
         let _ = tokio::time::timeout(timeout, drain).await;
     }
 
@@ -345,7 +345,7 @@ impl Guarded {
         }
     }
 
-    /// hyper has nothing of ours to write: what it writes now is a refusal of its own.
+    /// Detects hyper's own error response: a 4xx written while none of our responses is in progress.
     fn is_refusal(&self, text: &[u8]) -> bool {
         self.http1
             && matches!(self.conn.phase.load(Ordering::Acquire), IDLE | HEAD)
@@ -374,7 +374,7 @@ impl Guarded {
         Poll::Ready(Ok(0))
     }
 
-    /// A peer that takes a few bytes now and then is as good as one that takes none.
+    /// Tracks stalls. A peer that reads only a few bytes at a time counts as stalled.
     fn on_write(&mut self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match &result {
             Poll::Pending => {
@@ -406,16 +406,15 @@ impl Guarded {
     }
 }
 
-/// Whether this is a request line with a `#` in its target. What is left of a body that was refused may stand before
-/// it.
+/// Returns whether this is a request line with a `#` in its target. Leftovers of a rejected body may precede it.
 fn is_cut(line: &[u8]) -> bool {
     let mut words = line.rsplit(|&byte| byte == b' ');
     let is_request = words.next().is_some_and(|word| word.starts_with(b"HTTP/"));
     is_request && words.next().is_some_and(|target| target.contains(&b'#'))
 }
 
-/// The bytes of all slices, where that takes no copy or a short one. One piece goes to the socket by `send`; `writev`
-/// takes the longer way through the kernel's layer of files.
+/// Joins the slices if that needs no copy or only a short one. A single buffer is written with `send`, whereas `writev`
+/// takes the slower path through the kernel's VFS layer.
 fn in_one_piece<'a>(slices: &'a [IoSlice<'_>]) -> Option<Cow<'a, [u8]>> {
     if let [only] = slices {
         return Some(Cow::Borrowed(only));
@@ -497,12 +496,12 @@ impl AsyncWrite for Guarded {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_replacement(cx))?;
-        // hyper flushes only when it has handed over every byte that it had.
+        // hyper flushes only after writing all of its buffered bytes.
         let _ =
             this.conn
                 .phase
                 .compare_exchange(DRAINING, IDLE, Ordering::AcqRel, Ordering::Relaxed);
-        // TLS may still hold bytes that the peer does not take.
+        // TLS may still buffer bytes that the peer has not read.
         let flushed = Pin::new(&mut this.stream).poll_flush(cx);
         if flushed.is_pending() {
             this.conn.mark(&this.conn.stalled_since);
@@ -513,7 +512,7 @@ impl AsyncWrite for Guarded {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The socket itself is closed by `close`, so that a last word can still be said.
+        // `close` shuts down the socket itself, so that a final error response can still be sent.
         self.poll_flush(cx)
     }
 }
@@ -523,7 +522,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_answers_are_joined_and_long_ones_never_copied() {
+    fn only_short_writes_are_joined() {
         let long = [0; JOINED_BYTES_MAX + 1];
         let [head, none, body, long] = [&b"head "[..], b"", b"body", &long].map(IoSlice::new);
         assert_eq!(*in_one_piece(&[head, none, body]).unwrap(), *b"head body");
@@ -532,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_target_of_a_request_is_looked_at() {
+    fn fragment_is_detected_only_in_target() {
         assert!(is_cut(b"PUT /kv/default/user#1 HTTP/1.1\r"));
         assert!(!is_cut(b"PUT /kv/default/user%231 HTTP/1.1\r"));
         assert!(!is_cut(br##"{"color": "#fff"}GET /kv/default/x HTTP/1.1"##));

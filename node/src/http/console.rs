@@ -1,8 +1,7 @@
-//! The web console at `/`, the browsable interface at `/docs`, and what both are made of.
+//! The web console at `/`, Swagger UI at `/docs`, and their assets.
 //!
-//! All of it is in the binary; nothing is fetched from another host, and the policy sent along
-//! (`Content-Security-Policy`) lets the browser neither run other scripts nor show the pages in a frame.
-//! The pages are plain clients of the routes beside them: they can do nothing that `curl` cannot.
+//! Everything is embedded in the binary, and nothing is fetched from another host. `Content-Security-Policy` forbids
+//! other scripts and framing. The pages are ordinary clients of the HTTP API: they can do nothing that `curl` cannot.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -56,19 +55,19 @@ const ASSETS: [(&str, &str, &str); 11] = [
     ),
 ];
 
-/// What of Swagger UI is served; its package holds more (source maps, pages with scripts in them).
+/// The Swagger UI files that are served. Its package has more (source maps, pages with inline scripts).
 const SWAGGER: [(&str, &str); 2] = [("swagger-ui.css", STYLE), ("swagger-ui-bundle.js", SCRIPT)];
 
-/// Scripts, styles and requests of this origin only; pictures also from memory; in no frame.
+/// Allows only same-origin scripts, styles and requests, plus `blob:` images. Forbids framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src 'self' blob:; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
-/// Swagger UI writes styles into its elements, and has its icons in `data:` addresses.
+/// Swagger UI needs inline styles, and `data:` URLs for its icons.
 const DOCS_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; connect-src 'self'; \
                            img-src 'self' data:; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
-/// A document that is nobody's page: it runs nothing, loads nothing, and has an origin of its own.
+/// Sandboxes a document: it runs no scripts, loads nothing, and gets a unique origin.
 const VALUE_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
-/// Which opener may reach into a window with the page: none of another origin.
+/// Prevents a cross-origin opener from accessing the page's window.
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 
 /// Serve the web console
@@ -76,7 +75,7 @@ const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-p
     responses((status = 200, description = "An HTML page", body = String, content_type = "text/html")),
 )]
 pub(super) fn page(call: &Call<'_>) -> Response<Body> {
-    // The name is checked to hold nothing that HTML would read otherwise.
+    // A valid node name contains no HTML special characters.
     let name = &call.handle().settings().name;
     let name = if torc_ring::config::is_node_name(name) {
         name
@@ -102,7 +101,7 @@ pub(super) fn asset(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let name = path.strip_prefix("/assets/").unwrap_or_default();
     let found = ASSETS.iter().find(|(known, ..)| *known == name);
     let (_, media, text) = found.ok_or_else(|| Problem::no_route(path))?;
-    // A picture that is opened alone is a document too.
+    // An image opened directly is also a document, so it needs a policy.
     Ok(document(
         media,
         Bytes::from_static(text.as_bytes()),
@@ -127,7 +126,7 @@ pub(super) fn docs_file(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let name = path.strip_prefix("/docs/").unwrap_or_default();
     let found = SWAGGER.iter().find(|(known, _)| *known == name);
     let &(_, media) = found.ok_or_else(|| Problem::no_route(path))?;
-    // The configuration goes only into a file that is not served.
+    // The configuration only affects a file that is not served.
     let config = Arc::new(utoipa_swagger_ui::Config::from("/openapi.json"));
     let Ok(Some(file)) = utoipa_swagger_ui::serve(name, config) else {
         return Err(Problem::internal());
@@ -137,7 +136,7 @@ pub(super) fn docs_file(call: &Call<'_>) -> Result<Response<Body>, Refused> {
         Cow::Owned(bytes) => Bytes::from(bytes),
     };
     let mut response = document(media, bytes, VALUE_POLICY);
-    // 1.5 MiB that change with the version of the binary only.
+    // These 1.5 MiB change only with the binary's version.
     let cache = HeaderValue::from_static("max-age=3600");
     response.headers_mut().insert(CACHE_CONTROL, cache);
     Ok(response)

@@ -125,7 +125,7 @@ impl Visitor<'_> for Position<'_> {
     }
 }
 
-/// Why a JSON value is not an acceptable string.
+/// The reason that a JSON value is not an acceptable string.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StringError {
     Invalid,

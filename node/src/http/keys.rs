@@ -30,12 +30,12 @@ use super::tags::{self, Known, Scope, Tags, Texts};
 use super::{Call, registers, writes};
 
 const CONTEXT: HeaderName = HeaderName::from_static("x-torc-context");
-/// When the value's time is over, in milliseconds since 1970; not there for a value that stays.
+/// The value's expiry in milliseconds since 1970; absent if it never expires.
 const EXPIRES: HeaderName = HeaderName::from_static("x-torc-expires");
 const SUPERSEDED: HeaderName = HeaderName::from_static("x-torc-superseded");
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// A key of a bucket that there is.
+/// A key in an existing bucket.
 pub(super) struct Target {
     view: Arc<View>,
     pub(super) bucket: BucketId,
@@ -84,7 +84,7 @@ impl Target {
     }
 }
 
-/// What is wrong with a path, in words for the client.
+/// Converts a path error into a problem document.
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 pub(super) fn refuse_path(error: KeyPathError, path: &str) -> Refused {
     match error {
@@ -186,7 +186,7 @@ async fn read(
                 Known::NotOne => return Err(Problem::bad_wait()),
             };
             call.guard.watch()?;
-            // The header is about the work: clients send it with each request.
+            // Ignore the deadline header here: clients send it with every request, and it is not meant for waits.
             let time = query.deadline.map_or(wait, |deadline| wait.min(deadline));
             (ClientOp::Watch { key, r, known }, time, known)
         }
@@ -259,7 +259,7 @@ fn found_siblings(
     Ok(response)
 }
 
-/// A value: whole, in part, or only the news that it is still the one that the client knows.
+/// Responds with the whole value, a range of it, or 304 Not Modified.
 fn found(
     call: &Call<'_>,
     target: &Target,
@@ -283,8 +283,8 @@ fn found(
     {
         return Err(Problem::precondition_failed());
     }
-    // If-Modified-Since is left alone on purpose: within one second a value can change many times, and a
-    // client would be told that its old one is good.
+    // If-Modified-Since is deliberately ignored: a value can change many times within one second, so a client could be
+    // told that its stale value is current.
     if known.is_some_and(|tags| tags.match_weakly(&digest)) {
         return Ok(unchanged(&target.scope(call), &digest));
     }
@@ -339,7 +339,7 @@ fn found(
 fn content_type(record: &Record) -> HeaderValue {
     match record.content_type() {
         b"" => OCTETS,
-        // It was a header's value when it came in.
+        // It was a valid header value when it was stored.
         kept => HeaderValue::from_bytes(kept).unwrap_or(OCTETS),
     }
 }
@@ -361,8 +361,8 @@ fn unchanged(scope: &Scope<'_>, digest: &Digest) -> Response<Body> {
     )
 }
 
-/// The key was deleted, or its value has expired: its state still has an ETag, so that a watch can wait for
-/// the next one, and a context, so that a write can follow it.
+/// Responds 404 for a deleted or expired key. The response still has an ETag, so that a watch can wait for the next
+/// change, and a context, so that a write can be ordered after it.
 fn gone(scope: &Scope<'_>, digest: &Digest) -> Response<Body> {
     stamped(
         Problem::no_key().into_response(),
@@ -422,7 +422,7 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
         }
         Some(kind) => Bytes::copy_from_slice(kind.as_bytes()),
     };
-    // Before the body is read, so that nobody sends one in vain.
+    // Validate before reading the body, so that the client does not upload it needlessly.
     let context = context(call, &target)?;
     let limits = &call.handle().settings().limits;
     let bytes = body::gather(call.guard, body, limits.value_bytes).await?;
@@ -436,7 +436,7 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
     store(call, &target, Some(value), &query, (time, context)).await
 }
 
-/// The deadline runs from here on: what it takes to send a large value has a limit of its own.
+/// Performs the write. The deadline starts here, because the upload has its own timeout.
 async fn store(
     call: &Call<'_>,
     target: &Target,
@@ -533,7 +533,7 @@ fn context(call: &Call<'_>, target: &Target) -> Result<Option<Context>, Refused>
     }))
 }
 
-/// A condition on a write is honest or refused: only consensus could keep it (protocol, section 2).
+/// Rejects conditional writes outside `linearizable` buckets: only consensus can enforce them (protocol, section 2).
 fn refuse_conditions(call: &Call<'_>, target: &Target) -> Result<(), Refused> {
     if target.has_registers() {
         return Ok(());

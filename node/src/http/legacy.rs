@@ -1,4 +1,4 @@
-//! What `--legacy-api` changes on the data listener, to match the service that torc replaces.
+//! Changes that `--legacy-api` makes to the data listener, to match the service that torc replaces.
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -34,7 +34,7 @@ pub(super) fn key(query: &str) -> Result<Bytes, Refused> {
     }
 }
 
-/// Returns the key and value of a `PUT /kv` body. What is not a string keeps its JSON text, byte for byte.
+/// Returns the key and value of a `PUT /kv` body. A non-string keeps its JSON text, byte for byte.
 pub(super) fn pair(body: &[u8], value_bytes: usize) -> Result<(String, String), Refused> {
     const EXPECTED: &str = r#"expected JSON such as {"data":{"key":"k","value":"v"}}"#;
     let data = json::members(body, ["data"]).and_then(|body| body.values[0]);

@@ -1,9 +1,8 @@
-//! The HTTP facade: what clients and people see of a node.
+//! The node's HTTP API.
 //!
-//! Order of a request: `server` accepts, `conn` guards the socket, `router` finds the resource and wraps
-//! the answer (request id, metrics, log), one room per resource does the work. Everything refused becomes
-//! a document of `problem`. Nothing here decides anything about keys: that is asked of the core through
-//! [`Handle::submit`].
+//! `server` accepts connections, `conn` wraps the socket, and `router` finds the route and adds the request id, metrics
+//! and log line. Each resource has a handler module. Every error becomes a `problem` document. This layer makes no
+//! decisions about keys: it passes them to the core through [`Handle::submit`].
 
 mod access;
 mod admin;
@@ -71,17 +70,17 @@ use crate::service::Handle;
 use crate::service::auth::Caller;
 use crate::status::NotReady;
 
-/// Which of the two listeners a request came in at.
+/// The listener on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
     Data,
     Admin,
 }
 
-/// Warnings about single requests.
+/// Rate limit for per-request warnings.
 const WARNINGS_A_SECOND: u64 = 10;
 
-/// What all requests of a node share.
+/// State shared by all of a node's requests.
 #[derive(Debug)]
 struct Facade {
     handle: Handle,
@@ -89,9 +88,9 @@ struct Facade {
     ids: Ids,
     in_flight: AtomicUsize,
     watches: AtomicUsize,
-    /// For bodies.
+    /// Memory budget for bodies.
     room: Room,
-    /// Of warnings about single requests.
+    /// Limits per-request warnings.
     quiet: Quiet,
     /// Limits audit lines about denials.
     denials: Quiet,
@@ -118,30 +117,30 @@ impl Facade {
         }
     }
 
-    /// What makes and checks causal contexts. A cluster draws its secret once, for ever.
+    /// Returns the key that signs and verifies causal contexts. The cluster secret never changes, so it is cached.
     fn contexts(&self, view: &View) -> &ContextKey {
         self.contexts
             .get_or_init(|| ContextKey::new(&view.config.secret))
     }
 
-    /// What makes and checks queued writes and their ids.
+    /// Returns the key that signs and verifies queued writes and their ids.
     fn queue_keys(&self, view: &View) -> &QueueKey {
         self.queue_keys
             .get_or_init(|| QueueKey::new(&view.config.secret))
     }
 }
 
-/// A request in work, from its head until the last byte of its answer is handed over.
+/// A request in flight, from its headers until the last byte of its response is handed to hyper.
 #[derive(Debug)]
 struct Guard {
     facade: Arc<Facade>,
     conn: Arc<Conn>,
     caller: Caller,
-    /// Its number on the connection.
+    /// Its sequence number on the connection.
     number: u32,
-    /// Whether it holds one of the places for requests in work.
+    /// Whether it holds a request slot.
     placed: AtomicBool,
-    /// Whether it holds one of the places for watches.
+    /// Whether it holds a watch slot.
     watching: AtomicBool,
     /// Whether the request's body was read to its end.
     body_read: AtomicBool,
@@ -164,7 +163,7 @@ impl Guard {
         }
     }
 
-    /// Takes one of the places for requests in work; refuses early when there is none.
+    /// Acquires a request slot, or fails immediately if none is free.
     fn place(&self) -> Result<(), Refused> {
         let limit = self.facade.handle.settings().limits.requests;
         if self.facade.in_flight.fetch_add(1, Ordering::Relaxed) >= limit {
@@ -176,8 +175,8 @@ impl Guard {
         Ok(())
     }
 
-    /// Gives the place back and takes one of the places for watches instead: a watch lasts long and costs
-    /// little, so it must not keep others out.
+    /// Exchanges the request slot for a watch slot. A watch is long-lived and cheap, so it must not block other
+    /// requests.
     fn watch(&self) -> Result<(), Refused> {
         let limit = self.facade.handle.settings().limits.requests;
         if self.facade.watches.fetch_add(1, Ordering::Relaxed) >= limit {
@@ -190,7 +189,7 @@ impl Guard {
         Ok(())
     }
 
-    /// Gives the place back; answers whether it had one.
+    /// Releases the request slot, and returns whether it held one.
     fn leave(&self) -> bool {
         let was_placed = self.placed.swap(false, Ordering::Relaxed);
         if was_placed {
@@ -199,7 +198,7 @@ impl Guard {
         was_placed
     }
 
-    /// Whether it is about keys, of which any number may be asked for at a time.
+    /// Returns whether this is a key request or a watch, which hold slots because their number is otherwise unbounded.
     fn is_counted(&self) -> bool {
         self.placed.load(Ordering::Relaxed) || self.watching.load(Ordering::Relaxed)
     }
@@ -221,16 +220,16 @@ impl Drop for Guard {
     }
 }
 
-/// A request as the rooms see it.
+/// A request as handlers see it.
 struct Call<'a> {
     side: Side,
     facade: &'a Arc<Facade>,
     guard: &'a Guard,
     parts: &'a Parts,
     heads: Heads<'a>,
-    /// What an admin action applies to, where its path does not say.
+    /// The subject of an admin action, if its path does not name it.
     audit_subject: OnceLock<String>,
-    /// Id in logs.
+    /// Request id for logs.
     trace: Bytes,
 }
 
@@ -239,7 +238,7 @@ impl Call<'_> {
         &self.facade.handle
     }
 
-    /// The config that is applied, or why there is none.
+    /// Returns the applied config, or the reason that there is none.
     fn view(&self) -> Result<Arc<View>, Refused> {
         self.handle().view().ok_or_else(|| {
             let reason = self.handle().ready().err().unwrap_or(NotReady::NoConfig);
@@ -247,12 +246,12 @@ impl Call<'_> {
         })
     }
 
-    /// The config that is applied and has this bucket. One that was made a moment ago may be decided and not yet
-    /// applied here: whoever was told that it is there finds it. The wait comes off `time`.
+    /// Returns the applied config once it has this bucket. A new bucket may be decided but not yet applied here, and a
+    /// client that saw its creation succeed must find it. The wait is subtracted from `time`.
     async fn view_with(&self, bucket: &str, time: &mut Duration) -> Result<Arc<View>, Refused> {
         const PAUSE: Duration = Duration::from_millis(5);
         loop {
-            // In this order: what is applied in between is seen.
+            // Read `is_behind` first, so that a config applied in between is not missed.
             let is_behind = self.handle().is_behind();
             let view = self.view()?;
             if view.config.bucket(bucket).is_some() {
@@ -267,14 +266,14 @@ impl Call<'_> {
         }
     }
 
-    /// How long the work may take, when the query asks for `asked`.
+    /// Returns the request's timeout, given the query's `deadline` parameter in `asked`.
     fn deadline(&self, asked: Option<Duration>) -> Result<Duration, Refused> {
         let usual = self.handle().settings().deadline;
         Ok(self.wanted(asked)?.unwrap_or(usual))
     }
 
-    /// The same for work that consists of many questions: the time for each, and whether it is one for all of them
-    /// together, as it is when the client has set it.
+    /// Like `deadline`, for work with many steps. Also returns whether the timeout covers all steps together, which is
+    /// the case if the client set it; otherwise it applies to each.
     fn deadlines(&self, asked: Option<Duration>) -> Result<(Duration, bool), Refused> {
         let wanted = self.wanted(asked)?;
         let usual = self.handle().settings().deadline;
@@ -286,7 +285,7 @@ impl Call<'_> {
             .deadline(asked, self.handle().settings().deadline_max)
     }
 
-    /// The same for a read that the cache may answer; says whether it has.
+    /// Like `submit`, for a read that may be served from the cache. Also returns whether it was.
     async fn submit_to_cache(
         &self,
         bucket: BucketId,
@@ -307,7 +306,7 @@ impl Call<'_> {
         }
     }
 
-    /// Has the core do it within `time` from now.
+    /// Submits an operation to the core with a deadline of `time` from now.
     async fn submit(&self, bucket: BucketId, op: ClientOp, time: Duration) -> ClientReply {
         submit(self.handle(), self.trace.clone(), bucket, op, time).await
     }

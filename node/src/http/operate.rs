@@ -13,7 +13,7 @@ use super::response::{Reply, json_response, json_status, no_content, omit};
 use super::{Call, body, query};
 use crate::service::{admin, tokens};
 
-/// Largest body.
+/// Maximum size of an admin request body.
 const BODY_BYTES_MAX: usize = 256 << 10;
 const TOKENS: HeaderName = HeaderName::from_static("x-torc-tokens");
 const TOKEN_COUNT: HeaderName = HeaderName::from_static("x-torc-token-count");
@@ -149,8 +149,8 @@ pub(super) fn no_parameters(call: &Call<'_>) -> Result<(), Refused> {
     query::for_each(call.parts.uri.query().unwrap_or(""), &[], |_, _| Ok(()))
 }
 
-/// Gathers a body of JSON. That it says to be JSON is asked for, because a page of another site can make a
-/// browser post anything but that.
+/// Reads a JSON body. The JSON content type is required against CSRF: a page of another site can make a browser post
+/// other types.
 pub(super) async fn gather(call: &Call<'_>, body: Incoming) -> Result<Bytes, Refused> {
     let kind = call.heads.content_type.and_then(|kind| kind.to_str().ok());
     let kind = kind.and_then(|kind| kind.split(';').next()).unwrap_or("");

@@ -1,13 +1,13 @@
 //! Key paths: `/kv/{bucket}/{key}`, where the key is the rest of the path, percent-decoded to bytes.
 //!
-//! Nothing is normalised: `..`, empty segments and `%2F` are bytes of the key like any other. What is one
-//! key in one spelling is the same key in another (`a` and `%61`), as RFC 3986 has it.
+//! Nothing is normalised: `..`, empty segments and `%2F` are ordinary bytes of the key. Equivalent encodings (`a` and
+//! `%61`) name the same key, as in RFC 3986.
 
 use std::borrow::Cow;
 
 use torc_protocol::record::KEY_LEN_MAX;
 
-/// A key's path, taken apart.
+/// A parsed key path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPath<'a> {
     /// 1-64 bytes of `a-z 0-9 _ -`.
@@ -16,7 +16,7 @@ pub struct KeyPath<'a> {
     pub key: Cow<'a, [u8]>,
 }
 
-/// Why a path names no key.
+/// An error parsing a key path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyPathError {
     /// It does not begin with `/kv/` and a bucket.
@@ -25,7 +25,7 @@ pub enum KeyPathError {
     /// A `%` without two hexadecimal digits.
     #[error("a `%` is not followed by two hexadecimal digits")]
     Escape,
-    /// The bucket's name breaks its rule.
+    /// The bucket name is invalid.
     #[error("a bucket name must be 1-64 bytes of a-z 0-9 _ -")]
     Bucket,
     /// Nothing follows the bucket.
@@ -34,12 +34,12 @@ pub enum KeyPathError {
     /// The key is over its limit.
     #[error("the key has {len} bytes; the limit is {KEY_LEN_MAX}")]
     KeyTooLong {
-        /// Bytes that it has when decoded.
+        /// Its decoded length in bytes.
         len: usize,
     },
 }
 
-/// Takes the raw path of a request target apart. Pure, and total on all bytes.
+/// Parses the raw path of a request target. Pure, and does not panic on any input.
 ///
 /// # Errors
 /// Says which rule the path breaks.
@@ -58,10 +58,10 @@ pub fn parse_key_path(path: &[u8]) -> Result<KeyPath<'_>, KeyPathError> {
     }
 }
 
-/// A bucket's name as it stands in a path.
+/// Parses a bucket name from a path segment.
 ///
 /// # Errors
-/// When it is malformed or breaks the rule for names.
+/// When it has a malformed escape or is not a valid name.
 pub(super) fn parse_bucket(raw: &[u8]) -> Result<Cow<'_, str>, KeyPathError> {
     let name = match decode(raw)? {
         Cow::Borrowed(bytes) => std::str::from_utf8(bytes)
@@ -78,10 +78,10 @@ pub(super) fn parse_bucket(raw: &[u8]) -> Result<Cow<'_, str>, KeyPathError> {
     }
 }
 
-/// Percent-decodes; without an escape nothing is copied.
+/// Percent-decodes, copying only if there is an escape.
 ///
 /// # Errors
-/// At a `%` that two hexadecimal digits do not follow.
+/// When a `%` is not followed by two hexadecimal digits.
 pub(super) fn decode(raw: &[u8]) -> Result<Cow<'_, [u8]>, KeyPathError> {
     let Some(first) = raw.iter().position(|&b| b == b'%') else {
         return Ok(Cow::Borrowed(raw));
@@ -175,7 +175,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_taken_apart_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_paths_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = parse_key_path(&bytes);
             let mut path = b"/kv/default/".to_vec();
             path.extend_from_slice(&bytes);
@@ -183,7 +183,7 @@ mod tests {
         }
 
         #[test]
-        fn an_escaped_key_is_itself_again(bytes in prop::collection::vec(any::<u8>(), 1..64)) {
+        fn escaped_key_round_trips(bytes in prop::collection::vec(any::<u8>(), 1..64)) {
             let escaped = bytes.iter().map(|b| format!("%{b:02X}")).collect::<Vec<_>>().concat();
             let path = format!("/kv/default/{escaped}");
             let parsed = parse_key_path(path.as_bytes()).map(|p| p.key.into_owned());

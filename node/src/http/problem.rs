@@ -1,7 +1,7 @@
 //! Errors as the client sees them: `application/problem+json` (RFC 9457).
 //!
-//! Every refusal of the facade is made by one of the constructors here, so that the same cause always has
-//! the same type, title and numbers. `detail` says what was tried, on what, and what to do.
+//! Every HTTP error is built by a constructor here, so the same cause always has the same type, title and fields.
+//! `detail` says what failed, on what, and what to do.
 
 mod access;
 mod operator;
@@ -27,10 +27,10 @@ use crate::status::NotReady;
 /// Media type of the documents.
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 
-/// Longest path and query in bytes: a key of percent-escapes only, and room for a prefix of the same length.
+/// Maximum length of path and query in bytes: enough for a fully percent-encoded key and a prefix of the same length.
 pub(super) const TARGET_MAX: usize = 8 << 10;
 
-/// A refusal; boxed, because it is rare and large: every handler's result would be as large as it is.
+/// An error response. Boxed because it is rare and large, and would otherwise inflate every handler's result.
 pub(super) type Refused = Box<Problem>;
 
 /// One error document.
@@ -46,14 +46,14 @@ pub(super) struct Problem {
     challenge: Option<&'static str>,
     content_range: Option<u64>,
     retry_after: Option<u32>,
-    /// The connection cannot go on: unread bytes of this request may be on their way.
+    /// The connection must be closed, because unread bytes of this request may still arrive.
     close: bool,
 }
 
-/// What a failed write did.
+/// The kind of the failed request, which decides whether the error has an `outcome`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
-    /// A read: there is no outcome to speak of.
+    /// A read, which has no `outcome`.
     Read,
     /// A write.
     Write,
@@ -138,7 +138,7 @@ impl Problem {
         Self::new(StatusCode::BAD_REQUEST, kind, title, detail)
     }
 
-    /// What the core answered.
+    /// Converts an error from the core.
     pub(super) fn client(
         error: ClientError,
         access: Access,
@@ -271,7 +271,7 @@ impl Problem {
         self.respond(PROBLEM_JSON, self.to_json().to_string())
     }
 
-    /// The same refusal in the shape of the older service.
+    /// Renders the error in the legacy service's format.
     pub(super) fn into_compatible_response(self) -> Response<Body> {
         self.respond(
             "application/json",
@@ -323,7 +323,7 @@ impl Problem {
     }
 }
 
-/// What a client is told whose request head hyper has refused; its first line is known to have this length.
+/// Returns the response to request headers that hyper rejected. `line` is the length of the request line.
 pub(super) fn for_refused_head(status: u16, line: usize, header_bytes: usize) -> Bytes {
     let problem = match status {
         431 if line <= TARGET_MAX => {
@@ -345,7 +345,7 @@ pub(super) fn for_refused_head(status: u16, line: usize, header_bytes: usize) ->
     problem.into_wire()
 }
 
-/// What a client is told that did not send its head in time.
+/// Returns the response to a header timeout.
 pub(super) fn for_slow_head(limit: Duration) -> Bytes {
     Problem::head_too_slow(limit).into_wire()
 }
@@ -356,7 +356,7 @@ pub(super) fn for_plain_http() -> Bytes {
     Problem::bad("tls-required", "TLS required", detail).into_wire()
 }
 
-/// What a client is told that is one connection too many.
+/// Returns the response to a connection over the limit.
 pub(super) fn for_connection_limit(limit: usize) -> Bytes {
     let detail = format!("this node has reached its connection limit of {limit}; try another node");
     Problem::new(
@@ -370,7 +370,7 @@ pub(super) fn for_connection_limit(limit: usize) -> Bytes {
     .into_wire()
 }
 
-/// What a client gave, short enough to be repeated.
+/// Truncates client input for quoting in an error.
 fn shorten(given: &str) -> String {
     const SHOWN_MAX: usize = 64;
     let mut shown: String = given.chars().take(SHOWN_MAX).collect();

@@ -1,5 +1,5 @@
-//! Query strings, read without a map: each resource knows its few parameters and refuses the rest, so that
-//! a misspelt `w=` never silently means the default.
+//! Query string parsing, without a map. Each resource lists its parameters and rejects all others, so a misspelt `w=`
+//! never silently falls back to the default.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// Longest wait of a watch.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// What a request on a key may say.
+/// Query parameters of a key request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeyQuery {
     pub(super) quorum: Option<Quorum>,
@@ -93,7 +93,7 @@ pub(super) fn of_key_post(query: Option<&str>) -> Option<&'static [&'static str]
         })
 }
 
-/// Hands each parameter to `take`, decoded; unknown and repeated ones are refused.
+/// Passes each decoded parameter to `take`, and rejects unknown and repeated ones.
 pub(super) fn for_each(
     query: &str,
     known: &'static [&'static str],
@@ -111,7 +111,7 @@ pub(super) fn for_each(
     })
 }
 
-/// The same for values that may be any bytes, as keys may.
+/// Like `for_each`, for values that may be arbitrary bytes, such as keys.
 pub(super) fn for_each_bytes(
     query: &str,
     known: &'static [&'static str],
@@ -136,7 +136,7 @@ pub(super) fn for_each_bytes(
     Ok(())
 }
 
-/// `+` is a space in a query, by old custom of HTML forms.
+/// Percent-decodes a query value. `+` means a space, as in HTML forms.
 pub(super) fn decode(value: &str) -> Result<Cow<'_, [u8]>, Refused> {
     if value.contains('+') {
         let spaced = value.replace('+', " ");
@@ -182,7 +182,7 @@ pub(super) fn expiry(name: &'static str, value: &str) -> Result<Expiry, Refused>
     Ok(Expiry::After(ttl.as_millis() as u64))
 }
 
-/// A deadline, of the query or of the header.
+/// Parses a deadline from the query or the header.
 pub(super) fn deadline(value: &str) -> Result<Duration, Refused> {
     duration(value).filter(|d| !d.is_zero()).ok_or_else(|| {
         Problem::bad_parameter("deadline", value, "a positive duration such as 250ms or 2s")
@@ -201,7 +201,7 @@ pub(super) fn wait(value: &str) -> Result<Duration, Refused> {
         })
 }
 
-/// Whole numbers with one unit: `ms`, `s`, `m`, `h`, `d`.
+/// Parses an integer with one unit: `ms`, `s`, `m`, `h`, `d`.
 fn duration(text: &str) -> Option<Duration> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let number: u64 = text.get(..digits)?.parse().ok()?;
@@ -216,7 +216,7 @@ fn duration(text: &str) -> Option<Duration> {
     number.checked_mul(unit_ms).map(Duration::from_millis)
 }
 
-/// The known name that is the fewest edits away, if it is near enough to be what was meant.
+/// Returns the known name with the smallest edit distance, if it is close enough to be a typo.
 pub(super) fn nearest(name: &str, known: &[&'static str]) -> Option<&'static str> {
     const NAME_MAX: usize = 32;
     if name.len() > NAME_MAX {
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_a_put_may_say_is_understood() {
+    fn all_put_parameters_are_parsed() {
         let query = KeyQuery::parse(
             Some("w=all&ttl=10m&sloppy=true&deadline=250ms&durability=fsync&keep_ttl=true"),
             PUT,
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_parameter_is_refused_with_the_nearest_known_one() {
+    fn unknown_parameter_error_suggests_nearest() {
         let cases = [
             ("dedline=1s", "did you mean `deadline`"),
             ("W=1", "did you mean `w`"),

@@ -1,16 +1,16 @@
-//! Byte ranges (RFC 9110, section 14): one range of a value. A request for several is answered with the
-//! whole value, which the RFC leaves to the server; so is one that is malformed or of another unit.
+//! Byte ranges (RFC 9110, section 14). Only a single range is supported. Multiple ranges, malformed ones and other
+//! units get the whole value, as the RFC permits.
 
 use http::HeaderValue;
 
-/// What a `Range` header asks of a value.
+/// The part of a value that a `Range` header requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
-    /// All of it.
+    /// The whole value.
     Whole,
     /// These bytes, both inclusive, within the value.
     Part { first: u64, last: u64 },
-    /// Bytes that it does not have.
+    /// A range outside the value.
     Unsatisfiable,
 }
 
@@ -58,7 +58,7 @@ enum Number {
 }
 
 impl Number {
-    /// Digits, or nothing at all; a number above `u64` is as good as the greatest one.
+    /// Parses digits or an empty string. A number that overflows saturates to `u64::MAX`.
     fn read(text: &str) -> Option<Self> {
         match text {
             "" => Some(Self::Absent),
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_read_as_the_rfc_has_them() {
+    fn range_parsing_follows_rfc_9110() {
         let part = |first, last| Asked::Part { first, last };
         let cases: &[(&str, u64, Asked)] = &[
             ("bytes=0-4", 10, part(0, 4)),

@@ -1,4 +1,4 @@
-//! What a request's head says, read in one pass, and the id by which logs know the request.
+//! Single-pass extraction of request headers, and request ids for logs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use torc_protocol::message::TRACE_LEN_MAX;
 use super::problem::{Problem, Refused};
 use super::query;
 
-/// The headers that the facade looks at. Where one may be repeated, this holds its first line.
+/// The request headers that the server uses. For a repeated header, this holds the first value.
 #[derive(Debug, Default)]
 pub(super) struct Heads<'a> {
     pub(super) accept: Option<&'a HeaderValue>,
@@ -69,7 +69,7 @@ impl<'a> Heads<'a> {
         heads
     }
 
-    /// Rules that hold for every request.
+    /// Validates the headers that apply to every request.
     pub(super) fn check(&self, parts: &Parts) -> Result<(), Refused> {
         if parts.version == Version::HTTP_11 && self.hosts != 1 {
             return Err(Problem::no_host());
@@ -85,8 +85,7 @@ impl<'a> Heads<'a> {
         }
     }
 
-    /// How long the request may take: what query and header ask for, the smaller one of the two; `None` when they
-    /// ask for nothing.
+    /// Returns the shorter of the deadlines in the query and the header, or `None` if neither is given.
     pub(super) fn deadline(
         &self,
         asked: Option<Duration>,
@@ -116,7 +115,7 @@ impl<'a> Heads<'a> {
     }
 }
 
-/// Mints ids for requests that bring none: unique in this process, and hardly ever met in another.
+/// Generates ids for requests without one: unique within this process, and unlikely to collide across processes.
 #[derive(Debug)]
 pub(super) struct Ids {
     base: u64,
@@ -131,8 +130,8 @@ impl Ids {
         }
     }
 
-    /// The request's id in logs: `X-Request-Id` where it is fit, else the trace id of a W3C `traceparent`,
-    /// else a new one of 16 hexadecimal digits.
+    /// Returns the request id for logs: a valid `X-Request-Id`, else the trace id of a W3C `traceparent`, else a new id
+    /// of 16 hexadecimal digits.
     pub(super) fn of(&self, heads: &Heads<'_>) -> Bytes {
         let given = heads
             .request_id
@@ -173,17 +172,17 @@ fn trace_id(value: &[u8]) -> Option<&[u8]> {
         (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
     let lengths = (version.len(), trace.len(), parent.len(), flags.len()) == (2, 32, 16, 2);
     let plain = [version, trace, parent, flags].into_iter().all(is_hex);
-    // Version 0 ends after the flags; later ones may go on. ff is forbidden, and so are ids of zeros.
+    // Version 0 ends after the flags; later versions may have more fields. Version ff and all-zero ids are invalid.
     let ends = version != b"00" || parts.next().is_none();
     let set = trace.iter().any(|&b| b != b'0') && parent.iter().any(|&b| b != b'0');
     (lengths && plain && ends && set && version != b"ff").then_some(trace)
 }
 
-/// Whether `accept` allows one of `offered`; an absent header allows everything. Answers the index of the
-/// first one that is allowed with the greatest weight.
+/// Returns the index of the first type in `offered` with the highest weight in `accept`, or `None` if none is
+/// acceptable. An absent header accepts everything.
 pub(super) fn accepts(accept: Option<&HeaderValue>, offered: &[&str]) -> Option<usize> {
     let Some(accept) = accept else { return Some(0) };
-    // What cannot be read is treated as absent, as RFC 9110 leaves it to the server.
+    // An unreadable header is treated as absent, which RFC 9110 permits.
     let Ok(accept) = accept.to_str() else {
         return Some(0);
     };
@@ -227,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_id_is_taken_over_only_if_it_is_fit() {
+    fn only_valid_request_ids_are_adopted() {
         let ids = Ids::new();
         let of = |name: &'static str, value: &str| {
             let mut headers = HeaderMap::new();

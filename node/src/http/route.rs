@@ -24,7 +24,7 @@ pub(super) enum Listener {
     Both,
 }
 
-/// What a caller needs to use a route.
+/// The permission required to use a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Permission {
     Public,

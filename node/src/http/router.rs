@@ -1,4 +1,4 @@
-//! From request to resource, and what every answer has in common: request id, metrics, log line.
+//! Routes requests, and adds what all responses share: request id, metrics and log line.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
@@ -20,10 +20,10 @@ use super::secrets::Secrets;
 use super::{Call, Guard, Side, access, audit, console, cors, legacy};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// A request that takes longer is worth a line in the log.
+/// Requests slower than this are logged.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Answers one request; never fails, for every failure has a document.
+/// Serves one request. Never fails: every error becomes a problem document.
 pub(super) async fn serve(
     mut guard: Guard,
     side: Side,
@@ -59,8 +59,8 @@ pub(super) async fn serve(
     let has_body = !body.is_end_stream();
     let mut done = dispatch(&call, resource, body).await;
     if has_body && !guard.body_read.load(Ordering::Relaxed) {
-        // hyper now skips the dropped body or gives up the connection. Only if it does so before the response is
-        // ready does that say `Connection: close`; otherwise a proxy may send another client's request after it.
+        // Let hyper drain the dropped body or give up on the connection. The response only gets `Connection: close` if
+        // that happens first; otherwise a proxy may send another client's request on this connection.
         tokio::task::yield_now().await;
     }
     if let Err(problem) = &mut done {
@@ -123,7 +123,7 @@ fn bucket_path<'a>(parts: &http::request::Parts, path: &'a str) -> &'a str {
     }
 }
 
-/// Has an answer about keys count against the room for bodies.
+/// Charges the response to a key request against the memory budget for bodies.
 fn within(guard: &Guard, response: Response<Body>) -> Result<Response<Body>, Refused> {
     if !guard.is_counted() {
         return Ok(response);
@@ -198,7 +198,7 @@ fn wrong_method(call: &Call<'_>, resource: &Resource) -> Refused {
     problem
 }
 
-/// No such resource, or one of the other listener, which people mix up: then it says so.
+/// Returns a 404, which names the other listener if the resource is there, since users often confuse the two.
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 fn nothing_here(call: &Call<'_>) -> Refused {
     let (path, method) = (call.parts.uri.path(), &call.parts.method);
@@ -213,7 +213,7 @@ fn nothing_here(call: &Call<'_>) -> Refused {
     }
 }
 
-/// An answer to `HEAD`: the same head, the length that the body would have, and no body.
+/// Converts a response for `HEAD`: the same headers, the body's length, and no body.
 fn without_body(response: Response<Body>) -> Response<Body> {
     let (mut parts, body) = response.into_parts();
     let silent = matches!(
@@ -231,7 +231,7 @@ fn without_body(response: Response<Body>) -> Response<Body> {
 
 fn log(call: &Call<'_>, (status, took): (StatusCode, Duration), watching: bool) {
     let notable = status.is_server_error() || (took > SLOW && !watching);
-    // A readiness probe that says no says it every second, by design.
+    // A failing readiness probe repeats every second by design.
     let probe = call.parts.uri.path().starts_with("/health");
     let method = &call.parts.method;
     let path = || Secrets::of(call).redact(call.parts.uri.path());
@@ -246,7 +246,7 @@ fn log(call: &Call<'_>, (status, took): (StatusCode, Duration), watching: bool) 
     tracing::debug!(%request_id, %method, path = path(), status = status.as_u16(), took_us, "request");
 }
 
-/// An id, which is visible ASCII, as text.
+/// Displays a request id, which is printable ASCII.
 struct Text<'a>(&'a Bytes);
 
 impl std::fmt::Display for Text<'_> {
@@ -267,7 +267,7 @@ mod tests {
         let bytes = bytes(serve);
         assert!(
             bytes <= 3 << 10,
-            "{bytes} bytes: box what is seldom awaited"
+            "{bytes} bytes: box the rarely awaited futures"
         );
     }
 }

@@ -1,9 +1,8 @@
-//! Two listeners, their connections, and how they stop.
+//! The two HTTP listeners, their connections and graceful shutdown.
 //!
-//! HTTP/1.1 and HTTP/2 (by ALPN or prior knowledge) on the same port. What hyper decides alone: an HTTP/2 client
-//! that breaks the protocol is told so by frames, not by a document (a header list above its limit gets a
-//! bare 431), and a malformed head that follows another request whose answer the client does not take gets
-//! hyper's own bare line.
+//! Each port serves HTTP/1.1 and HTTP/2 (by ALPN or prior knowledge). Some errors come from hyper, without a problem
+//! document: HTTP/2 protocol violations get error frames (an oversized header list gets a bare 431), and malformed
+//! headers pipelined after a request whose response the client has not read get hyper's bare status line.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -30,16 +29,16 @@ use crate::error::HttpError;
 use crate::metrics::Shed;
 use crate::service::Handle;
 
-/// An idle connection is closed after this long; longer than what proxies keep theirs for.
+/// Idle connection timeout; longer than that of typical proxies.
 const IDLE_MAX: Duration = Duration::from_secs(120);
-/// How long a closing socket waits for its peer to have read the last answer.
+/// How long a closing socket waits for its peer to read the last response.
 const LINGER: Duration = Duration::from_secs(1);
-/// Refusals of connections that may linger at a time; beyond it they are dropped without a word.
+/// Maximum rejected connections lingering at a time; further ones are dropped without a response.
 const REFUSALS_MAX: usize = 64;
-/// Streams of one HTTP/2 connection.
+/// Maximum concurrent streams per HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
 
-/// Where the facade listens; differs from the settings where they say port 0.
+/// The bound addresses, which differ from the settings if those use port 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BoundAddresses {
     /// Data listener.
@@ -48,17 +47,17 @@ pub struct BoundAddresses {
     pub admin: SocketAddr,
 }
 
-/// The running facade.
+/// The running HTTP servers.
 #[derive(Debug)]
 pub struct Servers {
     /// Where it listens.
     pub addresses: BoundAddresses,
-    /// Ends when both listeners have stopped and their connections are closed, at the latest
-    /// `limits.shutdown` after the stop.
+    /// Completes when both listeners have stopped and their connections are closed. Requests are cut off
+    /// `limits.shutdown` after the stop signal.
     pub done: JoinHandle<()>,
 }
 
-/// Both listeners, whose connections wait until somebody serves them.
+/// Both bound listeners. Connections wait in the backlog until `serve` is called.
 #[derive(Debug)]
 pub struct Listeners {
     data: (TcpListener, SocketAddr),
@@ -88,8 +87,8 @@ impl Listeners {
         })
     }
 
-    /// Serves until `stop` is true or its sender is gone. Then no connection is accepted any more, requests in
-    /// work are finished, and at `limits.shutdown` what is left is cut off.
+    /// Serves until `stop` is true or its sender is dropped. Then stops accepting connections, finishes the requests in
+    /// flight, and closes whatever remains after `limits.shutdown`.
     #[must_use]
     pub fn serve(self, handle: Handle, stop: watch::Receiver<bool>) -> Servers {
         let Self { data, admin, tls } = self;
@@ -109,7 +108,7 @@ impl Listeners {
         ));
         let admin = tokio::spawn(listen(admin.0, acceptor, Side::Admin, facade, stop));
         let done = tokio::spawn(async move {
-            // A listener that panicked has said so; the other one still ends in order.
+            // A listener's panic has already been reported; the other listener still shuts down gracefully.
             let _ = data.await;
             let _ = admin.await;
             if let Some(reload) = reload {
@@ -136,7 +135,7 @@ async fn bind(
     Ok((socket, bound))
 }
 
-/// Counts something that is open, and one less when it is dropped.
+/// Increments a counter, and decrements it when dropped.
 struct Counted(Arc<AtomicUsize>);
 
 impl Counted {
@@ -165,7 +164,7 @@ async fn listen(
     let limits = &facade.handle.settings().limits;
     let open = Arc::new(AtomicUsize::new(0));
     let refusals = Arc::new(AtomicUsize::new(0));
-    // Every connection holds a sender; when the last one is gone, so are they all.
+    // Every connection holds a sender, so the channel closes when the last connection does.
     let (alive, mut all_gone) = mpsc::channel::<Infallible>(1);
     loop {
         let accepted = tokio::select! {
@@ -176,13 +175,13 @@ async fn listen(
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of file descriptors, for one: without a pause this loop would take a whole core.
+                // For example, out of file descriptors. Without a pause this loop would spin.
                 tracing::warn!(%error, "failed to accept a connection; pausing for 50 ms");
                 sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
-        // Where Nagle's algorithm cannot be turned off, answers are merely slower.
+        // If Nagle's algorithm cannot be disabled, responses are merely slower.
         let _ = stream.set_nodelay(true);
         let accepted = Accepted {
             stream,
@@ -213,7 +212,7 @@ async fn listen(
         });
     }
     drop((socket, alive));
-    // Connections cut themselves off at the deadline; the margin is for a machine that is very busy.
+    // Connections close themselves at the deadline; the margin is for an overloaded machine.
     let _ = timeout(
         limits.shutdown + LINGER + Duration::from_secs(1),
         all_gone.recv(),
@@ -221,7 +220,7 @@ async fn listen(
     .await;
 }
 
-/// Accepted, told that it is one too many, and closed: better than a connection that hangs in the backlog.
+/// Sends an error on a connection over the limit and closes it, rather than leaving it to hang in the backlog.
 fn refuse(accepted: Accepted, lingering: Option<Counted>, limit: usize) {
     let Some(lingering) = lingering else { return };
     tokio::spawn(async move {
@@ -262,7 +261,7 @@ impl Accepted {
     }
 }
 
-/// Waits until the node is to stop, or whoever could say so is gone.
+/// Waits for the stop signal, or until its sender is dropped.
 async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
@@ -270,11 +269,11 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
-    /// hyper is through with it, for better or worse.
+    /// hyper has finished with it, successfully or not.
     Done,
-    /// A head took too long.
+    /// The request headers timed out.
     HeadTooSlow,
-    /// The peer takes nothing, or the node stops.
+    /// The peer stopped reading, or the shutdown timeout expired.
     Cut,
 }
 
@@ -342,7 +341,7 @@ async fn connection(
 
 fn http1_builder(limits: &Limits) -> http1::Builder {
     let mut builder = http1::Builder::new();
-    // Time-outs are the watchdog's: hyper's own takes a timer for each request and closes without a word.
+    // The watchdog enforces timeouts: hyper's own needs a timer per request and closes without a response.
     builder
         .header_read_timeout(None)
         // A connection keeps its buffer, which an upload would otherwise grow to 400 KiB.
@@ -366,7 +365,7 @@ fn http2_builder(limits: &Limits) -> http2::Builder<TokioExecutor> {
     builder
 }
 
-/// Runs a connection and looks after its deadlines.
+/// Drives a connection and enforces its timeouts.
 struct Watched<'a> {
     conn: &'a Conn,
     limits: &'a Limits,
@@ -388,7 +387,7 @@ impl Watched<'_> {
         loop {
             tokio::select! {
                 biased;
-                // What went wrong was between hyper and the client; the log of requests has the rest.
+                // Errors here are between hyper and the client; the request log covers the rest.
                 _ = served.as_mut() => return End::Done,
                 () = stopped(&mut self.stop), if cut_at.is_none() => {
                     graceful(served.as_mut());
@@ -405,8 +404,8 @@ impl Watched<'_> {
                     let next = match self.conn.health(self.limits.header_timeout, self.limits.body_timeout) {
                         Health::Fine(time) => time,
                         Health::HeadTooSlow => return End::HeadTooSlow,
-                        // Other answers of the connection may be taken all the time: as at a stop they have a while to
-                        // get to their end.
+                        // Other responses on the connection may still be making progress, so give them time to finish,
+                        // as in a graceful shutdown.
                         Health::Untaken => {
                             let cut = *cut_at.get_or_insert_with(|| {
                                 graceful(served.as_mut());
@@ -426,7 +425,7 @@ impl Watched<'_> {
     }
 }
 
-/// Since when a connection has had no request, to the watchdog's step.
+/// The time since a connection's last request, at the resolution of the watchdog's checks.
 struct Idle {
     since: Instant,
     served: u32,

@@ -16,13 +16,13 @@ use super::problem::{Problem, Refused};
 /// Maximum number of this cluster's ETags in the condition of a write. A header of the default size holds 600.
 const WRITE_TAGS_MAX: usize = 1_024;
 
-/// Makes several short header values in one piece of memory.
+/// Builds several short header values in one allocation.
 #[derive(Debug)]
 pub(super) struct Texts(BytesMut);
 
 impl Texts {
     pub(super) fn new() -> Self {
-        // A date 29, Content-Range up to 70, Content-Length up to 20.
+        // In bytes: a date takes 29, Content-Range up to 70, Content-Length up to 20.
         Self(BytesMut::with_capacity(120))
     }
 
@@ -47,7 +47,7 @@ impl Texts {
     }
 }
 
-/// What a context is bound to.
+/// The bucket and key to which a context is bound.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scope<'a> {
     pub(super) codec: &'a ContextKey,
@@ -58,7 +58,7 @@ pub(super) struct Scope<'a> {
 
 impl Scope<'_> {
     pub(super) fn header(&self, version: Version) -> HeaderValue {
-        // Only a context with too many dots cannot be written, and this one has none.
+        // Encoding fails only for a context with too many dots, and this one has none.
         let text = self
             .codec
             .encode(self.bucket, self.key, &Context::Version(version))
@@ -86,7 +86,7 @@ pub(super) fn etag_text(digest: &Digest) -> String {
     etag(*digest).replace('"', "")
 }
 
-/// What is made here is digits, letters and punctuation of ASCII.
+/// Converts generated text, which is always printable ASCII, to a header value.
 fn value(text: String) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::from(text)).unwrap_or(HeaderValue::from_static("-"))
 }
@@ -99,18 +99,18 @@ pub(super) fn minted_at(physical_micros: u64) -> SystemTime {
 /// Conditions of `If-Match` and `If-None-Match`: a list of entity tags, or `*`.
 pub(super) struct Tags<'a>(pub(super) GetAll<'a, HeaderValue>);
 
-/// What a list of entity tags says about the state that a client knows.
+/// The key's state as the client knows it, according to a list of entity tags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Known {
-    /// That one.
+    /// The state with this digest.
     State(Digest),
-    /// One that is not of our making.
+    /// A single ETag that torc did not generate.
     Foreign,
-    /// It names none, any, or several.
+    /// No ETag, `*`, or several ETags.
     NotOne,
 }
 
-/// One member of such a list.
+/// One member of a list of entity tags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tag<'a> {
     Any,
@@ -121,7 +121,7 @@ enum Tag<'a> {
 }
 
 impl Tags<'_> {
-    /// Whether one of them is this state; weak comparison as for `If-None-Match`.
+    /// Returns whether any tag matches `digest` by weak comparison, as for `If-None-Match`.
     pub(super) fn match_weakly(&self, digest: &Digest) -> bool {
         self.any(|tag| match tag {
             Tag::Any => true,
@@ -130,7 +130,7 @@ impl Tags<'_> {
         })
     }
 
-    /// Whether one of them is this state; strong comparison as for `If-Match`.
+    /// Returns whether any tag matches `digest` by strong comparison, as for `If-Match`.
     pub(super) fn match_strongly(&self, digest: &Digest) -> bool {
         self.any(|tag| match tag {
             Tag::Any => true,
@@ -174,7 +174,7 @@ fn digest_of(tag: &[u8]) -> Option<Digest> {
     parse_etag(std::str::from_utf8(tag).ok()?)
 }
 
-/// Whether `If-Range` names this state: a strong entity tag. Dates of seconds are no strong validators.
+/// Returns whether `If-Range` has a strong entity tag for `digest`. Dates resolve only seconds, so they never match.
 pub(super) fn if_range_matches(value: &HeaderValue, digest: &Digest) -> bool {
     each(
         value.as_bytes(),
@@ -255,7 +255,7 @@ pub(super) fn parse_condition(
     })
 }
 
-/// The version that an ETag, quotes included, was made of.
+/// Returns the version in a quoted ETag.
 #[cfg(test)]
 pub(super) fn etag_version(quoted: &str) -> Option<Version> {
     parse_etag(quoted).map(|digest| digest.version)

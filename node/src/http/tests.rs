@@ -1,4 +1,4 @@
-//! The facade over raw sockets, with a fake node behind it that keeps its keys in memory.
+//! Tests of the HTTP server over raw sockets, with a fake node that keeps its keys in memory.
 
 mod access;
 mod backend;
@@ -25,10 +25,10 @@ use self::client::{Answer, Client};
 use super::{Listeners, Servers};
 use crate::config::{Layers, Settings};
 
-/// Longest wait of a test for something that has to happen.
+/// Timeout for any condition that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A facade on free ports.
+/// An HTTP server on free ports.
 struct Facade {
     backend: Backend,
     servers: Servers,
@@ -64,7 +64,7 @@ impl Facade {
         Client::open(self.servers.addresses.admin).await
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     async fn ask(
         &self,
         method: &str,

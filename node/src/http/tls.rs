@@ -1,4 +1,4 @@
-//! TLS for both listeners, with a certificate that follows its files.
+//! TLS for both listeners. The certificate is reloaded when its files change.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

@@ -1,9 +1,9 @@
-//! Asynchronous writes: accepted into the queue, asked for at `/writes/{id}`, and handed in by workers at
+//! Asynchronous writes: accepted into the queue, polled at `/writes/{id}`, and applied by workers through
 //! `POST /writes`.
 //!
-//! What is known of a write comes from its key, whose version tells whether it has been stored; only a
-//! failure has to be noted, as a key of the bucket `default` that lives as long as anybody may ask. So
-//! every node can answer, also after a restart.
+//! A write's status is derived from its key, whose version shows whether it was stored. Only failures are recorded, as
+//! keys in the bucket `default` that live for `queue.lifetime`. So any node can report the status, even after a
+//! restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,12 +38,12 @@ use crate::side::worker::MEDIA_TYPE;
 const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 const SUPERSEDED: HeaderName = HeaderName::from_static("x-torc-superseded");
 const PREFERENCE: &str = "respond-async";
-/// Where failures are noted, in the bucket `default`.
+/// Key prefix of failure records in the bucket `default`.
 const NOTES: &str = ".torc/writes/";
-/// Bytes of a reason that are kept.
+/// Maximum length of a stored failure reason, in characters.
 const REASON_MAX: usize = 400;
 
-/// The queue, when there is one and the client prefers not to wait.
+/// Returns the queue if there is one and the client sent `Prefer: respond-async`.
 pub(super) fn wanted<'a>(call: &'a Call<'_>) -> Option<&'a Arc<Queue>> {
     let queue = call.handle().side().queue.as_ref()?;
     is_preferred(call).then_some(queue)
@@ -90,7 +90,7 @@ pub(super) async fn accept(
     })
 }
 
-/// What the author of an accepted write is told; the caller adds its tags.
+/// Builds the 202 response to a queued write. The caller adds the ETag and context.
 pub(super) fn accepted(accepted: &Accepted) -> Response<Body> {
     let id = &accepted.id;
     let mut response = json_response(&QueuedWrite {
@@ -161,7 +161,7 @@ pub(super) async fn status(call: &Call<'_>) -> Reply {
     said.bucket = Some(bucket.name.clone());
     let found = get(call, id.bucket, id.key.clone()).await?;
     let digest = found.as_ref().map(Record::digest);
-    // A failure is looked for only where it could make a difference.
+    // Look up the failure record only if it could change the result.
     let failure = if digest == Some(id.digest) {
         None
     } else {
@@ -185,7 +185,7 @@ pub(super) async fn status(call: &Call<'_>) -> Reply {
     Ok(json_response(&said))
 }
 
-/// The state of a key as a majority of its owners knows it.
+/// Reads a key at quorum.
 async fn get(call: &Call<'_>, bucket: BucketId, key: Bytes) -> Result<Option<Record>, Refused> {
     let op = ClientOp::Get {
         key,
@@ -280,7 +280,7 @@ pub(super) async fn apply(call: &Call<'_>, body: Incoming) -> Reply {
 async fn store(call: &Call<'_>, write: Queued) -> Result<Response<Body>, Refused> {
     let view = call.view()?;
     let bucket = view.bucket(write.bucket);
-    // The bucket may have got fewer replicas since it was accepted: then its own quorum holds.
+    // If the bucket's `n` has since dropped below `w`, use the bucket's default quorum.
     let fits = |w: &Quorum| bucket.is_none_or(|bucket| w.fits(bucket.n));
     let op = ClientOp::Store {
         key: write.key,
@@ -309,7 +309,7 @@ async fn store(call: &Call<'_>, write: Queued) -> Result<Response<Body>, Refused
     }
 }
 
-/// Notes that a write has failed, for as long as its author may ask.
+/// Records that a write has failed, for as long as its status can be queried.
 async fn note(
     call: &Call<'_>,
     queue: &Queue,
@@ -350,7 +350,7 @@ async fn note(
     }
 }
 
-/// How old a write is that may not be stored any more, for people.
+/// Formats the queue lifetime for an error message.
 pub(super) fn age(lifetime_ms: u64) -> String {
     crate::config::format_duration(Duration::from_micros(lifetime_ms * MS))
 }

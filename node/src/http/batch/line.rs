@@ -39,7 +39,7 @@ struct Line<'a> {
     key: Cow<'a, str>,
     #[serde(borrow)]
     value: Option<Text<'a>>,
-    /// `base64` when key and value are.
+    /// `base64` if key and value are base64-encoded.
     encoding: Option<Encoding>,
     content_type: Option<String>,
     ttl: Option<Json>,
@@ -55,7 +55,7 @@ struct Line<'a> {
     idempotency_key: Option<String>,
 }
 
-/// A text in the memory of its line, where it stands there as it is. (Inside an `Option` serde copies a bare `Cow`.)
+/// A string borrowed from the line unless it has escapes. (Inside an `Option`, serde copies a bare `Cow`.)
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
@@ -102,7 +102,7 @@ fn parse<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, Refused> {
         \"value\" for put, \"ttl\" for expire, and optionally \"encoding\":\"base64\", \"content_type\", \"ttl\", \
         \"keep_ttl\", \"expires_ms\", \"r\", \"w\"";
     serde_json::from_slice(text).map_err(|error| {
-        // Its lines are not those of the batch.
+        // The parser's line number is always 1, not the line within the batch.
         let what = error
             .to_string()
             .replace(" at line 1 column ", " at column ");
@@ -110,7 +110,7 @@ fn parse<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, Refused> {
     })
 }
 
-/// Refuses a line that is long for another reason than its value. Skipping a field builds nothing.
+/// Rejects a line whose fields other than `value` are too long. Skipping a field allocates nothing.
 fn check_size(text: &[u8]) -> Result<(), Refused> {
     #[derive(Deserialize)]
     struct OnlyValue<'a> {
@@ -133,7 +133,7 @@ fn check_size(text: &[u8]) -> Result<(), Refused> {
 pub(super) fn plan(text: &Bytes, rules: &Rules) -> Planned {
     check_size(text)?;
     let mut line: Line<'_> = parse(text)?;
-    // A copy: a few bytes that stay somewhere for a while would keep the whole batch.
+    // Copy the key: a long-lived slice would keep the whole batch in memory.
     let key = Bytes::copy_from_slice(&bytes(text, std::mem::take(&mut line.key), line.encoding)?);
     match key.len() {
         0 => return Err(Problem::empty_key()),
@@ -245,7 +245,7 @@ fn write(key: Bytes, value: Option<Value>, w: Option<Quorum>) -> ClientOp {
     }
 }
 
-/// Key or value of a line, in the line's own memory where it stands there as it is.
+/// Decodes a key or value, without copying if it needs no unescaping or base64 decoding.
 fn bytes(line: &Bytes, text: Cow<'_, str>, encoding: Option<Encoding>) -> Result<Bytes, Refused> {
     match encoding {
         None => Ok(match text {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_stays_where_it_is_and_a_key_does_not() {
+    fn value_is_borrowed_and_key_is_copied() {
         let line = Bytes::from_static(br#"{"op":"put","key":"k","value":"as it is"}"#);
         let (key, op) = plan(&line, &rules(false)).expect("a good line");
         let ClientOp::Put {

@@ -111,7 +111,7 @@ async fn streamed(
             }
         }
         let is_last = left == 0 || page.next.is_none();
-        // The page's share of the memory budget stands for its lines until the next step.
+        // The page's share of the memory budget covers its lines until the next step.
         Ok((Bytes::from(lines), (!is_last).then_some(page)))
     };
     // A failure of the first step is still an HTTP status.

@@ -1,8 +1,7 @@
 //! Lists a bucket in token order, which needs no index.
 //!
-//! Partitions are asked in order with a few in flight. A cursor is the last key that was handed out or
-//! passed by, with its token, or a token alone: it names a place in the order of keys and not in a ring, so
-//! it outlives ring changes.
+//! Partitions are read in order, a few at a time. A cursor is the last key returned or skipped, with its token, or just
+//! a token. It is a position in token order and independent of the ring, so it survives ring changes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,13 +32,13 @@ use crate::http::{Call, submit, tags};
 use crate::room::Share;
 use crate::service::{Handle, views};
 
-/// Keys that the core is asked for at once: together with [`IN_FLIGHT`], what a list may hold in memory.
+/// Keys per request to the core. Together with [`IN_FLIGHT`], this bounds a listing's memory.
 const PAGE: usize = 1_000;
-/// Partitions that are asked at a time.
+/// Maximum partitions read concurrently.
 const IN_FLIGHT: usize = 16;
 /// Keys of one chunk of a stream.
 const CHUNK: usize = 256;
-/// About the bytes of a key and what is told of it.
+/// Estimated size of a key and its metadata in bytes.
 const ENTRY_BYTES: usize = 256;
 
 pub(super) async fn serve(call: &Call<'_>, listing: Listing) -> Result<Response<Body>, Refused> {
@@ -64,7 +63,7 @@ pub(super) async fn serve(call: &Call<'_>, listing: Listing) -> Result<Response<
         r: asked.quorum,
         is_scoped: call.guard.caller.is_scoped(),
     };
-    // The pages in flight are in memory until they were sent, or all of them are there.
+    // Reserve memory for the pages in flight, until they are sent or the JSON response is complete.
     let keys = asked.limit.unwrap_or(PAGE).min(PAGE);
     let room = &call.guard.facade.room;
     let share = room.take(IN_FLIGHT * keys * ENTRY_BYTES);
@@ -90,8 +89,8 @@ pub(super) async fn serve(call: &Call<'_>, listing: Listing) -> Result<Response<
     Ok(answer)
 }
 
-/// Gathers up to `limit` keys within `time`. When the time is over, what was found until then is a page too,
-/// be it nothing: the cursor goes on from the place that was reached.
+/// Collects up to `limit` keys within `time`. On timeout, the keys found so far form a page, even an empty one, and the
+/// cursor resumes from the position reached.
 async fn page(
     walk: &mut Walk,
     listed: &mut Vec<ListedKey>,
@@ -118,8 +117,8 @@ async fn page(
     Ok(listed.last().map(|key| walk.place(key)))
 }
 
-/// A line for each key; at the end a line with a cursor if there is more, or with what went wrong. Each question may
-/// take `time`, and all of them together last `until` then.
+/// Streams one line per key, then a line with a cursor if more keys follow, or with the error. Each request to the core
+/// may take `time`; `until`, if set, bounds the whole stream.
 fn lines(
     walk: Walk,
     bucket: BucketId,
@@ -199,7 +198,7 @@ pub(super) fn entry(listed: &ListedKey) -> torc_client::ListedKey {
     }
 }
 
-/// What every question to the core has in common.
+/// Parameters shared by all requests to the core.
 #[derive(Clone)]
 struct Source {
     handle: Handle,
@@ -213,20 +212,20 @@ struct Source {
 
 type Asking = BoxFuture<'static, Result<(Vec<ListedKey>, Option<Cursor>), Refused>>;
 
-/// Goes through the partitions in order.
+/// Iterates over the partitions in order.
 struct Walk {
     source: Source,
     view: Arc<View>,
     limit: usize,
-    /// The partition that is to be asked next, and where in it to begin.
+    /// The next partition to request, and the position to start from.
     ahead: Option<(u32, Option<Cursor>)>,
     asking: FuturesOrdered<Asking>,
-    /// The rest of a partition that did not fit one answer; comes before what is being asked.
+    /// The remainder of a partition that did not fit in one response. It precedes the requests in flight.
     rest: Option<(PartitionId, Cursor)>,
     asked: VecDeque<PartitionId>,
-    /// Everything up to here was answered by [`Walk::next`], or before.
+    /// All keys up to this position were returned by [`Walk::next`] or by an earlier page.
     reached: Option<Cursor>,
-    /// Whether that is farther than where it began.
+    /// Whether `reached` has advanced past the starting position.
     has_moved: bool,
     /// Keys returned so far.
     listed: usize,
@@ -263,7 +262,7 @@ impl Walk {
         }
     }
 
-    /// The next keys in order, perhaps none; `None` after the last partition.
+    /// Returns the next keys in order, possibly none; `None` after the last partition.
     async fn next(&mut self, time: Duration) -> Result<Option<Vec<ListedKey>>, Refused> {
         if let Some((partition, after)) = self.rest.take() {
             let (keys, next) = ask(
@@ -299,7 +298,7 @@ impl Walk {
         let Some(answer) = self.asking.next().await else {
             return Ok(None);
         };
-        // One for each that is being asked.
+        // `asked` has one entry per request in flight.
         let Some(partition) = self.asked.pop_front() else {
             return Ok(None);
         };
@@ -320,7 +319,7 @@ impl Walk {
         Ok(Some(keys))
     }
 
-    /// A partition was listed up to `next`, or to its end.
+    /// Records that a partition was listed up to `next`, or to its end.
     fn reach(&mut self, partition: PartitionId, next: Option<Cursor>) {
         self.has_moved = true;
         let ring = &self.view.ring;
@@ -383,7 +382,7 @@ fn cursor_text(bucket: BucketId, at: &Cursor) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// A cursor that a list of this bucket gave out: its token is the one of its key, if it has one.
+/// Parses a cursor from a listing of this bucket. If it has a key, its token must match that key.
 fn parse_cursor(
     bytes: &[u8],
     bucket: BucketId,
@@ -416,7 +415,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_cursor_is_itself_again_and_nothing_else_is_one(key in prop::collection::vec(any::<u8>(), 1..64), noise in "[A-Za-z0-9_-]{0,80}") {
+        fn cursor_round_trips_and_rejects_noise(key in prop::collection::vec(any::<u8>(), 1..64), noise in "[A-Za-z0-9_-]{0,80}") {
             let bucket = BucketId(7);
             let at = Cursor { token: Token::of(3, bucket, &key), key: Blob(Bytes::from(key)) };
             let text = cursor_text(bucket, &at);

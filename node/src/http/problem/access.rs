@@ -79,7 +79,7 @@ impl From<TokenError> for Refused {
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 impl Problem {
-    /// Limits are at least one request per second, so there is room again within a second.
+    /// Limits are at least one request per second, so a retry after one second can succeed.
     pub(in crate::http) fn rate_limited(setting: &str) -> Refused {
         let detail = format!("the request rate exceeds `{setting}` on this node");
         Self::new(

@@ -1,4 +1,4 @@
-//! What operators are refused: plans, commits, aborts, buckets.
+//! Errors of admin operations: plans, commits, aborts, buckets.
 
 use http::StatusCode;
 use torc_protocol::cluster_admin::AdminError;
@@ -31,7 +31,7 @@ impl From<Failure> for Refused {
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 impl Problem {
-    /// What the cluster machine answered.
+    /// Converts an error from the cluster state machine.
     pub(in crate::http) fn operator(error: AdminError) -> Refused {
         let text = error.to_string();
         let conflict = |kind, title, text| Self::new(StatusCode::CONFLICT, kind, title, text);
@@ -99,7 +99,7 @@ impl Problem {
         problem.boxed()
     }
 
-    /// The cluster machine did not answer in time.
+    /// The cluster state machine did not respond in time.
     pub(in crate::http) fn operator_unanswered() -> Refused {
         let detail = "the request timed out on this node and may still take effect; check GET \
             /ring/change, then retry";
@@ -113,7 +113,7 @@ impl Problem {
         .boxed()
     }
 
-    /// A name or id of no node.
+    /// An unknown node name or id.
     pub(in crate::http) fn no_node(given: &str) -> Refused {
         let detail = format!(
             "`{}` is neither a ring member nor waiting to join; GET /ring and GET /ring/change \

@@ -1,4 +1,4 @@
-//! The refusals, each with its status, type, words and numbers, in the order of their statuses.
+//! Error constructors, each with its status, type, message and fields, ordered by status.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -223,7 +223,7 @@ impl Problem {
         .boxed()
     }
 
-    /// The request line has a `#`. Nobody can tell whether it was meant to be a part of the key.
+    /// The request target has a `#`, which may or may not have been meant as part of the key.
     pub(in crate::http) fn fragment() -> Refused {
         let detail = "the path contains `#`, which starts a fragment; encode it as %23 in a key";
         Self::bad("percent-encoding", "Malformed percent-encoding", detail).boxed()
@@ -237,7 +237,7 @@ impl Problem {
         Self::new(StatusCode::NOT_FOUND, "not-found", "Not found", detail).boxed()
     }
 
-    /// The resource is there, on the listener of that name: `data` or `admin`.
+    /// The resource exists on the other listener, named `data` or `admin`.
     pub(in crate::http) fn other_listener(path: &str, name: &str) -> Refused {
         let (flag, port) = match name {
             "admin" => ("--admin", 9081),

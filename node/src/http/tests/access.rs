@@ -159,7 +159,7 @@ async fn every_route_and_method_checks_every_kind_of_token() {
 }
 
 #[test]
-fn only_probes_and_static_files_are_open_and_changes_need_write_or_admin() {
+fn route_permissions_follow_the_policy() {
     let open = [
         "/health/live",
         "/health/ready",
@@ -188,7 +188,7 @@ fn only_probes_and_static_files_are_open_and_changes_need_write_or_admin() {
 }
 
 #[tokio::test]
-async fn scopes_hold_for_each_batch_line_and_each_spelling() {
+async fn scopes_cover_batch_lines_and_escapes() {
     let facade = secure(Facade::start().await);
     let lines = br#"{"op":"put","key":"app/k","value":"v"}
         {"op":"get","key":"app/k"}
@@ -276,7 +276,7 @@ async fn rate_limits_apply_to_each_token_and_to_the_node() {
 }
 
 #[tokio::test]
-async fn pages_of_other_origins_change_nothing() {
+async fn cross_origin_writes_are_refused() {
     let facade = Facade::start().await;
     let form = [
         ("origin", "http://127.0.0.1:3000"),
@@ -327,7 +327,7 @@ async fn an_allowed_origin_gets_cors_and_still_needs_a_token() {
 }
 
 #[tokio::test]
-async fn a_listener_beyond_loopback_needs_tokens_unless_it_is_declared_insecure() {
+async fn non_loopback_needs_tokens_unless_insecure() {
     for insecure in [false, true] {
         let mut settings = crate::config::Layers::new().settings().unwrap();
         settings.http.set_ip([0, 0, 0, 0].into());
@@ -387,7 +387,7 @@ async fn revocation_ends_a_running_batch() {
 }
 
 #[tokio::test]
-async fn a_starting_node_decides_nothing_by_its_old_config() {
+async fn starting_node_never_uses_stale_tokens() {
     let facade = secure(Facade::start().await);
     let handle = &facade.backend.handle;
     let set_freshness = |freshness| handle.set_tokens(&handle.view().unwrap().config, freshness);

@@ -1,4 +1,4 @@
-//! A node without a cluster: one shard that keeps its keys in memory, and fails when it is told to.
+//! A fake node without a cluster: one shard that keeps its keys in memory and can inject failures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,10 +25,9 @@ use crate::service::Handle;
 pub(super) const NODE: NodeId = NodeId(0xa1);
 pub(super) const SEED: u64 = 0x5eed_0000_0000_5eed;
 pub(super) const BITS: u8 = 4;
-/// Keys that begin so are answered only when the test lets them go.
+/// Requests for keys with this prefix block until the test calls `release`.
 pub(super) const HELD: &[u8] = b"held";
 
-/// The fake.
 pub(super) struct Backend {
     pub(super) handle: Handle,
     shared: Arc<Shared>,
@@ -40,7 +39,7 @@ struct Shared {
     requests: Mutex<Vec<ClientRequest>>,
     failure: Mutex<Option<ClientError>>,
     superseded: Mutex<bool>,
-    /// So many questions for keys are answered yet.
+    /// Number of list requests that will still succeed.
     lists: Mutex<Option<usize>>,
     changed: Notify,
     release: Notify,
@@ -57,27 +56,27 @@ impl Backend {
         Self { handle, shared }
     }
 
-    /// From now on every request fails so; `None`: no more.
+    /// Makes every later request fail with `error`; `None` stops the failures.
     pub(super) fn fail(&self, error: Option<ClientError>) {
         *self.shared.failure.lock() = error;
     }
 
-    /// After so many answers no question for a partition's keys is answered any more; `None`: all are.
+    /// Makes list requests fail after `answers` successful ones; `None` lets all succeed.
     pub(super) fn lists(&self, answers: Option<usize>) {
         *self.shared.lists.lock() = answers;
     }
 
-    /// From now on every write finds a newer version there.
+    /// Reports every later write as superseded.
     pub(super) fn supersede(&self) {
         *self.shared.superseded.lock() = true;
     }
 
-    /// Answers what is held.
+    /// Responds to the blocked requests.
     pub(super) fn release(&self) {
         self.shared.release.notify_waiters();
     }
 
-    /// The request that came last.
+    /// Returns the most recent request.
     pub(super) fn last(&self) -> ClientRequest {
         self.shared
             .requests
@@ -92,7 +91,7 @@ impl Backend {
     }
 }
 
-/// So many members, of which the first one is this node.
+/// Returns a config with `members` members, the first of which is this node.
 pub(super) fn config(members: u64) -> Config {
     let member = |number: u64| Member {
         id: NodeId(NODE.0 + number),
@@ -269,7 +268,7 @@ fn mint(now_micros: u64, previous: u64) -> Version {
     }
 }
 
-/// Looks at a few keys only, so that partitions take several answers.
+/// Scans only a few keys, so that a partition takes several responses.
 fn list(
     records: &BTreeMap<(BucketId, Token, Bytes), Record>,
     (bucket, partition): (BucketId, PartitionId),

@@ -1,4 +1,4 @@
-//! A client that sends exactly the bytes that a test wants sent.
+//! A raw HTTP client that sends exactly the bytes that a test specifies.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::PATIENCE;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: u16,
@@ -28,12 +28,7 @@ impl Answer {
             .filter(|(n, _)| n.eq_ignore_ascii_case(name))
             .map(|(_, value)| value.trim());
         let first = found.next();
-        assert_eq!(
-            found.next(),
-            None,
-            "{name} stands there twice:\n{}",
-            self.head
-        );
+        assert_eq!(found.next(), None, "{name} appears twice:\n{}", self.head);
         first
     }
 
@@ -53,7 +48,7 @@ impl Answer {
             .unwrap_or_else(|error| panic!("{error}: {}", self.text()))
     }
 
-    /// The last part of the type of a problem document, which is checked for form.
+    /// Validates the problem document, and returns the last part of its type.
     #[track_caller]
     pub(super) fn problem(&self) -> String {
         assert_eq!(
@@ -121,22 +116,22 @@ impl Client {
         self.answer(method == "HEAD").await
     }
 
-    /// The next answer that is not 100.
+    /// Reads the next response, skipping any 100 Continue.
     pub(super) async fn answer(&mut self, is_head: bool) -> Answer {
         timeout(PATIENCE, self.read_answer(is_head))
             .await
-            .expect("an answer in time")
-            .expect("an answer")
+            .expect("a response in time")
+            .expect("a response")
     }
 
-    /// The next answer; `None` when the connection was closed instead.
+    /// Reads the next response; `None` if the connection was closed instead.
     pub(super) async fn answer_or_end(&mut self) -> Option<Answer> {
         timeout(PATIENCE, self.read_answer(false))
             .await
-            .expect("an answer or the end in time")
+            .expect("a response or close in time")
     }
 
-    /// Reads until exactly this has come.
+    /// Reads until exactly `text` has arrived.
     pub(super) async fn until_text(&mut self, text: &str) {
         let reading = async {
             while self.unread.len() < text.len() {
@@ -148,13 +143,13 @@ impl Client {
         self.unread.clear();
     }
 
-    /// Waits until the other side closes; what it still said.
+    /// Waits until the server closes the connection, and returns the remaining bytes.
     pub(super) async fn rest(&mut self) -> Vec<u8> {
         let mut rest = std::mem::take(&mut self.unread);
-        // A reset is an end too.
+        // A reset counts as a close.
         let _ = timeout(PATIENCE, self.stream.read_to_end(&mut rest))
             .await
-            .expect("the end in time");
+            .expect("a close in time");
         rest
     }
 
@@ -167,14 +162,14 @@ impl Client {
                 if !self.more().await {
                     assert!(
                         self.unread.is_empty(),
-                        "half a head: {}",
+                        "incomplete headers: {}",
                         String::from_utf8_lossy(&self.unread)
                     );
                     return None;
                 }
             };
             let head =
-                String::from_utf8(self.unread.drain(..end).collect()).expect("a head of text");
+                String::from_utf8(self.unread.drain(..end).collect()).expect("UTF-8 headers");
             let status: u16 = head[9..12].parse().expect("a status");
             let mut answer = Answer {
                 status,

@@ -1,4 +1,4 @@
-//! The console, the documents, and what keeps a browser from being turned against the node.
+//! Tests of the console, the OpenAPI documents and browser security headers.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ async fn get(facade: &Facade, side: Side, target: &str) -> Answer {
     open(facade, side).await.ask("GET", target, &[], b"").await
 }
 
-/// A path that a template stands for.
+/// Returns an example path for a route template.
 fn sample(template: &str) -> String {
     let file = if template.starts_with("/docs") {
         "swagger-ui.css"
@@ -40,7 +40,7 @@ fn sample(template: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_document_and_the_routes_are_equal() {
+async fn openapi_document_matches_routes() {
     let facade = Facade::start().await;
     for side in [Side::Data, Side::Admin] {
         let document = get(&facade, side, "/openapi.json").await.json();
@@ -97,7 +97,7 @@ fn references<'a>(value: &'a Value, into: &mut BTreeSet<&'a str>) {
 }
 
 #[tokio::test]
-async fn the_document_holds_together() {
+async fn openapi_document_is_consistent() {
     let facade = Facade::start().await;
     for side in [Side::Data, Side::Admin] {
         let text = get(&facade, side, "/openapi.json").await.text();
@@ -110,14 +110,14 @@ async fn the_document_holds_together() {
             let pointer = target.trim_start_matches('#');
             assert!(
                 document.pointer(pointer).is_some(),
-                "{target} leads nowhere"
+                "{target} is a dangling reference"
             );
         }
         let mut ids = BTreeSet::new();
         for (path, item) in document["paths"].as_object().expect("paths") {
             for (method, operation) in item.as_object().expect("an item") {
                 let id = operation["operationId"].as_str().expect("an id");
-                assert!(ids.insert(id), "{id} stands there twice");
+                assert!(ids.insert(id), "{id} appears twice");
                 let in_path: BTreeSet<&str> = operation["parameters"]
                     .as_array()
                     .into_iter()
@@ -137,7 +137,7 @@ async fn the_document_holds_together() {
 }
 
 #[tokio::test]
-async fn answers_have_the_fields_that_the_document_promises() {
+async fn responses_have_required_openapi_fields() {
     let facade = Facade::start().await;
     facade.put("/kv/default/k", b"v").await;
     let cases: &[(Side, &str, &str, &str)] = &[
@@ -177,7 +177,7 @@ async fn answers_have_the_fields_that_the_document_promises() {
 }
 
 #[tokio::test]
-async fn pages_are_whole_without_any_other_host() {
+async fn pages_load_nothing_from_other_hosts() {
     let facade = Facade::start().await;
     for side in [Side::Data, Side::Admin] {
         let mut seen = BTreeSet::new();
@@ -188,7 +188,7 @@ async fn pages_are_whole_without_any_other_host() {
             for part in text.split(['"', '\'']) {
                 assert!(
                     !part.contains("//"),
-                    "{page} speaks of another host: {part}"
+                    "{page} refers to another host: {part}"
                 );
                 let is_file = part.starts_with("/assets/") || part.starts_with("/docs/");
                 if is_file && seen.insert(part.to_owned()) {
@@ -236,7 +236,7 @@ async fn pages_are_whole_without_any_other_host() {
 }
 
 #[tokio::test]
-async fn the_page_knows_its_listener_and_trusts_no_name() {
+async fn page_shows_listener_and_only_valid_names() {
     let facade =
         Facade::with(|settings| settings.name = "<script>alert(1)</script>".to_owned()).await;
     for (side, word) in [(Side::Data, "data"), (Side::Admin, "admin")] {
@@ -252,7 +252,7 @@ async fn the_page_knows_its_listener_and_trusts_no_name() {
 }
 
 #[tokio::test]
-async fn pages_let_a_browser_do_as_little_as_they_need() {
+async fn pages_have_strict_security_headers() {
     let facade = Facade::start().await;
     for target in [
         "/",
@@ -279,7 +279,7 @@ async fn pages_let_a_browser_do_as_little_as_they_need() {
 }
 
 #[tokio::test]
-async fn a_page_that_was_stored_as_a_value_is_confined_in_a_browser() {
+async fn stored_html_is_sandboxed() {
     let facade = Facade::start().await;
     let html = [("content-type", "text/html")];
     let body = b"<script>fetch('/kv/default/x',{method:'DELETE'})</script>";
@@ -338,7 +338,7 @@ async fn a_batch_may_be_labelled_as_plain_bytes() {
 }
 
 #[tokio::test]
-async fn side_services_stand_in_the_health_of_a_node() {
+async fn health_includes_side_services() {
     let facade = Facade::start().await;
     let handle = &facade.backend.handle;
     handle.update_state(|state| {

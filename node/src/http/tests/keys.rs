@@ -8,7 +8,7 @@ use torc_ring::Quorum;
 use super::{Facade, until};
 
 #[tokio::test]
-async fn a_value_comes_back_as_it_was_put() {
+async fn get_returns_the_stored_value() {
     let facade = Facade::start().await;
     let put = facade
         .ask(
@@ -36,7 +36,7 @@ async fn a_value_comes_back_as_it_was_put() {
 }
 
 #[tokio::test]
-async fn a_deleted_key_has_a_context_and_a_key_that_never_was_has_none() {
+async fn context_for_deleted_but_not_absent_key() {
     let facade = Facade::start().await;
     let never = facade.get("/kv/default/k").await;
     assert_eq!(
@@ -60,7 +60,7 @@ async fn a_deleted_key_has_a_context_and_a_key_that_never_was_has_none() {
 }
 
 #[tokio::test]
-async fn empty_values_and_binary_keys_are_values_and_keys() {
+async fn empty_values_and_binary_keys_round_trip() {
     let facade = Facade::start().await;
     facade.put("/kv/default/empty", b"").await;
     let empty = facade.get("/kv/default/empty").await;
@@ -84,7 +84,7 @@ async fn empty_values_and_binary_keys_are_values_and_keys() {
 }
 
 #[tokio::test]
-async fn what_the_query_says_reaches_the_core() {
+async fn query_parameters_reach_the_core() {
     let facade = Facade::start().await;
     let query = "w=all&ttl=10m&sloppy=true&durability=fsync&deadline=500ms";
     let put = facade
@@ -139,7 +139,7 @@ async fn what_the_query_says_reaches_the_core() {
         panic!("a put with a context")
     };
     let first = super::super::tags::etag_version(&put.must("etag"));
-    assert_eq!(Some(seen), first, "the version that the author had seen");
+    assert_eq!(Some(seen), first, "the version that the client had seen");
     facade.get("/kv/default/k?r=one&deadline=1s").await;
     assert!(matches!(
         facade.backend.last().op,
@@ -163,7 +163,7 @@ async fn what_the_query_says_reaches_the_core() {
 }
 
 #[tokio::test]
-async fn a_write_that_lost_at_once_is_told_so() {
+async fn superseded_write_gets_a_header() {
     let facade = Facade::start().await;
     facade.backend.supersede();
     assert_eq!(
@@ -176,12 +176,15 @@ async fn a_write_that_lost_at_once_is_told_so() {
 }
 
 #[tokio::test]
-async fn a_value_vanishes_when_its_time_is_over() {
+async fn value_expires_after_its_ttl() {
     let facade = Facade::start().await;
     facade.ask("PUT", "/kv/default/k?ttl=50ms", &[], b"v").await;
     let deadline = tokio::time::Instant::now() + super::PATIENCE;
     while facade.get("/kv/default/k").await.status == 200 {
-        assert!(tokio::time::Instant::now() < deadline, "it stays");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "the value never expired"
+        );
     }
     let gone = facade.get("/kv/default/k").await;
     assert_eq!(
@@ -314,7 +317,7 @@ async fn ranges() {
 }
 
 #[tokio::test]
-async fn a_watch_answers_on_change_and_gives_up_in_time() {
+async fn watch_returns_on_change_or_timeout() {
     let facade = Facade::start().await;
     let etag = facade.put("/kv/default/k", b"old").await.must("etag");
     let known = [("if-none-match", etag.as_str())];
@@ -346,7 +349,7 @@ async fn a_watch_answers_on_change_and_gives_up_in_time() {
     assert_eq!(
         (stale.status, stale.text().as_str()),
         (200, "new"),
-        "at once: it has changed already"
+        "returns at once: already changed"
     );
 
     let gone = facade
@@ -521,11 +524,7 @@ async fn refused_requests_on_keys() {
             assert_eq!(answer.must("allow"), "GET, HEAD, PUT, DELETE");
         }
     }
-    assert_eq!(
-        facade.backend.count(),
-        0,
-        "nothing of this reached the core"
-    );
+    assert_eq!(facade.backend.count(), 0, "no request reached the core");
     let misspelt = facade.get("/kv/default/k?deadlin=1s").await;
     assert!(
         misspelt.text().contains("did you mean `deadline`"),
@@ -540,7 +539,7 @@ async fn refused_requests_on_keys() {
 }
 
 #[tokio::test]
-async fn a_context_is_good_for_its_own_key_only() {
+async fn context_is_bound_to_its_key() {
     let facade = Facade::start().await;
     let context = facade
         .put("/kv/default/a", b"v")
@@ -559,7 +558,7 @@ async fn a_context_is_good_for_its_own_key_only() {
 }
 
 #[tokio::test]
-async fn large_values_pass_whole_and_in_pieces() {
+async fn large_plain_and_chunked_uploads_work() {
     let facade = Facade::start().await;
     let value: Vec<u8> = (0..1_000_000_u32).map(|n| n as u8).collect();
     let mut client = facade.client().await;

@@ -16,7 +16,7 @@ fn quick(settings: &mut crate::config::Settings) {
 }
 
 #[tokio::test]
-async fn a_value_over_the_limit_is_refused_however_it_is_sent() {
+async fn oversized_plain_or_chunked_value_gets_413() {
     let facade = Facade::with(quick).await;
     facade.put("/kv/default/k", &[b'x'; 10_000]).await;
     let mut announced = facade.client().await;
@@ -48,7 +48,7 @@ async fn a_value_over_the_limit_is_refused_however_it_is_sent() {
 }
 
 #[tokio::test]
-async fn expect_100_continue_asks_for_the_body_only_when_it_is_wanted() {
+async fn continue_is_sent_only_for_valid_requests() {
     let facade = Facade::with(quick).await;
     let head = |len: usize, what: &str| {
         format!(
@@ -73,9 +73,9 @@ async fn expect_100_continue_asks_for_the_body_only_when_it_is_wanted() {
 }
 
 #[tokio::test]
-async fn a_slow_sender_is_told_so_and_cut_off() {
+async fn slow_sender_gets_408_and_is_closed() {
     let facade = Facade::with(quick).await;
-    // A head that never ends, after one that did and without one.
+    // Incomplete headers, on a new connection and after a complete request.
     for first in [&b""[..], &request("GET", "/health/live", &[], b"")] {
         let mut client = facade.client().await;
         if !first.is_empty() {
@@ -92,11 +92,11 @@ async fn a_slow_sender_is_told_so_and_cut_off() {
         );
         assert!(client.rest().await.is_empty());
     }
-    // Not even enough to tell which HTTP it is.
+    // Too few bytes to detect the HTTP version.
     let mut client = facade.client().await;
     client.send("PRI * HT").await;
     assert_eq!(client.answer(false).await.status, 408);
-    // A body that stays away, and one that trickles.
+    // An incomplete body.
     let mut client = facade.client().await;
     client
         .send("PUT /kv/default/k HTTP/1.1\r\nhost: t\r\ncontent-length: 5\r\n\r\nab")
@@ -112,12 +112,12 @@ async fn a_slow_sender_is_told_so_and_cut_off() {
         404,
         "nothing was written"
     );
-    // Silence is not answered, only ended.
+    // A silent connection is closed without a response.
     assert!(facade.client().await.rest().await.is_empty());
 }
 
 #[tokio::test]
-async fn a_truncated_body_is_no_value() {
+async fn truncated_body_is_not_stored() {
     let facade = Facade::start().await;
     for body in [
         "content-length: 10\r\n\r\nabc",
@@ -141,9 +141,9 @@ async fn a_truncated_body_is_no_value() {
     assert_eq!((answer.status, answer.problem().as_str()), (400, "body"));
 }
 
-/// As Envoy does whose own client has gone.
+/// Envoy resets the stream this way when its own client disconnects.
 #[tokio::test]
-async fn an_http2_body_that_is_given_up_without_an_error_is_no_value() {
+async fn http2_upload_reset_is_not_stored() {
     let facade = Facade::start().await;
     facade.put("/kv/default/k", b"whole").await;
     let address = facade.servers.addresses.http;
@@ -163,19 +163,19 @@ async fn an_http2_body_that_is_given_up_without_an_error_is_no_value() {
             .expect("sent");
         sending.send_reset(h2::Reason::NO_ERROR);
         drop(answer);
-        // Requests of a connection are taken in order.
+        // A connection's requests are accepted in order.
         let get = http::Request::get(format!("http://{address}/health/live"))
             .body(())
             .expect("a request");
         let (answer, _) = sender.send_request(get, true).expect("sent");
-        assert_eq!(answer.await.expect("an answer").status(), 200);
+        assert_eq!(answer.await.expect("a response").status(), 200);
         assert_eq!(facade.get("/kv/default/k").await.body, b"whole");
     }
     assert_eq!(facade.backend.count(), 3, "one put, two gets");
 }
 
 #[tokio::test]
-async fn what_is_no_http_gets_a_problem_document_all_the_same() {
+async fn malformed_http_gets_a_problem_document() {
     let facade = Facade::with(quick).await;
     let headers = (0..150)
         .map(|n| format!("x-{n}: y\r\n"))
@@ -198,7 +198,7 @@ async fn what_is_no_http_gets_a_problem_document_all_the_same() {
     ];
     for (bytes, status, kind) in &cases {
         let shown: String = bytes.chars().take(70).collect();
-        // Alone, after a request on the same connection, and in one piece with it.
+        // Send it on its own, after another request, and pipelined with that request.
         let good = request("GET", "/health/live", &[], b"");
         let mut alone = facade.client().await;
         alone.send(bytes).await;
@@ -213,7 +213,7 @@ async fn what_is_no_http_gets_a_problem_document_all_the_same() {
             assert_eq!(answer.status, *status, "{shown:?}: {}", answer.text());
             assert_eq!(answer.problem(), *kind, "{shown:?}");
         }
-        // What of it had come with the request before it cannot be told apart by then.
+        // Bytes that arrived with the previous request are not attributed to this one, so 414 may become 431.
         let answer = pipelined.answer(false).await;
         let fits = answer.status == *status || (*status, answer.status) == (414, 431);
         assert!(fits, "{shown:?}: {}", answer.text());
@@ -222,7 +222,7 @@ async fn what_is_no_http_gets_a_problem_document_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_stored_value_that_looks_like_a_refusal_is_left_alone() {
+async fn value_resembling_http_error_is_unchanged() {
     let facade = Facade::start().await;
     let value =
         b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n".repeat(1_000);
@@ -258,7 +258,7 @@ async fn pipelined_requests_are_answered_in_order() {
 }
 
 #[tokio::test]
-async fn too_many_requests_are_refused_early_and_health_is_not() {
+async fn request_limit_exempts_health_checks() {
     let facade = Facade::with(|settings| settings.limits.requests = 3).await;
     let mut held = Vec::new();
     for number in 0..3 {
@@ -294,7 +294,7 @@ async fn too_many_requests_are_refused_early_and_health_is_not() {
 }
 
 #[tokio::test]
-async fn who_sends_slowly_keeps_nobody_out() {
+async fn slow_upload_holds_no_request_slot() {
     let facade = Facade::with(|settings| settings.limits.requests = 1).await;
     let mut slow = facade.client().await;
     slow.send("PUT /kv/default/slow HTTP/1.1\r\nhost: t\r\ncontent-length: 4\r\n\r\nsl")
@@ -302,7 +302,7 @@ async fn who_sends_slowly_keeps_nobody_out() {
     for _ in 0..10 {
         let put = facade.ask("PUT", "/kv/default/k", &[], b"v").await;
         assert!([204, 429].contains(&put.status), "{}", put.text());
-        // The head may be on its way still.
+        // The slow request's headers may not have arrived yet.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     facade.put("/kv/default/k", b"v").await;
@@ -312,14 +312,14 @@ async fn who_sends_slowly_keeps_nobody_out() {
 }
 
 #[tokio::test]
-async fn bodies_have_a_bound_in_bytes() {
+async fn body_memory_is_bounded() {
     let facade = Facade::with(|settings| settings.limits.bodies = 1).await;
     let head = |len: usize| {
         let line =
             "POST /kv/default/_batch HTTP/1.1\r\nhost: t\r\ncontent-type: application/x-ndjson\r\n";
         format!("{line}content-length: {len}\r\n\r\n")
     };
-    // Twice the greatest batch is always allowed, and these are almost as much.
+    // The budget always fits two maximum-size batches, and these almost fill it.
     let mut held = Vec::new();
     for _ in 0..2 {
         let mut client = facade.client().await;
@@ -334,13 +334,13 @@ async fn bodies_have_a_bound_in_bytes() {
         refused.send(head(1 << 20)).await;
         refused.send(vec![b'\n'; 1 << 20]).await;
         let answer = refused.answer(false).await;
-        // What the others have sent may be on its way still.
+        // The other uploads may not have fully arrived yet.
         if answer.status != 200 {
             assert_eq!(answer.status, 503, "{}", answer.text());
             assert_eq!(answer.problem(), "overloaded");
             break;
         }
-        assert!(tokio::time::Instant::now() < deadline, "there is a bound");
+        assert!(tokio::time::Instant::now() < deadline, "no 503 in time");
     }
     for client in &mut held {
         client.send("\n").await;
@@ -350,7 +350,7 @@ async fn bodies_have_a_bound_in_bytes() {
 }
 
 #[tokio::test]
-async fn a_batch_counts_as_a_body_until_its_last_line_is_answered() {
+async fn batch_holds_body_memory_until_done() {
     let facade = Facade::with(|settings| {
         settings.limits.bodies = 1;
         settings.deadline = PATIENCE;
@@ -392,7 +392,7 @@ async fn a_batch_counts_as_a_body_until_its_last_line_is_answered() {
 }
 
 #[tokio::test]
-async fn who_takes_no_answer_over_http2_is_cut_off_and_keeps_nobody_out() {
+async fn stalled_http2_reader_is_closed_without_slot() {
     let facade = Facade::with(|settings| {
         settings.limits.requests = 1;
         settings.limits.header_timeout = Duration::from_millis(100);
@@ -417,17 +417,17 @@ async fn who_takes_no_answer_over_http2_is_cut_off_and_keeps_nobody_out() {
             let get = http::Request::get(&uri)
                 .body(Full::<bytes::Bytes>::default())
                 .expect("a request");
-            let answer = sender.send_request(get).await.expect("an answer");
-            assert_eq!(answer.status(), 200, "no place is kept");
+            let answer = sender.send_request(get).await.expect("a response");
+            assert_eq!(answer.status(), 200, "no request slot is held");
             answers.push(answer);
         }
         let ended = tokio::time::timeout(PATIENCE, connection).await;
-        assert!(ended.is_ok(), "{len} bytes that nobody takes");
+        assert!(ended.is_ok(), "{len} unread bytes did not close it");
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_nobody_takes_does_not_cut_off_others_of_its_connection() {
+async fn stalled_stream_lets_other_streams_finish() {
     let facade = Facade::with(|settings| {
         settings.limits.header_timeout = Duration::from_millis(100);
         settings.limits.body_timeout = Duration::from_secs(1);
@@ -450,28 +450,28 @@ async fn an_answer_that_nobody_takes_does_not_cut_off_others_of_its_connection()
             .expect("a request");
         sender.send_request(get)
     };
-    let left_alone = ask("large").await.expect("an answer");
+    let left_alone = ask("large").await.expect("a response");
     let slow = tokio::spawn(ask("held"));
     until("the slow request", || facade.backend.count() == 3).await;
-    // Long after the first one has kept the node waiting for too long.
+    // Wait until well after the first response's stall timeout.
     tokio::time::sleep(Duration::from_secs(2)).await;
     facade.backend.release();
-    let answer = slow.await.expect("no panic").expect("an answer");
+    let answer = slow.await.expect("no panic").expect("a response");
     assert_eq!(answer.status(), 404);
     drop((left_alone, answer));
     let ended = tokio::time::timeout(PATIENCE, connection).await;
-    assert!(ended.is_ok(), "the connection takes nothing new");
+    assert!(ended.is_ok(), "the connection must close afterwards");
 }
 
 #[tokio::test]
-async fn who_takes_an_answer_drop_by_drop_is_cut_off() {
+async fn trickling_reader_is_disconnected() {
     let facade = Facade::with(|settings| {
         settings.limits.value_bytes = 16 << 20;
         settings.limits.header_timeout = Duration::from_millis(100);
         settings.limits.body_timeout = Duration::from_secs(1);
     })
     .await;
-    // More than the kernel takes for a peer that is slow.
+    // More than the kernel buffers for a slow peer.
     facade.put("/kv/default/k", &vec![b'x'; 16 << 20]).await;
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.set_recv_buffer_size(4_096).expect("a small buffer");
@@ -485,14 +485,14 @@ async fn who_takes_an_answer_drop_by_drop_is_cut_off() {
         pace.tick().await;
         taken += slow.read(&mut [0; 512]).await.unwrap_or(0);
     }
-    // The rest of what is on its way, as fast as it comes.
+    // Read the rest of the buffered data at full speed.
     let mut rest = Vec::new();
     let _ = slow.read_to_end(&mut rest).await;
-    assert!(taken + rest.len() < 16 << 20, "it was served to the end");
+    assert!(taken + rest.len() < 16 << 20, "the whole value was sent");
 }
 
 #[tokio::test]
-async fn a_connection_too_many_is_told_so() {
+async fn connection_over_limit_gets_503() {
     let facade = Facade::with(|settings| settings.limits.connections = 2).await;
     let (mut one, mut two) = (facade.client().await, facade.client().await);
     assert_eq!(one.ask("GET", "/health/live", &[], b"").await.status, 200);
@@ -516,13 +516,13 @@ async fn a_connection_too_many_is_told_so() {
         }
         assert!(
             tokio::time::Instant::now() < deadline,
-            "a place is free again"
+            "no connection slot was freed"
         );
     }
 }
 
 #[tokio::test]
-async fn every_failure_of_the_core_has_its_status() {
+async fn core_errors_map_to_http_statuses() {
     let facade = Facade::start().await;
     let quorum = |maybe_applied| ClientError::Quorum {
         required: 2,
@@ -642,7 +642,7 @@ async fn every_failure_of_the_core_has_its_status() {
 }
 
 #[tokio::test]
-async fn a_stop_lets_requests_end_and_then_cuts_off() {
+async fn shutdown_drains_requests_until_timeout() {
     let facade =
         Facade::with(|settings| settings.limits.shutdown = Duration::from_millis(300)).await;
     let mut idle = facade.client().await;
@@ -652,7 +652,7 @@ async fn a_stop_lets_requests_end_and_then_cuts_off() {
     ends.send(request("GET", "/kv/default/held-1", &[], b""))
         .await;
     until("the request", || facade.backend.count() == 1).await;
-    facade.stop.send(true).expect("the facade listens");
+    facade.stop.send(true).expect("the server is running");
     assert!(idle.rest().await.is_empty());
     assert!(silent.rest().await.is_empty());
     facade.backend.release();
@@ -661,8 +661,8 @@ async fn a_stop_lets_requests_end_and_then_cuts_off() {
     assert!(hangs.rest().await.is_empty());
     tokio::time::timeout(PATIENCE, facade.servers.done)
         .await
-        .expect("it ends")
-        .expect("in order");
+        .expect("shutdown in time")
+        .expect("no panic");
 
     let facade =
         Facade::with(|settings| settings.limits.shutdown = Duration::from_millis(100)).await;
@@ -672,11 +672,11 @@ async fn a_stop_lets_requests_end_and_then_cuts_off() {
         .await;
     until("the request", || facade.backend.count() == 1).await;
     drop(facade.stop);
-    assert!(hangs.rest().await.is_empty(), "cut off without an answer");
+    assert!(hangs.rest().await.is_empty(), "closed without a response");
     tokio::time::timeout(PATIENCE, facade.servers.done)
         .await
-        .expect("it ends")
-        .expect("in order");
+        .expect("shutdown in time")
+        .expect("no panic");
 }
 
 #[tokio::test]
@@ -695,14 +695,14 @@ async fn http2_with_prior_knowledge() {
         .body(Full::new(bytes::Bytes::from_static(b"two")))
         .expect("a request");
     assert_eq!(
-        sender.send_request(put).await.expect("an answer").status(),
+        sender.send_request(put).await.expect("a response").status(),
         204
     );
     let big = http::Request::put(&uri)
         .body(Full::new(bytes::Bytes::from(vec![b'x'; 10_001])))
         .expect("a request");
     assert_eq!(
-        sender.send_request(big).await.expect("an answer").status(),
+        sender.send_request(big).await.expect("a response").status(),
         413
     );
     let requests = (0..50).map(|_| {
@@ -711,7 +711,7 @@ async fn http2_with_prior_knowledge() {
             .expect("a request");
         let answer = sender.send_request(get);
         async move {
-            let answer = answer.await.expect("an answer");
+            let answer = answer.await.expect("a response");
             let etag = answer.headers().get("etag").is_some();
             (
                 answer.status().as_u16(),
@@ -731,7 +731,7 @@ async fn http2_with_prior_knowledge() {
     let head = http::Request::head(&uri)
         .body(Full::default())
         .expect("a request");
-    let head = sender.send_request(head).await.expect("an answer");
+    let head = sender.send_request(head).await.expect("a response");
     assert_eq!(
         (
             head.status().as_u16(),
@@ -740,7 +740,7 @@ async fn http2_with_prior_knowledge() {
         (200, &b"3"[..])
     );
 
-    // A frame that is none ends the connection; the server goes on.
+    // An invalid frame closes the connection, and the server keeps running.
     let mut broken = facade.client().await;
     broken
         .send("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nthis is no frame at all")

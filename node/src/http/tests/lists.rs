@@ -46,7 +46,7 @@ fn names(page: &Value) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_key_is_listed_once_over_pages_of_any_size() {
+async fn pagination_lists_every_key_once() {
     let facade = Facade::start().await;
     let keys = fill(&facade, 120).await;
     for limit in [1, 7, 50, 1_000] {
@@ -88,14 +88,14 @@ async fn every_key_is_listed_once_over_pages_of_any_size() {
 }
 
 #[tokio::test]
-async fn a_list_that_runs_out_of_time_goes_on_from_where_it_was() {
+async fn timed_out_listing_resumes_from_cursor() {
     let facade = Facade::start().await;
     let keys = fill(&facade, 60).await;
     for prefix in ["", "a-", "absent"] {
         let mut seen = Vec::new();
         let mut cursor = String::new();
         for pages in 1.. {
-            assert!(pages < 100, "it does not get on");
+            assert!(pages < 100, "the listing makes no progress");
             facade.backend.lists(Some(3));
             let page = facade
                 .get(&format!("/kv/default?prefix={prefix}&cursor={cursor}"))
@@ -113,13 +113,13 @@ async fn a_list_that_runs_out_of_time_goes_on_from_where_it_was() {
         seen.sort();
         assert_eq!(seen.iter().collect::<Vec<_>>(), wanted);
     }
-    // No step was made: that is told.
+    // Without any progress, the error is returned.
     facade.backend.lists(Some(0));
     assert_eq!(facade.get("/kv/default").await.problem(), "quorum");
 }
 
 #[tokio::test]
-async fn a_cursor_outlives_a_change_of_the_ring() {
+async fn cursor_survives_a_ring_change() {
     let facade = Facade::start().await;
     let keys = fill(&facade, 60).await;
     let first = facade.get("/kv/default?limit=25").await.json();
@@ -169,7 +169,7 @@ async fn a_stream_has_a_line_for_each_key() {
     let failed = facade.ask("GET", "/kv/default", &ndjson, b"").await;
     assert_eq!(
         failed.status, 200,
-        "the head was sent before anything was known"
+        "the headers were sent before the failure"
     );
     assert_eq!(
         self::lines(&failed.text())[0]["error"]["type"],
@@ -186,7 +186,7 @@ fn lines(text: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn keys_that_are_no_text_are_listed_as_base64() {
+async fn binary_keys_are_listed_as_base64() {
     let facade = Facade::start().await;
     facade.put("/kv/default/%ff%00", b"v").await;
     let page = facade.get("/kv/default").await.json();
@@ -254,7 +254,7 @@ async fn batch(facade: &Facade, text: &str) -> super::Answer {
 }
 
 #[tokio::test]
-async fn a_deadline_holds_for_all_lines_of_a_batch_together() {
+async fn deadline_covers_the_whole_batch() {
     let facade = Facade::start().await;
     let text = r#"{"op":"put","key":"held","value":"v"}
 {"op":"put","key":"held","value":"w"}
@@ -286,7 +286,7 @@ async fn a_deadline_holds_for_all_lines_of_a_batch_together() {
 }
 
 #[tokio::test]
-async fn a_bucket_that_is_decided_and_not_applied_yet_is_waited_for() {
+async fn request_waits_for_decided_bucket() {
     let facade = Facade::start().await;
     let handle = &facade.backend.handle;
     let config = &handle.view().expect("a view").config;
@@ -308,7 +308,7 @@ async fn a_bucket_that_is_decided_and_not_applied_yet_is_waited_for() {
 }
 
 #[tokio::test]
-async fn a_batch_answers_each_line_in_order() {
+async fn batch_responds_to_each_line_in_order() {
     let facade = Facade::start().await;
     let text = [
         r#"{"op":"put","key":"a","value":"1","content_type":"text/plain","ttl":"1h"}"#,
@@ -368,7 +368,7 @@ async fn a_batch_answers_each_line_in_order() {
 }
 
 #[tokio::test]
-async fn operations_on_one_key_are_done_in_the_order_of_their_lines() {
+async fn batch_runs_same_key_lines_in_order() {
     let facade = Facade::start().await;
     let mut text = String::new();
     for number in 0..300 {

@@ -1,4 +1,4 @@
-//! The outbox as a program that embeds a node uses it.
+//! Tests the outbox as used by a program that embeds a node.
 
 use std::sync::Arc;
 

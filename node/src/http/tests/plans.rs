@@ -1,4 +1,4 @@
-//! What a change of the ring moves, as those who follow it are told.
+//! Tests the cached plan of a running ring change.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::backend::{BITS, config};
 use crate::service::plans::Plans;
 
 #[tokio::test]
-async fn a_change_is_planned_once_however_many_follow_it() {
+async fn concurrent_callers_share_one_plan() {
     let alone = Arc::new(config(1));
     let mut joint = config(1);
     joint.version = ConfigVersion(alone.version.0 + 1);
@@ -19,9 +19,9 @@ async fn a_change_is_planned_once_however_many_follow_it() {
     assert_eq!(plans.running(&alone).await.expect("computed"), None);
     let (one, other) = tokio::join!(plans.running(&joint), plans.running(&joint));
     let one = one.expect("computed").expect("something moves");
-    assert_eq!(one.layouts[0].moved, 1 << BITS, "a copy of each partition");
+    assert_eq!(one.layouts[0].moved, 1 << BITS, "one per partition");
     let other = other.expect("computed").expect("something moves");
     assert!(Arc::ptr_eq(&one, &other), "it was computed twice");
     let none = plans.running(&alone).await.expect("computed");
-    assert_eq!(none, None, "of another configuration");
+    assert_eq!(none, None, "the plan is for another config");
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Literals of that module that look like a type and are none. Member names given to `with` need no entry.
+/// Literals in that module that look like problem types but are not. Member names given to `with` need no entry.
 const OTHER_WORDS: &str = "type title status detail outcome unknown not-written close admin lww siblings linearizable prefix wait torc";
 
 fn path(relative: &str) -> PathBuf {

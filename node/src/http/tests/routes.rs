@@ -10,7 +10,7 @@ use crate::metrics::Direction;
 use crate::status::NotReady;
 
 #[tokio::test]
-async fn the_compatible_routes_answer_as_the_older_service_did() {
+async fn compat_routes_match_legacy_service() {
     let facade = Facade::start().await;
     let put = |text: &'static str| {
         facade.ask(
@@ -77,7 +77,7 @@ async fn the_compatible_routes_answer_as_the_older_service_did() {
 }
 
 #[tokio::test]
-async fn health_says_what_is_wrong() {
+async fn health_reports_each_failure() {
     let facade = Facade::start().await;
     for client in [&mut facade.client().await, &mut facade.admin().await] {
         assert_eq!(
@@ -135,7 +135,7 @@ async fn health_says_what_is_wrong() {
     assert_eq!(
         facade.get("/health/ready").await.status,
         200,
-        "two of three members are alive, whatever a node that joins does"
+        "two of three members are alive, regardless of a joining node"
     );
     handle.update_state(|state| {
         state.dead.clear();
@@ -152,7 +152,7 @@ async fn health_says_what_is_wrong() {
 }
 
 #[tokio::test]
-async fn the_ring_is_told_on_both_listeners_and_the_secret_on_none() {
+async fn both_listeners_serve_ring_without_secret() {
     let facade = Facade::start().await;
     facade.backend.handle.set_view(View::new(config(4)));
     facade
@@ -269,7 +269,7 @@ async fn the_ring_is_told_on_both_listeners_and_the_secret_on_none() {
 }
 
 #[tokio::test]
-async fn who_asks_the_wrong_listener_is_told_so() {
+async fn wrong_listener_error_names_the_right_one() {
     let facade = Facade::start().await;
     let detail =
         |answer: serde_json::Value| answer["detail"].as_str().unwrap_or_default().to_owned();
@@ -286,7 +286,7 @@ async fn who_asks_the_wrong_listener_is_told_so() {
 }
 
 #[tokio::test]
-async fn a_page_of_another_site_cannot_change_the_cluster_through_a_name_that_points_here() {
+async fn dns_rebinding_cannot_change_the_cluster() {
     let facade = Facade::start().await;
     let mut admin = facade.admin().await;
     let json = ("content-type", "application/json");
@@ -307,11 +307,11 @@ async fn a_page_of_another_site_cannot_change_the_cluster_through_a_name_that_po
 }
 
 #[tokio::test]
-async fn what_changes_the_cluster_says_to_be_json_and_is_refused_where_it_makes_no_sense() {
+async fn admin_changes_require_valid_json() {
     let facade = Facade::start().await;
     let mut admin = facade.admin().await;
     let json = [("content-type", "application/json")];
-    // A page of another site can make a browser post text, and must get nowhere.
+    // A cross-site page can make a browser post text, so that must be rejected.
     let leave = br#"{"changes":[{"change":"leave","node":"n1"}]}"#;
     for target in ["/ring/plan", "/ring/commit", "/ring/abort"] {
         let answer = admin
@@ -327,7 +327,7 @@ async fn what_changes_the_cluster_says_to_be_json_and_is_refused_where_it_makes_
             405,
             "{target}"
         );
-        // The cluster machine is not there in this test: its answer is that it does not serve.
+        // This test has no cluster state machine, so the response is 503.
         assert_eq!(
             admin.ask("POST", target, &json, leave).await.status,
             503,
@@ -370,7 +370,7 @@ async fn what_changes_the_cluster_says_to_be_json_and_is_refused_where_it_makes_
         .ask("PUT", "/buckets/new", &json, br#"{"conflict":"siblings"}"#)
         .await;
     assert_eq!(siblings.status, 503);
-    // They reach the cluster, which this node has none of.
+    // These are valid and reach the cluster state machine, which this test lacks.
     let again = admin.ask("GET", "/buckets/default", &[], b"").await.body;
     for (path, body) in [("/buckets/new", &b"{}"[..]), ("/buckets/default", &again)] {
         assert_eq!(admin.ask("PUT", path, &json, body).await.status, 503);
@@ -411,7 +411,7 @@ async fn a_traceparent_becomes_the_request_id() {
     );
 }
 
-/// The series of a scrape with their values; fails on whatever breaks the text format.
+/// Parses a scrape into series and values. Panics on any violation of the text format.
 fn parse(text: &str) -> BTreeMap<String, f64> {
     let mut series = BTreeMap::new();
     let mut kinds: BTreeMap<&str, &str> = BTreeMap::new();
@@ -448,7 +448,7 @@ fn parse(text: &str) -> BTreeMap<String, f64> {
             assert_eq!(
                 series.insert(name.to_owned(), value),
                 None,
-                "{name} stands there twice"
+                "{name} appears twice"
             );
         }
     }
@@ -456,7 +456,7 @@ fn parse(text: &str) -> BTreeMap<String, f64> {
 }
 
 #[tokio::test]
-async fn metrics_count_what_happened_in_a_form_that_prometheus_reads() {
+async fn metrics_count_events_in_prometheus_format() {
     let facade = Facade::start().await;
     facade.put("/kv/default/k", b"v").await;
     facade.get("/kv/default/k").await;
@@ -545,7 +545,7 @@ async fn metrics_count_what_happened_in_a_form_that_prometheus_reads() {
         );
     }
     assert!(series["process_resident_memory_bytes"] > 1e6);
-    // `curl` and browsers get what each reader of Prometheus' text understands.
+    // `curl` and browsers get the classic Prometheus text format.
     let plain = admin
         .ask("GET", "/metrics", &[("accept", "*/*")], b"")
         .await;
@@ -558,7 +558,7 @@ async fn metrics_count_what_happened_in_a_form_that_prometheus_reads() {
 }
 
 #[tokio::test]
-async fn metrics_of_a_node_end_when_it_is_no_member_any_more() {
+async fn removed_member_loses_its_metric_series() {
     let facade = Facade::start().await;
     let handle = &facade.backend.handle;
     let (stays, left) = (NodeId(NODE.0 + 1), NodeId(NODE.0 + 2));

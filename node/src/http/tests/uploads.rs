@@ -1,10 +1,10 @@
-//! The sender of a refused upload gets its response, and is told whether the connection stays open.
+//! The sender of a refused upload gets its response, which states whether the connection stays open.
 
 use super::Facade;
 use super::client::request;
 
 #[tokio::test]
-async fn a_refused_upload_can_be_sent_to_its_end() {
+async fn refused_upload_is_drained() {
     let facade = Facade::start().await;
     let body = vec![b'x'; 40 << 20];
     for (target, status) in [("/kv/default/k", 413), ("/kv/none/k", 404), ("/none", 404)] {
@@ -15,7 +15,7 @@ async fn a_refused_upload_can_be_sent_to_its_end() {
 }
 
 #[tokio::test]
-async fn a_response_before_the_end_of_the_body_announces_the_close() {
+async fn early_response_has_connection_close() {
     let facade = Facade::start().await;
     for (method, target) in [
         ("PUT", "/kv/none/k"),

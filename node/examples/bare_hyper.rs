@@ -1,4 +1,4 @@
-//! The ceiling for GET: a bare hyper server that answers every request with 1 KiB.
+//! The upper bound for GET throughput: a bare hyper server that responds to every request with 1 KiB.
 //!
 //! `cargo run --release -p torc-node --example bare_hyper -- 127.0.0.1:PORT`
 
@@ -29,7 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 let body = body.clone();
                 async move { Ok::<_, Infallible>(Response::new(Full::new(body))) }
             });
-            // A client that goes away ends its own connection only.
+            // A client disconnect only ends that connection.
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), answer)
                 .await;

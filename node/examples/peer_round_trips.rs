@@ -4,7 +4,7 @@
 //! `cargo run --release -p torc-node --example peer_round_trips [seconds] [rounds]`; each line is JSON
 //! when the environment has `JSON=1`.
 
-// A measurement prints its result, and has nobody to report an error to but its caller.
+// A benchmark prints its result and may panic on errors.
 #![allow(clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use torc_ring::{Member, NodeId, RingVersion};
 
 const IN_FLIGHT: usize = 64;
 const VALUE_LEN: usize = 1024;
-/// A frame of the bare stream: as long as the transport's with the same value.
+/// Frame length on the bare stream; matches a transport frame with the same value.
 const FRAME_LEN: usize = VALUE_LEN + 100;
 
 fn main() {
@@ -51,7 +51,7 @@ fn main() {
     std::fs::remove_dir_all(dir).unwrap();
 }
 
-/// What runs, counts its round trips, and ends when told.
+/// A running workload, with its round-trip counter and stop flag.
 struct Load {
     done: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -115,7 +115,7 @@ impl TransportMetrics for Uncounted {
     }
 }
 
-/// Answers each message with the same one.
+/// Echoes each message back.
 struct Echo {
     to: NodeId,
     transport: OnceLock<Transport>,
@@ -213,7 +213,7 @@ async fn transport(a: Identity, b: Identity) -> Load {
     }
 }
 
-/// One stream with frames of fixed length; whatever has come is answered with one write.
+/// Echoes fixed-length frames on one stream, with one write for all frames received so far.
 async fn bare(a: Identity, b: Identity) -> Load {
     let (done, stop) = (
         Arc::new(AtomicU64::new(0)),

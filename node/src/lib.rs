@@ -1,7 +1,6 @@
-//! The torc server: the shell around the protocol's state machines.
+//! The torc server: the I/O shell around the protocol's state machines.
 //!
-//! Nothing here decides anything about keys or membership; it moves bytes between the core, the network
-//! and the disk.
+//! This crate makes no decisions about keys or membership; it moves bytes between the core, the network and the disk.
 //!
 //! Imports run one way: `http` uses `service`, which uses `side`, `runtime` and `transport`, in that order.
 

@@ -1,6 +1,6 @@
-//! Logs: for people on a terminal, JSON otherwise.
+//! Logging: human-readable on a terminal, JSON otherwise.
 //!
-//! One thread writes them from a bounded queue, so a stalled reader costs lines and never blocks the node.
+//! One thread writes from a bounded queue, so a stalled reader causes dropped lines but never blocks the node.
 
 mod queue;
 
@@ -18,7 +18,7 @@ use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 pub(crate) use self::queue::LogStats;
 use self::queue::{LogQueue, Stream};
 
-/// Bytes of ordinary lines that may wait for the output. Audit lines have as many again.
+/// Maximum queued bytes of ordinary lines. Audit lines have a separate budget of the same size.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// How long an error or a panic waits for its line to be written: the process may abort next.
 const ERROR_FLUSH_MAX: Duration = Duration::from_millis(500);
@@ -27,10 +27,10 @@ const EXIT_FLUSH_MAX: Duration = Duration::from_secs(2);
 
 static QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
-/// What is logged where nothing else is said.
+/// The default log filter.
 pub const FILTER_DEFAULT: &str = "info";
 
-/// Why logs cannot be set up.
+/// An error setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The filter is malformed.
@@ -38,24 +38,24 @@ pub enum LogError {
         "invalid log filter `{filter}`: {source}; examples are `info` and `torc_node=debug,warn`"
     )]
     Filter {
-        /// What was given.
+        /// The given filter.
         filter: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: tracing_subscriber::filter::ParseError,
     },
-    /// Logs are set up already in this process.
+    /// Logging is already initialized in this process.
     #[error("logging is already initialized: {source}")]
     Twice {
-        /// What the library says.
+        /// The error from `tracing_subscriber`.
         source: TryInitError,
     },
-    /// The system gives no thread.
+    /// The writer thread could not be spawned.
     #[error("cannot start the log writer: {0}")]
     Thread(#[source] io::Error),
 }
 
-/// Sends logs to standard error: readable on a terminal, one JSON object a line otherwise. `filter` is what
-/// `TORC_LOG` says (`info`, `torc_node=debug,warn`); [`FILTER_DEFAULT`] without it. Call [`flush`] before the
+/// Starts logging to standard error: human-readable on a terminal, one JSON object per line otherwise. `filter` is the
+/// value of `TORC_LOG` (`info`, `torc_node=debug,warn`) and defaults to [`FILTER_DEFAULT`]. Call [`flush`] before the
 /// process exits.
 ///
 /// # Errors
@@ -65,7 +65,7 @@ pub fn start(filter: Option<&str>) -> Result<(), LogError> {
         .map(str::trim)
         .filter(|text| !text.is_empty())
         .unwrap_or(FILTER_DEFAULT);
-    // A quieter log keeps its audit lines, unless the filter names them.
+    // Keep audit lines at any log level, unless the filter configures them explicitly.
     let audit = if filter.contains("audit") {
         ""
     } else {
@@ -78,7 +78,7 @@ pub fn start(filter: Option<&str>) -> Result<(), LogError> {
         })?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(parsed)
-        // They would be written directly to standard error.
+        // Internal errors would be written directly to standard error, bypassing the queue.
         .log_internal_errors(false)
         .with_writer(LineWriter::GENERAL);
     let started = if io::stderr().is_terminal() {
@@ -151,7 +151,7 @@ fn write_lines() {
     }
 }
 
-/// Takes one whole line for each write, as the formatter provides them.
+/// A writer that expects one whole line per write, which is what the formatter produces.
 struct LineWriter {
     stream: Stream,
     flushes: bool,
@@ -199,7 +199,7 @@ impl io::Write for LineWriter {
     }
 }
 
-/// Says which settings of earlier versions were passed by.
+/// Logs a warning for each ignored obsolete setting.
 pub fn settings_passed_by(warnings: &[String]) {
     for warning in warnings {
         tracing::warn!("setting ignored: {warning}");

@@ -1,9 +1,8 @@
-//! Every metric of a node: one struct, one file. Names and labels are an interface.
+//! All of a node's metrics, in one struct. Names and labels are a public interface.
 //!
-//! What is counted per request or per message is an atomic that stands ready, so that counting takes no
-//! lock and no memory; what can be read off the node when somebody asks (members, hints, drift) is read
-//! then, by [`Scrape`]. The core counts nothing itself: it returns events, and [`Metrics::on_event`]
-//! counts them. There is never a label per key.
+//! Per-request and per-message metrics are preallocated atomics, so counting neither locks nor allocates. Values that
+//! can be read from the node (members, hints, drift) are read at scrape time by [`Scrape`]. The core counts nothing
+//! itself: it returns events, which [`Metrics::on_event`] counts. There are no per-key labels.
 
 mod backups;
 mod process;
@@ -32,7 +31,7 @@ use self::series::{BATCH_BOUNDS, ByName, ByPeer, Gauge, HttpCounts, TIME_BOUNDS}
 /// A `route` label for [`Metrics::on_http`]. The server takes its labels from its route table, so new routes need
 /// no variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // the label says it
+#[allow(missing_docs)] // `label` documents the variants
 pub enum Route {
     Key,
     Bucket,
@@ -99,14 +98,14 @@ impl Route {
     }
 }
 
-/// What the facade refuses early.
+/// The limit at which the HTTP server shed load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shed {
     /// A connection beyond `limits.connections`: 503.
     Connections,
     /// A request beyond `limits.requests`: 429.
     Requests,
-    /// A watch beyond the same number: 429.
+    /// A watch beyond `limits.requests` watches: 429.
     Watches,
     /// A body beyond `limits.bodies`: 503.
     Bodies,
@@ -123,7 +122,7 @@ impl Shed {
     }
 }
 
-/// Which way bytes go between nodes.
+/// The direction of peer traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// To the peer.
@@ -132,77 +131,75 @@ pub enum Direction {
     Received,
 }
 
-/// All metrics that are counted as things happen.
+/// All metrics that are updated as events occur.
 #[derive(Debug)]
 pub struct Metrics {
-    /// `torc_http_requests_total{method,route,status}`: answers whose head was made, of both listeners.
-    /// Pairs with the count of `torc_http_request_seconds`, which lacks the watches. What hyper refuses
-    /// before it is a request is not among them.
+    /// `torc_http_requests_total{method,route,status}`: responses started on both listeners. Compare with the count of
+    /// `torc_http_request_seconds`, which excludes watches. Input that hyper rejects while parsing is not counted.
     http: HttpCounts,
-    /// `torc_http_request_seconds`: from a request's head to its answer's head, of all but watches.
+    /// `torc_http_request_seconds`: time from request headers to response headers, excluding watches.
     http_seconds: Histogram,
-    /// `torc_http_connections{listener}`: open now: data, admin. Pairs with `limits.connections`.
+    /// `torc_http_connections{listener}`: open connections: data, admin. Compare with `limits.connections`.
     connections: [Gauge; 2],
-    /// `torc_coordinator_ops_total{op,consistency,outcome}`: operations that this node coordinated;
-    /// `consistency` is the number of replicas waited for. Pairs with `torc_coordinator_seconds`.
+    /// `torc_coordinator_ops_total{op,consistency,outcome}`: operations that this node coordinated; `consistency` is
+    /// the number of replicas awaited. Compare with `torc_coordinator_seconds`.
     coordinated: Tally,
-    /// `torc_coordinator_seconds{op}`: from the request's arrival at the shard to its reply, of all but watches.
+    /// `torc_coordinator_seconds{op}`: time from a request's arrival at the shard to its reply, excluding watches.
     coordinator_seconds: [Histogram; TIMED.len()],
-    /// `torc_replica_ops_total{op,outcome}`: what coordinators, this node's own included, asked of this replica.
+    /// `torc_replica_ops_total{op,outcome}`: requests to this replica from coordinators, including the local one.
     replica: Tally,
-    /// `torc_replica_commit_seconds`: one group commit, from write to durable. Its count pairs with that of
+    /// `torc_replica_commit_seconds`: duration of a group commit, from write to durable. Its count matches that of
     /// `torc_commit_batch_size`.
     commit_seconds: Histogram,
-    /// `torc_commit_batch_size`: batches of shards that one group commit made durable together.
+    /// `torc_commit_batch_size`: shard batches per group commit.
     commit_batch: Histogram,
-    /// `torc_peer_reply_seconds{peer}`: from a coordinator's request to that peer's reply, the peer's disk
-    /// included. `torc_peer_rtt_seconds{peer}`, which is read off the connections, is the network's part of it.
+    /// `torc_peer_reply_seconds{peer}`: time from a coordinator's request to the peer's reply, including its disk time.
+    /// `torc_peer_rtt_seconds{peer}`, which is read from the connections, is the network's share of it.
     peer_reply: ByPeer<Histogram>,
     /// `torc_peer_bytes_total{direction,peer}`: payload of peer connections, before encryption.
     peer_bytes: ByPeer<[Counter; 2]>,
-    /// The same of all nodes that are no members, which may be any number: peer `guests`.
+    /// `torc_peer_bytes_total` of all non-members together, since their number is unbounded: peer `guests`.
     guest_bytes: [Counter; 2],
     /// `torc_peer_refused_total{reason}`: connections, frames and messages of peers that were not accepted.
     peer_refused: ByName,
-    /// `torc_hedged_reads_total`: reads that asked one replica more because another was slow. Pairs with
+    /// `torc_hedged_reads_total`: reads sent to an additional replica because another was slow. Compare with
     /// `torc_coordinator_ops_total{op="get"}`.
     hedged: Counter,
     /// `torc_siblings`: the values of a key after a write to a `siblings` bucket.
     siblings: Histogram,
     /// `torc_consensus_steps_total{step}`, in the order of [`CONSENSUS_STEPS`].
     consensus: [Counter; CONSENSUS_STEPS.len()],
-    /// `torc_read_repairs_total{mode}`: reads that found replicas that differ; pairs with the same.
+    /// `torc_read_repairs_total{mode}`: reads that found differing replicas. Compare with the number of gets.
     read_repairs: [Counter; 3],
-    /// `torc_hints_stored_total`: hints written. Pairs with delivered, dropped, and those that wait.
+    /// `torc_hints_stored_total`: hints written. Compare with delivered, dropped and pending hints.
     hints_stored: Counter,
     /// `torc_hints_delivered_total`: hints that their targets have acknowledged.
     hints_delivered: Counter,
-    /// `torc_hints_dropped_total{reason}`: hints that a bound has dropped; their keys wait for repair.
+    /// `torc_hints_dropped_total{reason}`: hints dropped at a limit; their keys are left to anti-entropy.
     hints_dropped: ByName,
-    /// `torc_antientropy_keys_repaired_total`: keys that were stored here because another owner had them,
-    /// outside of ring changes.
+    /// `torc_antientropy_keys_repaired_total`: keys fetched from another replica, excluding ring changes.
     keys_repaired: Counter,
-    /// `torc_antientropy_sessions_failed_total{reason}`: comparisons that ended early and are tried again,
-    /// those of ring changes included.
+    /// `torc_antientropy_sessions_failed_total{reason}`: sessions that were aborted and will be retried, including
+    /// those of ring changes.
     sessions_failed: ByName,
     /// `torc_transfer_bytes_total`: bytes of keys and values received in ring changes.
     transfer_bytes: Counter,
-    /// `torc_tombstones_collected_total`: records that were dead by their floor and dropped from disk. Pairs
-    /// with `torc_tombstones{state}`, what is still there.
+    /// `torc_tombstones_collected_total`: dead records below their floor that were dropped from disk.
+    /// `torc_tombstones{state}` counts those that remain.
     collected: Counter,
-    /// `torc_floor_raises_total`: floors of partitions raised here, as owner.
+    /// `torc_floor_raises_total`: partition floors raised on this replica.
     raises: Counter,
-    /// `torc_floor_raises_failed_total{reason}`: raises that this node led and gave up.
+    /// `torc_floor_raises_failed_total{reason}`: raises that this node led and aborted.
     raises_failed: ByName,
-    /// `torc_version_collisions_total`: equal versions with different values were merged. Anything but 0
-    /// is a fault somewhere.
+    /// `torc_version_collisions_total`: merges of different values with the same version. Anything but 0 indicates a
+    /// fault.
     collisions: Counter,
-    /// `torc_shed_total{reason}`: work refused early, by the facade or a shard.
+    /// `torc_shed_total{reason}`: work shed by the HTTP server or a shard.
     shed: ByName,
-    /// `torc_cache_requests_total{result}`: reads that may use the cache: answered by it, not answered, or
-    /// gone on without it because it was down or slow.
+    /// `torc_cache_requests_total{result}`: cacheable reads: hits, misses, and bypasses because the cache was down or
+    /// slow.
     cache: [Counter; 3],
-    /// `torc_changes_total{result}`: changes told to the feed, and those that a bound has left out.
+    /// `torc_changes_total{result}`: changes published to the feed, and those dropped at a limit.
     changes: [Counter; 2],
 }
 
@@ -248,7 +245,7 @@ impl Default for Metrics {
     }
 }
 
-/// Operations that `torc_coordinator_seconds` knows; a watch waits by design and would hide the others.
+/// Operations timed by `torc_coordinator_seconds`. Watches wait by design and would skew the histogram.
 const TIMED: [&str; 5] = ["put", "delete", "get", "list", "update"];
 const CONSENSUS_STEPS: [&str; 7] = [
     "fast_read",
@@ -262,7 +259,7 @@ const CONSENSUS_STEPS: [&str; 7] = [
 const MODES: [&str; 3] = ["blocking", "async", "off"];
 
 impl Metrics {
-    /// A request was answered after `took`; `None` for a watch, which waits by design.
+    /// Counts a response and its latency `took`, which is `None` for a watch because that waits by design.
     pub fn on_http(
         &self,
         route: Route,
@@ -292,22 +289,22 @@ impl Metrics {
         }
     }
 
-    /// Requests that were answered, watches left out.
+    /// Returns the number of requests served, excluding watches.
     pub fn requests(&self) -> u64 {
         self.http_seconds.count()
     }
 
-    /// Connections of a listener were opened (or closed, as a negative number).
+    /// Adds `change` to a listener's open connections; it is negative for closed ones.
     pub fn on_connections(&self, admin: bool, change: i64) {
         self.connections[usize::from(admin)].add(change);
     }
 
-    /// The facade refused something early.
+    /// Counts one item shed by the HTTP server.
     pub fn on_shed(&self, what: Shed) {
         self.shed.add(what.label(), 1);
     }
 
-    /// So much work was refused early for that reason, one of a few fixed words.
+    /// Counts `count` shed items. `reason` must come from a small fixed set.
     pub fn on_shed_count(&self, reason: &'static str, count: u64) {
         self.shed.add(reason, count);
     }
@@ -318,8 +315,8 @@ impl Metrics {
         self.commit_batch.observe(batches as u64);
     }
 
-    /// Bytes went to a peer or came from it; `None` for a node that is no member. Whoever counts often should
-    /// keep what [`Self::peer_bytes`] hands out.
+    /// Counts bytes sent to or received from a peer; `None` for a non-member. Hot paths should keep the counters from
+    /// [`Self::peer_bytes`] instead.
     pub fn on_peer_bytes(&self, peer: Option<NodeId>, direction: Direction, bytes: u64) {
         match peer {
             Some(member) => self.peer_bytes(member)[direction as usize].add(bytes),
@@ -333,18 +330,18 @@ impl Metrics {
         self.peer_bytes.of(peer)
     }
 
-    /// Ends the series of nodes that are no members any more.
+    /// Removes the series of nodes that are no longer members.
     pub fn forget_all_but(&self, members: &BTreeSet<NodeId>) {
         self.peer_reply.retain(members);
         self.peer_bytes.retain(members);
     }
 
-    /// Something of a peer was refused; `reason` is one of a few fixed words.
+    /// Counts a refused peer connection or message. `reason` must come from a small fixed set.
     pub fn on_peer_refused(&self, reason: &'static str) {
         self.peer_refused.add(reason, 1);
     }
 
-    /// Counts what the core reports.
+    /// Counts an event from the core.
     pub fn on_event(&self, event: &Event) {
         match event {
             Event::Coordinated {
@@ -388,10 +385,10 @@ impl Metrics {
             } => self.transfer_bytes.add(*bytes),
             Event::Synced { keys, .. } => self.keys_repaired.add(*keys),
             Event::SyncFailed { reason, .. } => self.sessions_failed.add(reason, 1),
-            // Gauges, which `Handle` keeps; the last one the replica has counted by its purpose.
             Event::Collected { count } => self.collected.add(*count),
             Event::FloorRaised { .. } => self.raises.add(1),
             Event::FloorGivenUp { reason, .. } => self.raises_failed.add(reason, 1),
+            // Not counted here: the handle keeps the gauges, and `Event::Replica` already counts repairs.
             Event::Hints { .. }
             | Event::Rebuilt { .. }
             | Event::RebuildFailed { .. }

@@ -1,4 +1,4 @@
-//! Starts a node's parts in order, and stops them in order.
+//! Node startup and graceful shutdown.
 
 mod files;
 mod generation;
@@ -44,15 +44,15 @@ use crate::service::{Handle, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
 
-/// Names of nodes that this one is cut off from, as they change: a fault that is played, for
-/// demonstrations and tests. See [`Transport::set_cut`].
+/// The current names of the nodes that this one is cut off from: fault injection for demos and tests. See
+/// [`Transport::set_cut`].
 pub type Cuts = watch::Receiver<BTreeSet<String>>;
 
-// size: the order in which the parts begin and end is one story.
-/// Runs a node until `stop` is ready, then stops it in order. `cuts` are followed meanwhile.
+// size: the startup and shutdown order is easiest to follow in one function.
+/// Runs a node until `stop` resolves, then shuts it down gracefully. Applies changes to `cuts` while it runs.
 ///
 /// # Errors
-/// When it cannot start or may not go on; the message says what to do.
+/// When the node cannot start or must exit; the message says what to do.
 pub async fn run(
     mut settings: Settings,
     stop: impl Future<Output = ()>,
@@ -100,7 +100,7 @@ pub async fn run(
     };
     let (transport, certificate_end) = start_transport(&settings, node, switchboard)?;
     if let Some(known) = persisted.decided.last() {
-        // Before the first dial: a node of this cluster greets as one.
+        // Set before the first dial, so that the handshake identifies this node's cluster.
         transport.set_config(known);
         if let Some(old) = known
             .member(node)
@@ -136,7 +136,7 @@ pub async fn run(
         news: news.clone(),
         outbox: handle.side().outbox.clone(),
     };
-    // Without its floors and closes the node could take what all others have forgotten: it does not start.
+    // Do not start without floors and closes: the node could accept data that all others have already collected.
     let floors = store.states(States::Floor)?;
     let trees = take_trees(&store, &settings, (&committer, &mut cluster_mail_rx)).await?;
     let store_empty = store.is_empty()?;
@@ -184,7 +184,7 @@ pub async fn run(
         news: news_rx,
     };
     handle.set_operators(cluster_mail.clone());
-    // A node that cannot listen has founded no cluster and joined none.
+    // Bind first, so that a node that cannot listen neither bootstraps nor joins a cluster.
     let listeners = crate::http::Listeners::bind(&settings).await?;
     begin(
         &settings,
@@ -215,7 +215,7 @@ pub async fn run(
             Ok(Err(error)) => Err(error),
             Err(_) => Err(NodeError::Stopped),
         },
-        // A shard that panicked takes its partitions with it: better no node than one that half serves.
+        // A panicked shard leaves its partitions unserved. Exit rather than serve only some.
         _ = shards.join_next() => Err(NodeError::Stopped),
     };
     watcher.abort();
@@ -268,7 +268,7 @@ fn start_committer(
         // A receiver is gone only when the node has stopped.
         let _ = match shards.get(index) {
             Some(shard) => shard.mail.send(Mail::Committed(results)).is_ok(),
-            // The change feed waits for no outcome.
+            // The change feed does not wait for commit results.
             None if index == changes::COMMIT_INDEX => true,
             None => cluster.send(ClusterMail::Committed(results)).is_ok(),
         };
@@ -299,21 +299,21 @@ fn start_transport(
     Ok((transport, certificate_end))
 }
 
-/// By what gossip calls a node. Its messages go by the connections that there are, so this leads nowhere, and what the
-/// node's name resolves to would not do: on many machines that is loopback, the same for all.
+/// Returns a node's gossip address, a placeholder derived from its id: gossip uses the existing connections. The node's
+/// resolved host name would not work, because on many machines it is loopback, and so the same for all nodes.
 fn gossip_address(node: NodeId) -> std::net::SocketAddr {
     let [_, _, a, b, c, d, port @ ..] = node.0.to_be_bytes();
     ([a, b, c, d], u16::from_be_bytes(port)).into()
 }
 
-/// Says so when others will not find this node. The name server may be away for a while.
+/// Warns if the advertised address does not resolve. This is not fatal, because DNS may be down temporarily.
 async fn look_up(address: String) {
     if let Err(error) = tokio::net::lookup_host(&address).await {
         tracing::warn!(%address, %error, "cannot resolve this node's advertised peer address; check --advertise-peer");
     }
 }
 
-/// The node's identity, which lives in its data directory; drawn and stored when there is none.
+/// Reads the node id from the data directory, or generates and stores a new one.
 async fn identity(
     store: &Store,
     settings: &Settings,
@@ -344,7 +344,7 @@ async fn identity(
         writes: vec![write],
         sync: Sync::Fsync,
     };
-    // Nothing else commits yet: the only result that can come is this one's.
+    // Nothing else commits yet, so the next result belongs to this batch.
     if committer
         .submit(settings.shards, CommitId(0), batch)
         .is_err()
@@ -387,7 +387,7 @@ fn read_state(store: &Store, member: Member) -> Result<Persisted, NodeError> {
     Ok(Persisted::read(member, state)?)
 }
 
-/// Whether what the node was told fits what its disk knows.
+/// Checks that the start options are consistent with the persisted cluster state.
 fn check_start(settings: &Settings, persisted: &Persisted) -> Result<(), NodeError> {
     let Some(latest) = persisted.decided.last() else {
         return if settings.start == Start::Resume {
@@ -408,7 +408,7 @@ fn check_start(settings: &Settings, persisted: &Persisted) -> Result<(), NodeErr
     Ok(())
 }
 
-/// What the ring says of a member holds; what it is told at a later start does not change the ring.
+/// Warns if the zone or weight setting differs from the ring's. The ring's values win over those of a later start.
 fn warn_of_differences(known: &Member, given: &Member) {
     if known.zone != given.zone {
         tracing::warn!(
@@ -428,14 +428,14 @@ fn warn_of_differences(known: &Member, given: &Member) {
     }
 }
 
-/// Bounds that earlier lives made durable: of clocks, and of what is stored.
+/// Upper bounds on clocks and stored versions, persisted by earlier runs.
 struct Bounds {
-    /// The highest of the shards': versions are minted above it, once the clock has passed it. The cluster
-    /// machine's own lies seconds further ahead and is none of theirs.
+    /// The highest shard bound. Versions are minted above it, once the clock has passed it. It excludes the cluster
+    /// state machine's bound, which is seconds further ahead.
     shards: Hlc,
     /// The highest of all.
     all: Hlc,
-    /// Above every version that is stored, if earlier lives have said so.
+    /// An upper bound on all stored versions, if an earlier run persisted one.
     newest: Option<Hlc>,
 }
 
@@ -501,7 +501,7 @@ fn shard_settings(
     })
 }
 
-/// Tells the cluster machine what the user asked for.
+/// Starts the bootstrap or join that the settings request.
 fn begin(
     settings: &Settings,
     known: Option<&Config>,
@@ -551,7 +551,7 @@ fn follow_cuts(transport: &Transport, cuts: Option<Cuts>) {
     });
 }
 
-/// Follows the disk's state: full or not, and what RocksDB says of itself.
+/// Monitors whether the disk is full and whether RocksDB reports corruption.
 async fn watch_disk(handle: Handle, store: Store) {
     /// Replaces `floor.interval` while a disk is full.
     const FLOOR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -560,7 +560,7 @@ async fn watch_disk(handle: Handle, store: Store) {
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         beat.tick().await;
-        // A partition's first owner leads its collection, and that need not be the node that is full.
+        // A partition's first replica leads its tombstone collection, and may not be the node that is full.
         if floors_checked.elapsed() >= FLOOR_CHECK_INTERVAL && handle.is_any_disk_full() {
             floors_checked = std::time::Instant::now();
             handle.check_floors();
@@ -582,7 +582,7 @@ async fn watch_disk(handle: Handle, store: Store) {
     }
 }
 
-/// Says once a day that the certificate expires, when it is time to do something about it.
+/// Warns once a day if the certificate expires soon.
 async fn watch_certificate(name: String, transport: Transport) {
     const DAY: Duration = Duration::from_secs(24 * 3600);
     loop {

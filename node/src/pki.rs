@@ -1,9 +1,8 @@
-//! Certificates between nodes: the cluster's own CA, a node's certificate, and a development CA.
+//! Peer certificates: the cluster's CA, node certificates and a development CA.
 //!
-//! Every certificate names its node in one URI (`torc://node/NAME`) and carries the same DNS name, by
-//! which TLS itself checks it: a node that dials an address does not know yet who will answer, and not
-//! every node name is a DNS name. Which name may act for which node id is decided by the transport.
-//! Nothing here checks what a certificate's owner may do.
+//! Every certificate names its node in one URI (`torc://node/NAME`), and all share one DNS name, which TLS verifies: a
+//! dialling node does not yet know which node will respond, and not every node name is a valid DNS name. The transport
+//! decides which name may act for which node id. This module does no authorization.
 
 mod files;
 mod http;
@@ -47,12 +46,12 @@ const URI_PREFIX: &str = "torc://node/";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const NODE_LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
-/// A certificate with less than this left is renewed by whoever has the CA's key, and warned of elsewhere.
+/// With less validity left, a certificate is renewed if the CA's key is present, and warned about otherwise.
 pub(crate) const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// What went wrong with certificates and keys.
+/// A certificate or key error.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the error messages document the variants
 pub enum PkiError {
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
@@ -133,13 +132,13 @@ pub struct Issued {
     pub expires: SystemTime,
 }
 
-/// What a node shows to others and judges them by.
+/// A node's certificate and key, and the CAs that it trusts.
 #[derive(Clone)]
 pub struct Identity {
     name: String,
     chain: Vec<CertificateDer<'static>>,
     key: Arc<PrivateKeyDer<'static>>,
-    /// Several while one CA takes over from another.
+    /// More than one during CA rotation.
     cas: Vec<CertificateDer<'static>>,
     expires: SystemTime,
 }
@@ -152,10 +151,10 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// Makes a CA in `dir`, which is made if need be: `ca.pem` and `ca.key` (mode 0600), valid for ten years.
+/// Creates `dir` if needed, and a CA in it: `ca.pem` and `ca.key` (mode 0600), valid for ten years.
 ///
 /// # Errors
-/// When there is one already, or the folder cannot be written.
+/// When a CA already exists, or the directory cannot be written.
 pub fn init(dir: &Path) -> Result<Ca, PkiError> {
     make_dir(dir)?;
     let _lock = lock(dir)?;
@@ -168,11 +167,11 @@ pub fn init(dir: &Path) -> Result<Ca, PkiError> {
     make_ca(dir)
 }
 
-/// Issues `NAME.pem` and `NAME.key` (mode 0600) in `dir`, valid for two years. A key that is there
-/// already is kept and gets a new certificate; remove it to change the key too.
+/// Issues `NAME.pem` and `NAME.key` (mode 0600) in `dir`, valid for two years. An existing key is kept and gets a new
+/// certificate; remove it to rotate the key too.
 ///
 /// # Errors
-/// When the name is invalid, the CA or its key is missing or expired, or the folder cannot be written.
+/// When the name is invalid, the CA or its key is missing or expired, or the directory cannot be written.
 pub fn issue(dir: &Path, name: &str) -> Result<Issued, PkiError> {
     issue_for_hosts(dir, name, &[])
 }
@@ -205,11 +204,11 @@ pub(crate) fn warn_before(name: &str, end: SystemTime) {
 }
 
 impl Identity {
-    /// The identity of node `name` from a folder with `ca.pem`, `NAME.pem` and `NAME.key`. Where the
-    /// CA's key lies there too, a certificate that is missing or about to expire is issued at once.
+    /// Loads the identity of node `name` from a directory with `ca.pem`, `NAME.pem` and `NAME.key`. If the CA's key is
+    /// there too, a certificate that is missing or about to expire is issued first.
     ///
     /// # Errors
-    /// When something is missing, expired, of another CA or of another node.
+    /// When a file is missing, or the certificate is expired, from another CA or for another node.
     pub fn load(dir: &Path, name: &str) -> Result<Self, PkiError> {
         check_name(name)?;
         if !dir.join(CA_CERTIFICATE).is_file() {
@@ -233,11 +232,11 @@ impl Identity {
         Ok(identity)
     }
 
-    /// An identity of this user's development CA, which is made when it is not there yet. Several
-    /// processes may do this at once. For loopback only: whoever can read the user's files can join.
+    /// Issues an identity from this user's development CA, creating the CA if needed. Safe to call from several
+    /// processes at once. For loopback only: anyone who can read the user's files can join.
     ///
     /// # Errors
-    /// When there is no place for it, or others could tamper with it.
+    /// When there is no directory for the CA, or other users could tamper with it.
     pub fn development(name: &str) -> Result<Self, PkiError> {
         Self::development_in(&development_dir()?, name)
     }
@@ -245,7 +244,7 @@ impl Identity {
     /// Like [`Identity::development`], with the CA in `dir`.
     ///
     /// # Errors
-    /// When the folder cannot be used, or others could tamper with it.
+    /// When the directory cannot be used, or other users could tamper with it.
     pub fn development_in(dir: &Path, name: &str) -> Result<Self, PkiError> {
         check_name(name)?;
         make_dir(dir)?;
@@ -253,7 +252,7 @@ impl Identity {
         {
             let _lock = lock(dir)?;
             let certificate = dir.join(CA_CERTIFICATE);
-            // The certificate is written last: without it an earlier attempt was cut short.
+            // The certificate is written last, so if it is missing, any earlier attempt was interrupted.
             if !certificate.exists() || lifetime_left(&certificate)? < RENEW_BEFORE {
                 make_ca(dir)?;
             }
@@ -288,7 +287,7 @@ impl Identity {
         self.expires
     }
 
-    /// The node's certificate, then what leads to the CA.
+    /// Returns the certificate chain, leaf first.
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
@@ -300,7 +299,7 @@ impl Identity {
         self.key.clone_key()
     }
 
-    /// What others' certificates must lead to.
+    /// Returns the trusted root certificates.
     ///
     /// # Errors
     /// When the CA's certificate is unusable.
@@ -315,7 +314,7 @@ impl Identity {
     fn read(dir: &Path, name: &str) -> Result<Self, PkiError> {
         let ca_path = dir.join(CA_CERTIFICATE);
         let cas = read_certificates(&ca_path)?;
-        // While one takes over from another there are two, and one of them may be over.
+        // During CA rotation there are two CAs, and one of them may have expired.
         if cas
             .iter()
             .all(|ca| expiry(ca).is_none_or(|end| end <= SystemTime::now()))
@@ -366,7 +365,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// The same check that every peer will make, so that a node that nobody will talk to says so itself.
+    /// Verifies this certificate as every peer will, so that a node that peers would refuse reports the error itself.
     fn check_as_peers_do(&self, path: &Path, ca: &Path) -> Result<(), PkiError> {
         let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider())
             .build()
@@ -408,17 +407,17 @@ impl Identity {
     }
 }
 
-/// The cryptography of all TLS between nodes: *ring*, the cheapest cipher first.
+/// Returns the crypto provider for peer TLS: *ring*, with the cheapest cipher first.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
-    // AES-128 costs a fifth less than AES-256, and no known attack tells them apart.
+    // AES-128 costs a fifth less than AES-256, and neither has a known practical attack.
     provider
         .cipher_suites
         .sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
 
-/// The node that this certificate was issued to; `None` when it is no node's certificate.
+/// Returns the name of the node that this certificate was issued to; `None` if it is not a node certificate.
 #[must_use]
 pub fn node_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
@@ -551,7 +550,7 @@ fn params(lifetime: Duration) -> (CertificateParams, SystemTime) {
     (params, UNIX_EPOCH + now + lifetime)
 }
 
-/// Whether the CA's key may replace this certificate: it ends soon, or cannot be read.
+/// Returns whether this certificate should be reissued: it has expired or expires soon.
 fn renewable(dir: &Path, name: &str) -> bool {
     match lifetime_left(&certificate_path(dir, name)) {
         Ok(left) => left < RENEW_BEFORE,

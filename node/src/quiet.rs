@@ -1,8 +1,8 @@
-//! A bound on warnings that may come by the thousand: so many a second are said, the rest is counted.
+//! A rate limit for frequent warnings: a fixed number per second are logged, and the rest are counted.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Warnings of one kind. Threads may share it; then a few more may be said in the second that begins.
+/// Limits one kind of warning. If threads share it, a few extra may be logged at the start of a second.
 #[derive(Debug)]
 pub(crate) struct Quiet {
     a_second: u64,
@@ -12,7 +12,7 @@ pub(crate) struct Quiet {
 }
 
 impl Quiet {
-    /// At most so many are said in a second.
+    /// Allows at most `a_second` warnings per second.
     pub(crate) fn of(a_second: u64) -> Self {
         Self {
             a_second,
@@ -22,8 +22,8 @@ impl Quiet {
         }
     }
 
-    /// `Some(n)`: say it, and that `n` were left out before; `None`: say nothing. `second` is the present one,
-    /// counted from any moment.
+    /// Returns `Some(n)` if the warning should be logged, where `n` were suppressed since the last one, and `None`
+    /// otherwise. `second` is the current second, from any epoch.
     pub(crate) fn admits(&self, second: u64) -> Option<u64> {
         if self.second.swap(second, Ordering::Relaxed) != second {
             self.said.store(0, Ordering::Relaxed);
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thousand_warnings_in_a_second_are_said_twice_and_the_rest_is_counted() {
+    fn excess_warnings_are_suppressed_and_counted() {
         let quiet = Quiet::of(2);
         let said = |second| {
             (0..1000)
@@ -49,7 +49,7 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(said(7), [0, 0]);
-        assert_eq!(said(8), [998, 0], "the next says how many there were");
+        assert_eq!(said(8), [998, 0], "the next reports the suppressed count");
         assert_eq!(quiet.admits(20), Some(998));
     }
 }

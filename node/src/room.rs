@@ -1,8 +1,8 @@
-//! Room for bytes that others send and take as they like: how many of them a node holds in memory at a time, whatever
-//! the number of connections.
+//! A memory budget for buffers whose lifetime remote peers control, regardless of the number of connections.
 //!
-//! Bodies of requests and answers have one such room, messages to a broker another. On HTTP/1 a connection has one body at a time, so that `limits.connections` bounds the small ones: only larger
-//! ones are counted. HTTP/2 has hundreds on one connection, and all are counted.
+//! Request and response bodies share one budget, and messages to a broker have another. An HTTP/1 connection has one
+//! body at a time, so `limits.connections` bounds the small ones and only larger ones are counted. On HTTP/2, with
+//! hundreds per connection, all are counted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,17 +15,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) const SMALL: usize = 16 << 10;
 /// The largest body of a batch.
 pub(crate) const BATCH_BYTES_MAX: usize = 16 << 20;
-/// What is counted at a time, in bytes.
+/// Accounting granularity in bytes.
 const UNIT: usize = 1 << 10;
 
-/// Shared by all who need a part of it.
+/// A shared memory budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Room {
     units: Arc<Semaphore>,
     refused_at: Arc<Mutex<Option<Instant>>>,
 }
 
-/// Part of the room; given back when it is dropped.
+/// A reservation from the budget, released on drop.
 #[derive(Debug)]
 pub(crate) struct Share(OwnedSemaphorePermit);
 
@@ -38,7 +38,7 @@ impl Room {
         }
     }
 
-    /// Room for so many bytes; `None` when there is not so much now.
+    /// Reserves `bytes`, or returns `None` if that much is not available now.
     pub(crate) fn take(&self, bytes: usize) -> Option<Share> {
         let units = u32::try_from(bytes.div_ceil(UNIT)).ok()?;
         let taken = Arc::clone(&self.units).try_acquire_many_owned(units);
@@ -48,14 +48,14 @@ impl Room {
         taken.ok().map(Share)
     }
 
-    /// Returns whether there was too little room at some time in the last `period`.
+    /// Returns whether a reservation failed within the last `period`.
     pub(crate) fn was_full_within(&self, period: Duration) -> bool {
         self.refused_at
             .lock()
             .is_some_and(|at| at.elapsed() < period)
     }
 
-    /// Has a share cover so many bytes, if it does not; false when there is no room.
+    /// Grows `share` to cover at least `bytes`. Returns false if the budget is exhausted.
     pub(crate) fn widen(&self, share: &mut Option<Share>, bytes: usize) -> bool {
         let covered = share
             .as_ref()
@@ -78,7 +78,7 @@ impl Room {
 }
 
 impl Share {
-    /// The same bytes, which keep their share until the last part of them is dropped.
+    /// Attaches this reservation to `bytes`, until their last clone or slice is dropped.
     pub(crate) fn hold(self, bytes: Bytes) -> Bytes {
         struct Held(
             Bytes,
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_keep_their_share_until_the_last_part_of_them_is_gone() {
+    fn share_is_held_until_last_slice_drops() {
         let room = Room::new(10 * UNIT);
         let share = room.take(6 * UNIT).unwrap();
         assert!(room.take(5 * UNIT).is_none());
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_grows_with_what_comes() {
+    fn widen_grows_a_share_up_to_the_budget() {
         let room = Room::new(10 * UNIT);
         let mut share = None;
         for bytes in [0, 1, UNIT, UNIT + 1, 9 * UNIT, 100] {

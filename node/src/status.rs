@@ -41,18 +41,18 @@ pub struct Report {
     pub findings: Vec<Finding>,
 }
 
-/// How far the copies of partitions at this node are known to agree with their other owners'.
+/// Anti-entropy status: how recently this node's replicas were verified against the other replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Agreement {
-    /// Time since which the least verified pair is known to agree.
+    /// Time since the least recently verified pair was known to agree.
     pub age: Duration,
-    /// Pairs of a partition and another owner of it.
+    /// Number of pairs of a local partition and another replica of it.
     pub pairs: u64,
-    /// Pairs that are in doubt and compared first.
+    /// Pairs that may differ and are compared first.
     pub doubts: u64,
 }
 
-/// How far the present ring change has come at this node.
+/// This node's progress in the running ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransferProgress {
     /// Partitions of buckets that have arrived and are verified.
@@ -68,24 +68,24 @@ pub struct TransferProgress {
 pub struct HttpsCertificate {
     /// When it expires.
     pub expires: SystemTime,
-    /// Why its files cannot be used at present.
+    /// The reason that its files cannot currently be used.
     pub reload_error: Option<String>,
 }
 
 /// The node's state as health checks and status pages show it.
 #[derive(Clone, Debug, Default)]
 pub struct State {
-    /// Why the node does not serve; `None` when it does.
+    /// The reason that the node is not ready; `None` when it is.
     pub not_ready: Option<NotReady>,
     /// Nodes that are believed to be dead, as seen from here.
     pub dead: Vec<NodeId>,
     /// The disk is full.
     pub disk_full: bool,
-    /// The store has met corrupt data and takes no writes.
+    /// The store has found corrupt data and refuses writes.
     pub disk_corrupt: bool,
     /// This node's clock is within the allowed drift.
     pub clock_trusted: bool,
-    /// What keeps shards from minting versions, by shard.
+    /// Clock faults that prevent minting versions, by shard.
     pub clock_faults: BTreeMap<usize, ClockFault>,
     /// When and why replicas last refused a write for a lasting reason, unless one has succeeded since.
     pub write_refused: Option<(Instant, Refusals)>,
@@ -95,9 +95,9 @@ pub struct State {
     pub hints: Vec<(NodeId, u64, u64)>,
     /// The node is stopping.
     pub stopping: bool,
-    /// The read cache. Requests go on without it.
+    /// The read cache. Requests are served without it.
     pub cache: Condition,
-    /// The queue of writes. Everything but asynchronous writes goes on without it.
+    /// The write queue. Only asynchronous writes need it.
     pub queue: Condition,
     /// `None` without `--tls-cert`.
     pub https_certificate: Option<HttpsCertificate>,
@@ -116,7 +116,7 @@ impl State {
     }
 }
 
-/// How a side service is, as `/health` shows it.
+/// The status of a side service, as `/health` shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
     /// None is configured.
@@ -126,51 +126,51 @@ pub enum Condition {
     Ok,
     /// It works in part.
     Degraded {
-        /// What does not, in words.
+        /// A description of the problem.
         reason: String,
     },
-    /// It does not answer, and is passed over.
+    /// It does not respond, and is bypassed.
     Down {
-        /// Why, in words.
+        /// A description of the problem.
         reason: String,
     },
 }
 
-/// What the cache is like, for health and statistics.
+/// The cache's state, for health checks and statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheState {
     /// The server in use; `None` while there is none.
     pub server: Option<String>,
     /// Keys in it.
     pub keys: u64,
-    /// Greatest number of keys.
+    /// Maximum number of keys.
     pub keys_max: u64,
     /// Its size in bytes.
     pub bytes: u64,
-    /// Reads that it has answered for this node.
+    /// This node's cache hits.
     pub hits: u64,
-    /// Reads that it could not answer.
+    /// This node's cache misses, including bypasses.
     pub misses: u64,
 }
 
-/// What the queue is like, for health and metrics.
+/// The queue's state, for health checks and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueState {
     /// Whether a broker is connected.
     pub connected: bool,
-    /// Writes that wait, as last seen.
+    /// Queued writes, as last observed.
     pub depth: u64,
-    /// Writes that were given up, as last seen.
+    /// Dead-lettered writes, as last observed.
     pub dead: u64,
 }
 
-/// Why a node does not serve.
+/// The reason that a node is not ready.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
     /// It has no config yet.
     #[error("this node has not joined a cluster yet")]
     NoConfig,
-    /// It checks with its peers whether its disk is the newest one.
+    /// It is checking with its peers that its disk was not rolled back.
     #[error("this node is checking with its peers that its data directory is up to date")]
     StartCheck,
     /// It sees too few members.
@@ -181,10 +181,10 @@ pub enum NotReady {
         /// Members.
         members: usize,
     },
-    /// One of its shards does nothing.
+    /// One of its shards is stalled.
     #[error("an internal task has been stalled for {seconds} s: check this node's disk")]
     Stalled {
-        /// For so long.
+        /// Duration of the stall.
         seconds: u64,
     },
     /// A write or fsync does not complete.
@@ -198,18 +198,18 @@ pub enum NotReady {
     Removed,
 }
 
-/// How much a node does and holds.
+/// A node's request rate and disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// HTTP requests a second, over the last few seconds.
+    /// HTTP requests per second, over the last few seconds.
     pub requests: u64,
-    /// Time since which its least verified copy is known to agree with its other owners', in seconds.
+    /// Seconds since anti-entropy verified its least recently verified replica.
     pub agreement_age: u64,
-    /// Bytes that its store takes: its tables, and what only the log and memory have yet.
+    /// Size of its store in bytes: SST files plus memtables.
     pub disk_bytes: u64,
-    /// Bytes that are left on that disk.
+    /// Free bytes on its disk.
     pub free_bytes: u64,
-    /// Whether it refuses writes for want of room.
+    /// Whether it refuses writes because its disk is full.
     pub disk_full: bool,
 }
 
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_is_read_as_it_was_written_also_when_a_later_version_says_more() {
+    fn load_round_trips_and_ignores_new_fields() {
         let load = Load {
             requests: 1,
             agreement_age: 2,

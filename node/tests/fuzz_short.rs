@@ -1,5 +1,5 @@
-//! The short form of the fuzz targets of this crate (`make fuzz` runs the long one): the same checks, inputs
-//! made from valid ones.
+//! Short runs of this crate's fuzz targets (`make fuzz` does the long ones): the same checks, on mutations of valid
+//! inputs.
 // `pub` is for the fuzz targets, which share these files.
 #![allow(missing_docs, unreachable_pub)]
 
@@ -13,7 +13,7 @@ use torc_node::config::{
 };
 use torc_node::http::path::{KeyPathError, parse_key_path};
 
-/// Run beside the other tests: see scripts/test.sh.
+/// These run in parallel with the other tests; see scripts/test.sh.
 mod aside {
     use super::*;
 
@@ -30,7 +30,7 @@ mod aside {
     }
 
     #[test]
-    fn any_configuration_file_is_valid_settings_or_an_error_on_one_line() {
+    fn config_parses_or_gives_one_line_error() {
         let seeds = [
             include_bytes!("../../fuzz/seeds/config_file/top.toml").to_vec(),
             include_bytes!("../../fuzz/seeds/config_file/sections.toml").to_vec(),
@@ -38,7 +38,7 @@ mod aside {
             include_bytes!("../../fuzz/seeds/config_file/pairs.toml").to_vec(),
             include_bytes!("../../fuzz/seeds/config_file/spellings.toml").to_vec(),
         ];
-        // The last one is refused on purpose; from refused ones alone, nothing accepted would ever be made.
+        // The last seed is deliberately invalid. Mutating only invalid seeds would never yield a valid input.
         for seed in &seeds[..4] {
             let parsed = parse_config(std::str::from_utf8(seed).expect("a text"));
             assert!(parsed.is_ok(), "{parsed:?}");

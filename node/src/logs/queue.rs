@@ -44,7 +44,7 @@ struct State {
     lines: VecDeque<(Stream, Box<[u8]>)>,
     /// Queued bytes by stream.
     bytes: [usize; 2],
-    /// Lines ever queued, and those of them whose write has ended.
+    /// Total lines queued, and how many of their writes have finished.
     accepted: u64,
     finished: u64,
     /// A flush has timed out, and the queue has not been empty since.

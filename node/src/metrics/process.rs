@@ -1,9 +1,9 @@
-//! `process_*`: what the kernel knows of this process, read from `/proc/self` when asked.
+//! `process_*` metrics, read from `/proc/self` at scrape time.
 
 use std::fmt::Write as _;
 use std::fs;
 
-/// One reading; what cannot be read is `None`.
+/// One sample. Values that cannot be read are `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Process {
     pub(super) cpu_seconds: Option<f64>,
@@ -22,7 +22,7 @@ impl Process {
     pub(super) fn read() -> Self {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        // The command's name, in brackets, may hold anything; fields are counted after it, from state = 3.
+        // The command name, in parentheses, may contain anything. Fields are counted after it, from state = 3.
         let fields: Vec<&str> = stat
             .rsplit_once(')')
             .map_or("", |(_, rest)| rest)
@@ -47,7 +47,7 @@ impl Process {
     }
 }
 
-/// The same as Prometheus' text, for processes that have no registry.
+/// Renders the process metrics as Prometheus text, for processes without a registry.
 pub(crate) fn process_text() -> String {
     let process = Process::read();
     let whole = |value: Option<u64>| value.map(|value| value as f64);
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_knows_this_process() {
+    fn process_metrics_are_read_from_proc() {
         let process = Process::read();
         assert!(
             process.resident_bytes.is_some_and(|bytes| bytes > 1 << 20),

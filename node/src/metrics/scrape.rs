@@ -1,4 +1,4 @@
-//! One answer to a scrape: what was counted, and what the node knows at this moment.
+//! Renders one scrape: the counters, and a snapshot of the node's state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +23,7 @@ use crate::status::{Agreement, State};
 /// Microseconds in a second.
 const MICROS: f64 = 1e6;
 
-/// Everything that a scrape is made of.
+/// The inputs of one scrape.
 #[derive(Debug)]
 pub struct Scrape {
     pub(crate) metrics: Arc<Metrics>,
@@ -44,7 +44,7 @@ pub struct Scrape {
 }
 
 impl Scrape {
-    /// The text of OpenMetrics 1.0, which Prometheus reads.
+    /// Encodes the scrape as OpenMetrics 1.0 text.
     ///
     /// # Errors
     /// None in practice: text is written to memory.
@@ -343,7 +343,7 @@ impl Scrape {
             "Partitions of the bucket default, by this node's role for them",
             MetricType::Gauge,
         )?;
-        // Owned now and later, coming, going, none of this node's.
+        // Owned in both rings, only in the target ring, only in the current ring, in neither.
         let mut counts = [
             ("owned", 0_u32),
             ("gaining", 0),
@@ -620,8 +620,7 @@ impl Collector for Scrape {
     }
 }
 
-/// The encoder, with the shapes that are needed here. Counters are named without `_total`, which the
-/// encoder adds.
+/// The encoder, with helpers for each metric type. Counters are named without `_total`, which the encoder adds.
 pub(super) struct Out<'a>(DescriptorEncoder<'a>);
 
 impl Out<'_> {

@@ -1,5 +1,5 @@
-//! The instruments: counters and histograms of plain atomics, and the few families whose labels are only
-//! known at run time, each bounded.
+//! Metric types: counters and histograms built on atomics, and a few bounded families whose labels are only known at
+//! run time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,17 +21,17 @@ pub(super) const BATCH_BOUNDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512,
 const BUCKETS_MAX: usize = 20;
 const _: () = assert!(TIME_BOUNDS.len() < BUCKETS_MAX && BATCH_BOUNDS.len() < BUCKETS_MAX);
 
-/// A number that only rises.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds to it.
+    /// Adds `count`.
     pub fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// What it has come to.
+    /// Returns the current value.
     pub fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -91,7 +91,7 @@ impl Histogram {
             .bounds
             .iter()
             .map(|&bound| bound as f64 / unit)
-            // Without a bucket of this bound Prometheus computes no quantile at all.
+            // Prometheus computes no quantiles without a `+Inf` bucket.
             .chain([f64::INFINITY]);
         let buckets: Vec<_> = bounds.zip(counts).collect();
         let count = buckets.iter().map(|&(_, count)| count).sum();
@@ -103,8 +103,8 @@ impl Histogram {
     }
 }
 
-/// Counts by operation, number of replicas and outcome. `ok` is an atomic that stands ready; other
-/// outcomes are rare and take a lock.
+/// Counters by operation, number of replicas and outcome. `ok` uses a preallocated atomic; other outcomes are rare and
+/// take a lock.
 #[derive(Debug)]
 pub struct Tally {
     ops: &'static [&'static str],
@@ -125,7 +125,7 @@ impl Tally {
         }
     }
 
-    /// Counts one.
+    /// Counts one operation.
     pub fn add(&self, op: &'static str, required: u8, outcome: &'static str) {
         if outcome == "ok"
             && let Some(at) = self.ops.iter().position(|known| *known == op)
@@ -146,7 +146,7 @@ impl Tally {
             .fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Everything that was counted.
+    /// Returns all nonzero counters.
     pub(super) fn snapshot(&self) -> Vec<(&'static str, u8, &'static str, u64)> {
         let mut all = Vec::new();
         for (op, row) in self.ops.iter().zip(&self.ok) {
@@ -168,7 +168,7 @@ impl Tally {
     }
 }
 
-/// Counts by a word of the program's own, so that there are only a few.
+/// Counters keyed by a static string, which bounds their number.
 #[derive(Debug, Default)]
 pub(super) struct ByName(RwLock<BTreeMap<&'static str, AtomicU64>>);
 
@@ -221,7 +221,7 @@ impl<T> ByPeer<T> {
         )
     }
 
-    /// Drops those of other nodes.
+    /// Removes the instruments of non-members.
     pub(super) fn retain(&self, members: &BTreeSet<NodeId>) {
         self.peers.write().retain(|peer, _| members.contains(peer));
     }
@@ -236,7 +236,7 @@ impl<T> ByPeer<T> {
 }
 
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "DELETE", "POST", "other"];
-/// Every status that the facade answers with; the last place is for any other.
+/// Every status that the server responds with; the last slot counts any other.
 const STATUSES: [u16; 30] = [
     200, 201, 202, 204, 206, 300, 304, 400, 401, 403, 404, 405, 406, 408, 409, 410, 412, 413, 414,
     415, 416, 417, 422, 429, 431, 500, 501, 503, 507, 0,

@@ -1,4 +1,4 @@
-//! Metrics of the side services; each family is there only where its service is configured.
+//! Metrics of the side services. Each family is exported only if its service is configured.
 
 use std::fmt;
 
@@ -17,10 +17,10 @@ pub(crate) struct SideGauges {
     pub(crate) outbox: Option<(u64, u64)>,
 }
 
-/// How a read that may use the cache fared there.
+/// The result of a cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CacheResult {
-    /// It was answered.
+    /// The value was served from the cache.
     Hit,
     /// It was not there, or too old.
     Miss,
@@ -32,12 +32,12 @@ const RESULTS: [&str; 3] = ["hit", "miss", "bypassed"];
 const CHANGES: [&str; 2] = ["told", "dropped"];
 
 impl Metrics {
-    /// A read that may use the cache has asked it.
+    /// Counts a cache lookup.
     pub fn on_cache(&self, result: CacheResult) {
         self.cache[result as usize].add(1);
     }
 
-    /// Changes were told to the feed (`told`), or left out by a bound (`dropped`).
+    /// Counts changes published to the feed (`told`) or dropped at a limit (`dropped`).
     pub fn on_change(&self, result: &'static str, count: u64) {
         if let Some(at) = CHANGES.iter().position(|known| *known == result) {
             self.changes[at].add(count);

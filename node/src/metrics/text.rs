@@ -1,13 +1,13 @@
-//! From OpenMetrics to the older text format of Prometheus (0.0.4), for whoever does not ask for the new one:
-//! `curl`, a browser, `promtool check metrics`, many agents.
+//! Converts OpenMetrics to the older Prometheus text format (0.0.4), for clients that do not request OpenMetrics:
+//! `curl`, browsers, `promtool check metrics` and many agents.
 //!
-//! They differ in what is used here by two things: a counter is described under its full name, with `_total`,
-//! and there is no end mark.
+//! Only two differences matter here: a counter's metadata uses its full name, with `_total`, and there is no EOF
+//! marker.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-/// The same series in the older format.
+/// Converts OpenMetrics text to the older format.
 pub(crate) fn prometheus(openmetrics: &str) -> String {
     let is_counter = |line: &&str| line.starts_with("# TYPE ") && line.ends_with(" counter");
     let name = |line: &'_ str| line.split(' ').nth(2).map(str::to_owned);

@@ -1,31 +1,31 @@
-//! Files that the process may have open, shared out between connections and the store's tables.
+//! Divides the process's file descriptors between connections and SST files.
 //!
-//! A table that cannot be opened is taken for a damaged one, and ends the node; so connections must never
-//! take the last file. The usual soft limit of 1,024 is a relic (systemd.io, "File Descriptor Limits"):
-//! programs that can do with more raise it to the hard one by themselves.
+//! An SST file that cannot be opened is treated as corrupt and stops the node, so connections must never use the last
+//! descriptor. The usual soft limit of 1,024 is a relic (systemd.io, "File Descriptor Limits"): programs that need more
+//! are expected to raise it to the hard limit themselves.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
 use super::NodeError;
 
-/// What is neither a connection of a client nor a table: logs, peers, side services, what is open for a moment.
+/// Descriptors reserved for everything but client connections and SST files: logs, peers, side services, temporary use.
 const OTHERS: usize = 256;
-/// Fewer files than this leave too little of everything.
+/// The minimum descriptor limit at which a node starts.
 const LEAST: usize = 1_024;
-/// Taken for a process without a limit.
+/// The limit assumed for a process that has none.
 const MOST: usize = 1 << 20;
 
-/// Who may have how many files open.
+/// The file descriptor budgets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Files {
     /// Connections of each HTTP listener.
     pub(super) connections: usize,
-    /// Tables of the store.
+    /// SST files.
     pub(super) tables: usize,
 }
 
-/// Raises the limit as far as that is allowed, and shares it out.
+/// Raises the soft limit to the hard limit, and divides it.
 ///
 /// # Errors
 /// When the limit is too low for a node.
@@ -57,7 +57,7 @@ pub(super) fn claim(connections: usize) -> Result<Files, NodeError> {
     Ok(files)
 }
 
-/// Connections get what they are to have, at most half of it all; the tables get the rest.
+/// Gives each listener its configured connections, up to half of the budget for both. SST files get the rest.
 fn share(limit: usize, connections: usize) -> Option<Files> {
     let room = limit.checked_sub(OTHERS).filter(|_| limit >= LEAST)?;
     let connections = connections.min(room / 4);
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_half_of_the_files_to_tables() {
+    fn connections_leave_half_the_fds_for_ssts() {
         assert_eq!(share(1_023, 100), None);
         for (limit, wanted) in [
             (1_024, 4_096),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_raised_to_what_is_allowed() {
+    fn soft_limit_is_raised_to_hard_limit() {
         let files = claim(16).unwrap();
         let now = getrlimit(Resource::Nofile);
         assert!(now.current >= now.maximum.map(|most| most.min(MOST as u64)));

@@ -1,4 +1,4 @@
-//! What the settings mean for the store.
+//! Derives the storage options from the settings.
 
 use crate::config::{Durability, MemoryShares, Settings};
 

@@ -1,4 +1,4 @@
-//! What shards take over from the node's last life: hash trees, floors and closes.
+//! Restores shard state from the previous run: Merkle trees, floors and closes.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use super::NodeError;
 use crate::config::Settings;
 use crate::runtime::cluster_task::ClusterMail;
 
-/// The hash trees that the last life wrote down when it stopped. They are deleted before this life writes
-/// anything: if it ends without stopping, they are built anew.
+/// Loads the Merkle trees saved at the last graceful shutdown. They are deleted before this run writes anything, so
+/// that they are rebuilt after a crash.
 pub(super) async fn take_trees(
     store: &Store,
     settings: &Settings,
     (committer, results): (&Committer, &mut mpsc::UnboundedReceiver<ClusterMail>),
 ) -> Result<Vec<(BucketId, PartitionId, Bytes)>, NodeError> {
-    // A tree that cannot be read is built anew like one that is not there.
+    // Unreadable trees are rebuilt, like missing ones.
     let Ok(found) = store.states(States::Tree) else {
         warn!("cannot read the stored Merkle trees; rebuilding them");
         return Ok(Vec::new());
@@ -37,7 +37,7 @@ pub(super) async fn take_trees(
         writes,
         sync: Sync::Fsync,
     };
-    // Nothing else commits yet: the only result that can come is this one's.
+    // Nothing else commits yet, so the next result belongs to this batch.
     let failed = StorageError::TreesStay;
     if committer
         .submit(settings.shards, CommitId(0), batch)
@@ -56,7 +56,7 @@ pub(super) async fn take_trees(
     Ok(trees.collect())
 }
 
-/// Hands both to a shard before anything happens.
+/// Loads the trees and floors into a shard, before its first input.
 pub(super) fn restore(
     shard: &mut Shard,
     trees: &[(BucketId, PartitionId, Bytes)],

@@ -1,4 +1,4 @@
-//! Stops a node's parts in order.
+//! Graceful shutdown.
 
 use std::future::Future;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use crate::runtime::shard_task::{Inlets, Mail};
 use crate::service::Handle;
 use crate::transport::Transport;
 
-/// Time that requests have at least to end when no client waits for them any more.
+/// Minimum time for operations in flight to finish after their clients are disconnected.
 const DRAIN_LEAST: Duration = Duration::from_millis(500);
-/// Time that the shards have at least to write down what they know of their partitions; without that, the next start
-/// reads all of them.
+/// Minimum time for the shards to save their Merkle trees. Without those, the next start has to scan all partitions to
+/// rebuild them.
 const SAVE_LEAST: Duration = Duration::from_secs(1);
-/// How long a node that has left waits for the queue to take what it has to tell.
+/// How long a node that has left the ring waits for the queue to accept its remaining change events.
 const TELL_MAX: Duration = Duration::from_secs(600);
 
-/// A node that has left is the only one that tells of its last changes: it goes when it has, or when it is told to
-/// stop, or when the queue has not taken them for long.
+/// Waits until a node that has left the ring has published its remaining change events, which no other node will
+/// publish. Gives up on `stop` or after `TELL_MAX`.
 pub(super) async fn tell_rest(
     handle: &Handle,
     stop: impl Future<Output = ()>,
@@ -45,7 +45,7 @@ pub(super) async fn tell_rest(
     Err(NodeError::Untold { count })
 }
 
-/// What is stopped in order.
+/// The components to shut down.
 pub(super) struct Stopping {
     pub(super) handle: Handle,
     pub(super) servers: Servers,
@@ -55,12 +55,12 @@ pub(super) struct Stopping {
 }
 
 impl Stopping {
-    /// No new request, then no open one, then no message, then no write.
+    /// Stops accepting requests, drains those in flight, stops peer traffic, and then closes the store.
     pub(super) async fn stop(self, limit: Duration, end_cluster: impl FnOnce()) {
         info!("stopping");
         self.handle.update_state(|state| state.stopping = true);
         let until = tokio::time::Instant::now() + limit;
-        // Watches are answered now: nobody must wait for the end of theirs.
+        // Respond to watches now, so that shutdown does not wait for them to time out.
         for inlet in &self.inlets {
             let _ = inlet.mail.send(Mail::Control(Input::Stop));
         }
@@ -70,11 +70,11 @@ impl Stopping {
         {
             warn!("timed out stopping the HTTP listeners");
         }
-        // Connections are cut when the time is over: what is left of it is not enough for the rest.
+        // The listeners may have used up the whole timeout, so the remaining steps get a minimum time.
         drain(&self.inlets, until.max(soon(DRAIN_LEAST))).await;
         end_cluster();
         self.transport.stop().await;
-        // Nothing comes any more: what the shards know of their partitions is written down.
+        // No more input can arrive, so the shards can save their Merkle trees.
         for inlet in &self.inlets {
             let _ = inlet.mail.send(Mail::Control(Input::Save));
         }

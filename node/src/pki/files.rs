@@ -1,5 +1,4 @@
-//! The files of certificates and keys: read within a bound, written whole or not at all, looked at for who may
-//! read them.
+//! Certificate and key files: size-limited reads, atomic writes and permission checks.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,7 +12,7 @@ use tracing::warn;
 
 use super::PkiError;
 
-/// Greatest size of a certificate or key file in bytes.
+/// Maximum size of a certificate or key file in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;
 
 pub(super) fn read_certificate(path: &Path) -> Result<CertificateDer<'static>, PkiError> {
@@ -57,7 +56,7 @@ pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, PkiError> {
     fs::read(path).map_err(failed)
 }
 
-/// Whole or not at all: written beside, synced, renamed.
+/// Writes a file atomically: to a temporary file, which is synced and renamed.
 pub(super) fn write_file(path: &Path, content: &str, mode: u32) -> Result<(), PkiError> {
     let beside = path.with_extension(format!("{:016x}.tmp", rand::random::<u64>()));
     let write = || {
@@ -92,7 +91,7 @@ pub(super) fn make_dir(dir: &Path) -> Result<(), PkiError> {
         })
 }
 
-/// Held while files are made, so that several processes that start at once make one CA.
+/// Locks the directory while files are created, so that processes starting at once create only one CA.
 pub(super) fn lock(dir: &Path) -> Result<File, PkiError> {
     let path = dir.join(".lock");
     let open = || {

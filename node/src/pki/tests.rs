@@ -1,4 +1,4 @@
-//! A CA, what it issues, and what is refused.
+//! Tests of CA creation, issuing and certificate validation.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -12,7 +12,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn a_ca_is_made_once_and_its_keys_are_private() {
+fn ca_is_created_once_with_private_keys() {
     let dir = TempDir::new().unwrap();
     let pki = dir.path().join("deep/pki");
     let ca = init(&pki).unwrap();
@@ -25,12 +25,12 @@ fn a_ca_is_made_once_and_its_keys_are_private() {
     assert_eq!(
         fs::read(&issued.key).unwrap(),
         before,
-        "a key that is there is kept"
+        "an existing key is kept"
     );
 }
 
 #[test]
-fn a_node_without_the_cas_key_uses_what_was_issued() {
+fn node_without_ca_key_loads_issued_cert() {
     let dir = TempDir::new().unwrap();
     let (ca, node) = (dir.path().join("ca"), dir.path().join("node"));
     init(&ca).unwrap();
@@ -55,12 +55,12 @@ fn a_node_without_the_cas_key_uses_what_was_issued() {
     let identity = Identity::load(&node, "a.b_C-1").unwrap();
     assert_eq!(node_name(&identity.chain()[0]).as_deref(), Some("a.b_C-1"));
     assert!(identity.expires() > SystemTime::now() + Duration::from_secs(700 * 24 * 3600));
-    // Where the CA's key is, a node issues its own.
+    // With the CA's key present, a node issues its own certificate.
     assert_eq!(Identity::load(&ca, "other").unwrap().name(), "other");
 }
 
 #[test]
-fn certificates_that_peers_would_refuse_are_refused_at_home() {
+fn load_rejects_invalid_certificates() {
     let dir = TempDir::new().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
     init(&ours).unwrap();
@@ -98,7 +98,7 @@ fn certificates_that_peers_would_refuse_are_refused_at_home() {
 }
 
 #[test]
-fn a_ca_takes_over_from_another_while_both_are_named() {
+fn both_cas_are_trusted_during_rotation() {
     let dir = TempDir::new().unwrap();
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     let (node, both) = (dir.path().join("node"), dir.path().join("both"));
@@ -120,7 +120,7 @@ fn a_ca_takes_over_from_another_while_both_are_named() {
 }
 
 #[test]
-fn a_ca_that_is_over_may_still_stand_beside_the_one_that_took_over() {
+fn expired_ca_is_tolerated_beside_valid_ca() {
     let dir = TempDir::new().unwrap();
     init(dir.path()).unwrap();
     issue(dir.path(), "a").unwrap();
@@ -141,7 +141,7 @@ fn a_ca_that_is_over_may_still_stand_beside_the_one_that_took_over() {
 }
 
 #[test]
-fn an_expired_certificate_is_refused_and_renewed_where_the_cas_key_is() {
+fn expired_cert_is_renewed_only_with_ca_key() {
     let dir = TempDir::new().unwrap();
     init(dir.path()).unwrap();
     let issued = issue(dir.path(), "a").unwrap();
@@ -169,7 +169,7 @@ fn an_expired_certificate_is_refused_and_renewed_where_the_cas_key_is() {
 }
 
 #[test]
-fn many_processes_make_one_development_ca() {
+fn concurrent_starts_share_development_ca() {
     let dir = TempDir::new().unwrap();
     let pki = dir.path().join("dev-pki");
     let made: Vec<_> = std::thread::scope(|scope| {
@@ -189,7 +189,7 @@ fn many_processes_make_one_development_ca() {
 }
 
 #[test]
-fn a_development_ca_that_others_may_touch_is_not_used() {
+fn insecure_development_ca_is_refused() {
     let dir = TempDir::new().unwrap();
     let pki = dir.path().join("dev-pki");
     Identity::development_in(&pki, "a").unwrap();

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_window_delays_or_refuses_only_writes_of_its_kind() {
+    async fn full_window_blocks_only_its_own_lane() {
         let (gate, short) = (Backpressure::new(DEADLINE), Duration::from_millis(4));
         let large = put(2 * WINDOW_INITIAL, Quorum::All);
         let first = gate.admit(&large, short).await.unwrap();

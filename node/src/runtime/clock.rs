@@ -1,4 +1,4 @@
-//! The node's two times, and what its shards report of their clocks.
+//! The node's ordering time and physical time, and the clock faults that its shards report.
 
 use torc_protocol::shard_io::ClockFault;
 use torc_protocol::version::Version;
@@ -6,7 +6,7 @@ use torc_protocol::version::Version;
 use super::RuntimeHandle;
 
 impl RuntimeHandle {
-    /// Returns the time of versions and floors, in microseconds since 1970.
+    /// Returns the ordering time, which versions and floors use, in microseconds since 1970.
     pub(crate) fn ordering_time(&self) -> u64 {
         let offset = self
             .view()
@@ -14,8 +14,8 @@ impl RuntimeHandle {
         self.now().shifted(offset).wall.0
     }
 
-    /// Returns the physical time at which a version was minted. What was written while the clocks were ahead
-    /// is dated now at the latest.
+    /// Returns the physical time at which a version was minted. For versions written while the clocks were ahead, the
+    /// result is capped at the current time.
     pub(crate) fn physical_time_of(&self, config: &torc_ring::Config, version: Version) -> u64 {
         let (clock, ordering) = (&config.extensions.clock, version.hlc.micros());
         if clock.offset() == 0 {

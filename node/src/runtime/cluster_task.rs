@@ -1,4 +1,4 @@
-//! The shell of the cluster machine: config, agreement, joins, liveness.
+//! The I/O shell of the cluster state machine: config, consensus, joins and liveness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,35 +28,35 @@ use crate::status::{NotReady, Report};
 use crate::transport::Transport;
 use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, News};
 
-/// Peers' messages that may wait for the cluster machine.
+/// Capacity of the cluster state machine's queue of peer messages.
 pub(crate) const PEERS_MAX: usize = 4_096;
 /// Rounds of silence after which a member counts as dead.
 const PATIENCE_ROUNDS: u32 = 10;
-/// How long a dial on the machine's behalf may take.
+/// Timeout for a dial that the state machine requests.
 const DIAL: Duration = Duration::from_secs(3);
 
-/// What reaches the cluster machine besides peers' messages and shards' news.
+/// Inputs of the cluster task other than peer messages and shard notifications.
 #[derive(Debug)]
 pub(crate) enum ClusterMail {
     Committed(Vec<(CommitId, Result<(), StoreError>)>),
     Input(ClusterInput),
-    /// An operator asks.
+    /// An admin request.
     Admin(
         AdminRequest,
         oneshot::Sender<Result<AdminReply, AdminError>>,
     ),
-    /// The node may not go on.
+    /// The node must exit.
     Fatal(Box<NodeError>),
 }
 
-/// The other ends of the cluster machine's ways in.
+/// The receiving ends of the cluster task's channels.
 pub(crate) struct ClusterOutlets {
     pub(crate) peers: mpsc::Receiver<(NodeId, PeerMessage)>,
     pub(crate) mail: mpsc::UnboundedReceiver<ClusterMail>,
     pub(crate) news: mpsc::UnboundedReceiver<ShardNews>,
 }
 
-/// What the cluster machine uses.
+/// The cluster task's dependencies.
 pub(crate) struct ClusterTools {
     pub(crate) handle: RuntimeHandle,
     pub(crate) store: Store,
@@ -68,16 +68,16 @@ pub(crate) struct ClusterTools {
     pub(crate) commit_index: usize,
     /// Rises with each start of this node.
     pub(crate) generation: u64,
-    /// Gossip that has arrived; taken when gossip starts.
+    /// Incoming gossip messages; taken when gossip starts.
     pub(crate) gossip: Option<Arrivals>,
     /// Receives partition bits as soon as they are known.
     pub(crate) routing: Arc<crate::runtime::switchboard::Routing>,
 }
 
-/// Runs until the node stops, or until it must.
+/// Runs until the node leaves the ring or hits a fatal error.
 ///
 /// # Errors
-/// When the node may not go on: amnesia, a refused join or bootstrap, removal.
+/// When the node must exit: a rolled-back disk, a refused join or bootstrap, or removal.
 pub(crate) async fn run(
     cluster: Cluster,
     tools: ClusterTools,
@@ -161,7 +161,7 @@ async fn changed(view: &mut Option<watch::Receiver<GossipView>>) {
     std::future::pending::<()>().await;
 }
 
-/// The node has left the ring of its own will, and its data is elsewhere.
+/// The node has left the ring gracefully, and its data has been transferred.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Left {
     pub(crate) version: ConfigVersion,
@@ -254,7 +254,7 @@ impl ClusterTask {
             ClusterOutput::FindLeftovers(config) => self.find_leftovers(config),
             ClusterOutput::AdminReply(id, reply) => {
                 if let Some(operator) = self.operators.remove(&id) {
-                    // Who has gone away does not want to know any more.
+                    // The caller may have gone away, and then needs no reply.
                     let _ = operator.send(reply);
                 }
             }
@@ -332,19 +332,19 @@ impl ClusterTask {
 
     fn to_shards(&self, input: impl Fn() -> Input) {
         for shard in &self.tools.shards {
-            // A shard ends only when the node stops.
+            // A shard exits only when the node stops.
             let _ = shard.mail.send(Mail::Control(input()));
         }
     }
 
     async fn apply(&mut self, config: &Arc<Config>) -> Result<(), NodeError> {
         let owned = Config::clone(config);
-        // A thousand members take a while to place: not on a thread that serves.
+        // Placement is slow with a thousand members, so keep it off the async worker threads.
         let view = tokio::task::spawn_blocking(move || View::new(owned))
             .await
             .map_err(|_| NodeError::Stopped)?;
         self.tools.transport.set_config(config);
-        // First of all: what members send from now on is delivered to the shard of its partition.
+        // Before connecting, so that members' messages are routed to the shard of their partition.
         self.tools.routing.set_partition_bits(config.partition_bits);
         self.connect_members(config);
         self.tools.handle.set_view(Arc::clone(&view));
@@ -364,7 +364,7 @@ impl ClusterTask {
         Ok(())
     }
 
-    /// Starts gossip with the first config, and tells it the members and the news of each.
+    /// Starts gossip at the first config, and updates its members and this node's config version at every config.
     async fn gossip_about(&mut self, config: &Config) -> Result<(), NodeError> {
         if let Some(arrivals) = self.tools.gossip.take() {
             let interval = self.tools.handle.settings().gossip_interval;
@@ -393,7 +393,7 @@ impl ClusterTask {
         Ok(())
     }
 
-    /// Takes in who is alive and what they know.
+    /// Updates liveness and the peers' status from gossip.
     fn on_gossip(&mut self) {
         let (Some((gossip, receiver)), Some(view)) = (&mut self.gossip, &self.view) else {
             return;
@@ -445,7 +445,7 @@ impl ClusterTask {
         }
     }
 
-    /// Tells the transport the members. A gossiped address precedes the config's, which needs a majority to change.
+    /// Updates the transport's members. A gossiped address overrides the config's, which needs a majority to change.
     fn connect_members(&mut self, config: &Config) {
         let mut members: Vec<Member> = config
             .all_members()
@@ -469,7 +469,7 @@ impl ClusterTask {
         }
     }
 
-    /// Publishes this node's address and findings, and takes in those of the others.
+    /// Publishes this node's address and findings, and collects those of its peers.
     fn exchange_reports(&mut self, mut reports: BTreeMap<NodeId, Report>) {
         let (Some((gossip, _)), Some(view)) = (&self.gossip, self.view.clone()) else {
             return;
@@ -504,7 +504,7 @@ impl ClusterTask {
         self.input(ClusterInput::Admin(id, request));
     }
 
-    /// Looks for records that are not this node's by that config.
+    /// Scans for records that this node does not own under `config`.
     fn find_leftovers(&self, config: Arc<Config>) {
         let (store, mail) = (self.tools.store.clone(), self.tools.mail.clone());
         let node = self.tools.handle.node();
@@ -528,7 +528,7 @@ impl ClusterTask {
         });
     }
 
-    /// What a power cut may have cost is here again. Where that cannot be noted, the next life finds it out anew.
+    /// Persists that recovery from a power failure is complete. If that fails, the next start recovers again.
     fn settle_dirty_boot(&self) {
         let store = self.tools.store.clone();
         tokio::task::spawn_blocking(move || match store.settle_dirty_boot() {

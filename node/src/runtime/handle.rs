@@ -1,4 +1,4 @@
-//! The way into the running shard and cluster tasks.
+//! The handle through which requests reach the running shard and cluster tasks.
 
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -22,15 +22,15 @@ use crate::config::Settings;
 use crate::metrics::Metrics;
 use crate::transport::Transport;
 
-/// The cluster machine answers earlier than this; a node that is stopping may not.
+/// Timeout for admin requests. The cluster state machine responds sooner, unless the node is stopping.
 const ADMIN_WAIT: Duration = Duration::from_secs(20);
 
 /// A request on its way to a shard.
 #[derive(Debug)]
 pub struct Submission {
-    /// What is asked.
+    /// The client's request.
     pub request: ClientRequest,
-    /// Where the answer goes.
+    /// The channel for the response.
     pub reply: oneshot::Sender<ClientReply>,
 }
 
@@ -50,13 +50,13 @@ struct Inner {
     published: Published,
     backpressure: Backpressure,
     values: Values,
-    /// Ways to tell the shards something.
+    /// The shards' control mailboxes.
     inlets: OnceLock<Vec<mpsc::UnboundedSender<Mail>>>,
     parts: OnceLock<Parts>,
     operators: OnceLock<mpsc::UnboundedSender<ClusterMail>>,
 }
 
-/// Parts of the node that status and metrics look into.
+/// Components that status and metrics inspect.
 #[derive(Clone)]
 pub struct Parts {
     /// The store.
@@ -98,12 +98,12 @@ impl RuntimeHandle {
         }))
     }
 
-    /// Says where operators' requests go; only the first call counts.
+    /// Sets the mailbox for admin requests. Only the first call has an effect.
     pub(crate) fn set_operators(&self, mail: mpsc::UnboundedSender<ClusterMail>) {
         let _ = self.0.operators.set(mail);
     }
 
-    /// Asks the cluster machine what an operator wants; answered within about ten seconds.
+    /// Sends an admin request to the cluster state machine, which responds within about ten seconds.
     ///
     /// # Errors
     /// Says why it is not done. [`AdminError::NotServing`] also while the node starts or stops, and
@@ -128,37 +128,37 @@ impl RuntimeHandle {
         }
     }
 
-    /// Hands in the parts that status and metrics look into; only the first call counts.
+    /// Sets the components that status and metrics inspect. Only the first call has an effect.
     pub fn set_parts(&self, parts: Parts) {
         let _ = self.0.parts.set(parts);
     }
 
-    /// Those parts; `None` in tests of the facade alone.
+    /// Returns the components from `set_parts`; `None` in tests of the HTTP layer alone.
     #[must_use]
     pub fn parts(&self) -> Option<&Parts> {
         self.0.parts.get()
     }
 
-    /// Hands in the ways to the shards; only the first call counts.
+    /// Sets the shards' control mailboxes. Only the first call has an effect.
     pub(crate) fn set_inlets(&self, inlets: Vec<mpsc::UnboundedSender<Mail>>) {
         let _ = self.0.inlets.set(inlets);
     }
 
-    /// Has the shards check now whether they can collect tombstones and expired values.
+    /// Makes the shards check now whether they can collect tombstones and expired values.
     pub(crate) fn check_floors(&self) {
         for inlet in self.0.inlets.get().into_iter().flatten() {
-            // A shard ends only when the node stops.
+            // A shard exits only when the node stops.
             let _ = inlet.send(Mail::Control(Input::CheckFloors));
         }
     }
 
-    /// Has all copies of this node's partitions compared with their other owners', before anything else.
+    /// Starts anti-entropy for all of this node's partitions against their other replicas, at top priority.
     pub fn repair(&self) {
         for inlet in self.0.inlets.get().into_iter().flatten() {
-            // A shard ends only when the node stops.
+            // A shard exits only when the node stops.
             let _ = inlet.send(Mail::Control(Input::Repair));
         }
-        // Until the shards have told how much there is to do.
+        // Report all pairs as unverified until the shards publish their actual backlog.
         self.0.published.doubt_all();
     }
 
@@ -182,7 +182,7 @@ impl RuntimeHandle {
         &self.0.metrics
     }
 
-    /// The metrics, to be kept by whoever counts.
+    /// Returns a shared reference to the metrics, for components that keep one.
     #[must_use]
     pub fn shared_metrics(&self) -> Arc<Metrics> {
         Arc::clone(&self.0.metrics)
@@ -194,7 +194,7 @@ impl RuntimeHandle {
         self.0.node
     }
 
-    /// Both clocks, as the core counts them.
+    /// Returns the monotonic and wall clock times in the core's units.
     #[must_use]
     pub fn now(&self) -> Now {
         let wall = SystemTime::now()
@@ -206,7 +206,7 @@ impl RuntimeHandle {
         }
     }
 
-    /// Hands the request to the shard that owns its partition and waits for the answer.
+    /// Sends the request to the shard that owns its partition and waits for the response.
     pub(crate) async fn dispatch(&self, request: ClientRequest) -> ClientReply {
         let Some(partition) = self.partition_of(&request) else {
             return ClientReply::Failed(ClientError::NotReady);
@@ -235,7 +235,7 @@ impl RuntimeHandle {
         if queue.try_send(Submission { request, reply }).is_err() {
             return ClientReply::Failed(ClientError::Overloaded);
         }
-        // The shard answers by the deadline; the margin is for a shard that is late or gone.
+        // The shard responds by the deadline; the margin is for a shard that is late or has exited.
         let margin = Duration::from_micros(left) + Duration::from_secs(1);
         match tokio::time::timeout(margin, answer).await {
             Ok(Ok(reply)) => {

@@ -1,4 +1,4 @@
-//! Decides when this process must exit because its identity is not its own to use.
+//! Detects when this process must exit because it may not use its node id.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use torc_ring::Config;
 use crate::error::NodeError;
 use crate::transport::{Reason, Transport};
 
-/// How long a node that has moved waits for an answer from its old address.
+/// How long a node that has moved waits for a response from its old address.
 const OLD_ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A serving process outlasts a duplicate that has briefly taken one of its connections.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ pub(super) fn check(
     config: &Config,
     serving: bool,
 ) -> Result<(), NodeError> {
-    // A larger cluster is never stopped on a stranger's word; it reports a finding.
+    // A cluster of several nodes never stops because of a non-member's claim; it only reports a finding.
     if let [only] = &config.current[..]
         && config.last_change.is_none()
         && transport.conflicts().claimed.is_some()

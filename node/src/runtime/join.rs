@@ -18,9 +18,9 @@ const DIAL: Duration = Duration::from_secs(3);
 /// Longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Dials each address until it has been reached once, and all of them again for as long as the node has
-/// no config (those that it reached may have been restarted). An address where trying again cannot help
-/// is given up; when none is left, or this node is of another cluster, the node ends.
+/// Dials each address until it has been reached once, and keeps redialling all of them while the node has no config,
+/// since contacts may have restarted. An address with a permanent error is dropped. The node exits when none is left,
+/// or when it belongs to another cluster.
 pub(crate) async fn contact(
     transport: Transport,
     addresses: Vec<String>,
@@ -48,7 +48,7 @@ pub(crate) async fn contact(
                 Ok(Err(error)) if is_final(&error) => {
                     warn!(%address, %error, "cannot join through this address");
                     candidates.retain(|candidate| *candidate != address);
-                    // At a member's address it is the other node that is in the wrong cluster.
+                    // At a known member's address, it is the other node that is in the wrong cluster.
                     let foreign = error.reason() == Some(Reason::OtherCluster)
                         && !member_addresses.contains(&address);
                     let barred = matches!(
@@ -106,7 +106,7 @@ async fn rediscover(
                 .filter(|peer| peer.member && peer.rtt.is_none())
                 .count();
             let members = 1 + peers.iter().filter(|peer| peer.member).count();
-            // A name may stand for several nodes, so without a majority it is tried again.
+            // A DNS name may resolve to several nodes, so redial it while there is no majority.
             let connected = found
                 .get(address.as_str())
                 .is_some_and(|&node| transport.address_of(node).is_some());
@@ -121,7 +121,7 @@ async fn rediscover(
     }
 }
 
-/// Whether trying again cannot help.
+/// Returns whether the error is permanent, so that a retry cannot help.
 fn is_final(error: &TransportError) -> bool {
     matches!(
         error.reason(),

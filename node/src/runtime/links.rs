@@ -1,7 +1,7 @@
-//! Finds members that are alive but do not reach this node.
+//! Finds members that are alive but cannot reach this node.
 //!
-//! Gossip relays heartbeats through third nodes, so it cannot see one cut link. Members also ping each other directly,
-//! and silence of those messages can. QUIC needs both directions, so a one-way cut silences both ends.
+//! Gossip relays heartbeats through third nodes, so it cannot detect a single broken link. Members also ping each other
+//! directly, and missing pings reveal one. QUIC needs both directions, so a one-way cut silences both ends.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_member_is_unreachable_only_once_it_is_back() {
+    fn dead_member_is_not_reported_unreachable() {
         let alive = |second| !(1..10).contains(&second);
         assert_eq!(unreachable_at(0..12, |_| false, alive), [10, 11]);
     }

@@ -1,17 +1,17 @@
-//! What a node has to carry, told to all others by gossip for whoever looks at the cluster. It decides nothing.
+//! This node's load, gossiped to all members for status displays. No decision depends on it.
 
 use std::time::Instant;
 
 use crate::runtime::RuntimeHandle;
 use crate::status::Load;
 
-/// Time between two looks, in seconds.
+/// Sampling interval in seconds.
 const EVERY: f64 = 5.0;
 
 /// Measures this node's load from time to time.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// When it looked, how many requests there had been, and what it saw.
+    /// The last sample: its time, the request count then, and the load.
     last: Option<(Instant, u64, Load)>,
 }
 

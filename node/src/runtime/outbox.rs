@@ -11,16 +11,16 @@ use tracing::warn;
 
 use crate::metrics::Metrics;
 
-/// The notes of a node.
+/// A node's unpublished change feed entries.
 #[derive(Debug)]
 pub struct Outbox {
     limit: u64,
     lanes: [LaneBook; 2],
-    /// Changes that were not noted.
+    /// Number of changes dropped at the limit.
     pub(crate) dropped: AtomicU64,
     pub(crate) noted: Notify,
-    /// Held while notes are numbered and handed to the committer, so that they become visible in the order
-    /// of their numbers: whoever tells of one has seen all before it.
+    /// Held while entries are numbered and submitted to the committer, so that they become visible in sequence order:
+    /// once the publisher sees one, it has seen all earlier ones.
     order: Mutex<()>,
 }
 
@@ -40,7 +40,7 @@ impl LaneBook {
 }
 
 impl Outbox {
-    /// Counts what waits from an earlier life. May block.
+    /// Counts the entries left over from the previous run. May block.
     ///
     /// # Errors
     /// When the store cannot be read.
@@ -68,7 +68,7 @@ impl Outbox {
         }
     }
 
-    /// Notes that wait to be told by this node, and in case another one dies.
+    /// Returns the number of entries that this node must publish, and of those that it keeps in case another node dies.
     #[must_use]
     pub fn waiting(&self) -> (u64, u64) {
         let count = |lane| self.lane(lane).waiting.load(Ordering::Relaxed);
@@ -108,7 +108,7 @@ impl Outbox {
             if book.waiting.fetch_add(1, Ordering::Relaxed) >= self.limit {
                 book.forget(1);
                 metrics.on_change("dropped", 1);
-                // Each power of two is worth a line; all of them would be a flood.
+                // Log only at powers of two, to avoid flooding.
                 if lane == Lane::First
                     && (self.dropped.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
                 {

@@ -16,7 +16,7 @@ use super::RuntimeHandle;
 use super::tokens::TokenIndex;
 use crate::status::{Agreement, Load, NotReady, State, TransferProgress};
 
-/// Seconds after which an unfinished disk write, or a shard that has done nothing, counts as stalled.
+/// Seconds after which an unfinished disk write, or a shard without a turn, counts as stalled.
 pub(super) const STALLED_AFTER: u64 = 5;
 
 #[derive(Debug, Default)]
@@ -28,17 +28,17 @@ pub(super) struct Published {
     decided: AtomicU64,
     state: RwLock<State>,
     tokens: RwLock<TokenIndex>,
-    /// Hints that wait in each shard for each target: count, bytes.
+    /// Pending hints per shard and target: count, bytes.
     hints: Mutex<BTreeMap<(usize, NodeId), (u64, u64)>>,
-    /// Of each shard: age of agreement in microseconds, pairs, pairs in doubt.
+    /// Anti-entropy status per shard: microseconds since verification, replica pairs, pairs that may differ.
     agreement: Mutex<BTreeMap<usize, (u64, u64, u64)>>,
-    /// What waits to be collected in each shard.
+    /// Tombstone collection status per shard.
     floors: Mutex<BTreeMap<usize, FloorStatus>>,
-    /// Of each shard: joint ring version, partitions complete, of how many, bytes received.
+    /// Transfer progress per shard: joint ring version, partitions done, partitions in total, bytes received.
     progress: Mutex<BTreeMap<usize, (u64, u64, u64, u64)>>,
-    /// What each node has to carry, as far as it has told.
+    /// The last reported load of each node.
     loads: RwLock<BTreeMap<NodeId, Load>>,
-    /// Since when a ring change is known to run: its joint ring version and the time.
+    /// The running ring change: its joint ring version, and when this node first saw it.
     change: Mutex<Option<(RingVersion, Instant)>>,
 }
 
@@ -68,7 +68,7 @@ impl Published {
 }
 
 impl RuntimeHandle {
-    /// So many hints, of so many bytes, wait in that shard for that target.
+    /// Publishes the number and size of a shard's pending hints for `target`.
     pub fn set_hints(&self, shard: usize, target: NodeId, waiting: u64, bytes: u64) {
         let view = self.view();
         let is_member = view.is_some_and(|view| view.config.member(target).is_some());
@@ -80,7 +80,7 @@ impl RuntimeHandle {
         }
     }
 
-    /// Forgets what was measured of nodes that are no members any more.
+    /// Drops the measurements of nodes that are no longer members.
     pub fn forget_all_but(&self, members: &BTreeSet<NodeId>) {
         let is_member = |node: &NodeId| members.contains(node);
         self.update_state(|state| state.drift.retain(|(node, _)| is_member(node)));
@@ -90,12 +90,12 @@ impl RuntimeHandle {
         self.metrics().forget_all_but(members);
     }
 
-    /// How far a shard's copies are known to agree: age in microseconds, pairs, pairs in doubt.
+    /// Publishes a shard's anti-entropy status: microseconds since verification, pairs, pairs that may differ.
     pub fn set_agreement(&self, shard: usize, agreement: (u64, u64, u64)) {
         self.published().agreement.lock().insert(shard, agreement);
     }
 
-    /// The least known agreement of all shards.
+    /// Returns the anti-entropy status of all shards: the oldest age, and the summed pair counts.
     #[must_use]
     pub fn agreement(&self) -> Agreement {
         let shards = self.published().agreement.lock();
@@ -108,12 +108,12 @@ impl RuntimeHandle {
         sum
     }
 
-    /// What waits to be collected in a shard.
+    /// Publishes a shard's tombstone collection status.
     pub fn set_floors(&self, shard: usize, floors: FloorStatus) {
         self.published().floors.lock().insert(shard, floors);
     }
 
-    /// What waits to be collected in all shards together.
+    /// Returns the tombstone collection status of all shards combined.
     #[must_use]
     pub fn floors(&self) -> FloorStatus {
         let shards = self.published().floors.lock();
@@ -131,12 +131,12 @@ impl RuntimeHandle {
         sum
     }
 
-    /// How far a ring change has come in a shard: joint ring version, done, total, bytes.
+    /// Publishes a shard's transfer progress: joint ring version, done, total, bytes.
     pub fn set_progress(&self, shard: usize, progress: (u64, u64, u64, u64)) {
         self.published().progress.lock().insert(shard, progress);
     }
 
-    /// How far the change to that joint ring version has come at this node.
+    /// Returns this node's transfer progress for the joint ring version `ring`.
     #[must_use]
     pub fn progress(&self, ring: RingVersion) -> TransferProgress {
         let shards = self.published().progress.lock();
@@ -149,7 +149,7 @@ impl RuntimeHandle {
         sum
     }
 
-    /// For how long the change to that joint ring version is known to run at this node; `None` when it does not.
+    /// Returns how long ago this node first saw the change with joint ring version `ring`; `None` if it is not running.
     #[must_use]
     pub fn changes_for(&self, ring: RingVersion) -> Option<Duration> {
         let change = self.published().change.lock();
@@ -158,12 +158,12 @@ impl RuntimeHandle {
             .map(|(_, at)| at.elapsed())
     }
 
-    /// What each member has to carry, this one included.
+    /// Publishes the load of each member, including this node.
     pub fn set_loads(&self, loads: BTreeMap<NodeId, Load>) {
         *self.published().loads.write() = loads;
     }
 
-    /// What that member last told to have to carry; `None` before it has.
+    /// Returns a member's last reported load; `None` before its first report.
     #[must_use]
     pub fn load(&self, node: NodeId) -> Option<Load> {
         self.published().loads.read().get(&node).copied()
@@ -183,7 +183,7 @@ impl RuntimeHandle {
         self.published().view.read().clone()
     }
 
-    /// Puts another view in place.
+    /// Publishes a new view.
     pub fn set_view(&self, view: Arc<View>) {
         let rate = self.settings().security.token_rate;
         self.published().tokens.write().update(&view.config, rate);
@@ -209,7 +209,7 @@ impl RuntimeHandle {
         self.published().tokens.read()
     }
 
-    /// Says which config is the newest that is decided.
+    /// Publishes the version of the newest decided config.
     pub fn set_decided(&self, version: ConfigVersion) {
         self.published().decided.store(version.0, Ordering::Relaxed);
     }
@@ -247,10 +247,10 @@ impl RuntimeHandle {
         change(&mut self.published().state.write());
     }
 
-    /// Whether the node serves, and why not.
+    /// Returns whether the node is ready to serve.
     ///
     /// # Errors
-    /// Says what it lacks: a working disk, a config, the start check, or a majority of members that are alive.
+    /// The missing precondition: a working disk, a config, the start check, or a live majority of members.
     pub fn ready(&self) -> Result<(), NotReady> {
         let state = self.published().state.read();
         if state.stopping {
@@ -292,7 +292,7 @@ impl RuntimeHandle {
         self.published().state.read().clock_trusted
     }
 
-    /// A shard has something to do, as each has several times a second.
+    /// Records the start of a shard's turn. Every healthy shard has several per second.
     pub(crate) fn on_turn(&self, shard: usize, now: Now) {
         if let Some(turn) = self.published().turns.get(shard) {
             turn.store(now.mono.0, Ordering::Relaxed);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use torc_protocol::cluster_admin::Progress;
 use torc_ring::RingVersion;
 
-/// Which shards have said the same thing.
+/// The shards that have reported the same ring version.
 #[derive(Default)]
 pub(super) struct Gather {
     ring: RingVersion,
@@ -13,7 +13,7 @@ pub(super) struct Gather {
 }
 
 impl Gather {
-    /// Counts a shard; answers whether all have said it now.
+    /// Records a shard's report. Returns true when it is the last of the `of` shards to report.
     pub(super) fn add(&mut self, shard: usize, ring: RingVersion, of: usize) -> bool {
         if ring > self.ring {
             self.ring = ring;
@@ -23,7 +23,7 @@ impl Gather {
     }
 }
 
-/// How far each shard is with a joint phase.
+/// Each shard's transfer progress in a joint phase.
 #[derive(Default)]
 pub(super) struct Shares {
     ring: RingVersion,
@@ -31,7 +31,7 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// Takes a shard's share; answers the sum.
+    /// Records a shard's progress, and returns the sum over all shards.
     pub(super) fn add(&mut self, shard: usize, ring: RingVersion, share: Progress) -> Progress {
         if ring > self.ring {
             self.ring = ring;

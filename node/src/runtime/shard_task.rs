@@ -1,8 +1,7 @@
-//! The shell of one shard: brings it what happens and does what it wants done.
+//! The I/O shell of one shard: feeds it inputs and performs its outputs.
 //!
-//! Everything that waits is taken in one go, under one reading of the clocks; what comes out is handed on
-//! in the order in which it came. Bounds: clients' requests and peers' messages by their queues; results
-//! of reads and commits by the work that was asked for.
+//! Each turn handles all pending inputs with one reading of the clocks, and performs outputs in the order produced.
+//! Client requests and peer messages are bounded by their queues; read and commit results by the work requested.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -29,52 +28,52 @@ use crate::quiet::Quiet;
 use crate::runtime::{RuntimeHandle, Submission};
 use crate::transport::Transport;
 
-/// Inputs taken in one go.
+/// Maximum inputs per queue in one turn.
 const BATCH_MAX: usize = 256;
-/// Reads of one shard that may wait for the disk at a time; more of them wait in line.
+/// Maximum concurrent blocking reads per shard; further ones queue.
 const BLOCKING_READS_MAX: usize = 64;
-/// How often clients that hung up are looked for, in microseconds.
+/// Interval between checks for disconnected clients, in microseconds.
 const LOOK_EVERY: u64 = 250_000;
-/// Rounds of commits of one turn, each of what came out of the one before; the thread does the rest.
+/// Maximum inline commit rounds per turn, each caused by the previous one. The committer thread does the rest.
 const COMMITS_MAX: usize = 4;
-/// Clients' requests that may wait for one shard.
+/// Capacity of a shard's queue of client requests.
 pub(crate) const SUBMISSIONS_MAX: usize = 16_384;
-/// Batches of peers' messages that may wait for one shard.
+/// Capacity of a shard's queue of peer message batches.
 pub(crate) const PEER_BATCHES_MAX: usize = 4_096;
 
-/// What reaches a shard besides requests and messages.
+/// Inputs of a shard other than client requests and peer messages.
 #[derive(Debug)]
 pub(crate) enum Mail {
-    /// Commits ended.
+    /// Results of finished commits.
     Committed(Vec<(CommitId, Result<(), StoreError>)>),
-    /// A read that had to wait for the disk.
+    /// The result of a blocking read.
     Read(ReadId, Result<Found, StoreError>),
     /// From the cluster task.
     Control(Input),
-    /// The node stops: answer when no client waits any more.
+    /// The node is stopping: signal once no client request is in flight.
     Drain(oneshot::Sender<()>),
 }
 
-/// What a shard tells the cluster task.
+/// Notifications from a shard to the cluster task.
 #[derive(Debug)]
 pub(crate) enum ShardNews {
     Drained(usize, RingVersion),
-    /// Everything that the shard gains under that joint ring version is there.
+    /// The shard has received all data that it gains under this joint ring version.
     Covered(usize, RingVersion),
-    /// How far the shard is with that joint ring version.
+    /// The shard's transfer progress under this joint ring version.
     Progress(usize, RingVersion, Progress),
     NewerConfig(NodeId, ConfigVersion),
     IssuedAhead(Hlc),
 }
 
-/// The ways into a shard.
+/// The sending ends of a shard's channels.
 #[derive(Clone, Debug)]
 pub(crate) struct Inlets {
     pub(crate) peers: mpsc::Sender<(NodeId, Vec<PeerMessage>)>,
     pub(crate) mail: mpsc::UnboundedSender<Mail>,
 }
 
-/// The other ends of [`Inlets`] and of the submissions.
+/// The receiving ends of [`Inlets`] and of the submission queue.
 #[derive(Debug)]
 pub(crate) struct Outlets {
     pub(crate) submissions: mpsc::Receiver<Submission>,
@@ -82,7 +81,7 @@ pub(crate) struct Outlets {
     pub(crate) mail: mpsc::UnboundedReceiver<Mail>,
 }
 
-/// What a shard uses.
+/// A shard task's dependencies.
 #[derive(Clone)]
 pub(crate) struct Tools {
     pub(crate) index: usize,
@@ -96,7 +95,7 @@ pub(crate) struct Tools {
     pub(crate) outbox: Option<Arc<super::outbox::Outbox>>,
 }
 
-/// Runs until all ways in are closed.
+/// Runs until the shard's mailbox is closed.
 pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
     let mut task = Task {
         shard,
@@ -118,7 +117,7 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
     let alarm = tokio::time::sleep_until(armed);
     tokio::pin!(alarm);
     loop {
-        // An alarm that rings too early costs one turn; one that is set anew for every request costs more.
+        // A timer that fires early costs one turn, which is cheaper than resetting it for every request.
         if let Some(due) = task.due()
             && (due < armed || alarm.is_elapsed())
         {
@@ -151,16 +150,16 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
             task.handle(now, Input::Tick);
         }
         task.forget_the_gone(now);
-        // After everything that may hand over a batch: nobody looks at it before the next turn otherwise.
+        // Must follow everything that can submit a batch, which would otherwise wait until the next turn.
         task.commit_all(now);
         task.answer_drains();
     }
 }
 
-/// Goes behind the tasks that are ready to run, so that what they bring shares one turn, one commit and one datagram.
+/// Yields to the other runnable tasks, so that their inputs share one turn, one commit and one datagram.
 ///
-/// tokio runs a task that was just woken before all others (its LIFO slot): a shard would take each request alone,
-/// however many connections have one. `yield_now` would also wait for a look at the sockets, a system call each turn.
+/// tokio runs a just-woken task first (its LIFO slot), so a shard would otherwise handle requests one at a time,
+/// however many connections have one. `yield_now` would also wait for a poll of the sockets, a system call per turn.
 async fn let_others_run() {
     let mut has_waited = false;
     std::future::poll_fn(|cx| {
@@ -173,7 +172,7 @@ async fn let_others_run() {
     .await;
 }
 
-/// Takes what else waits already: one turn for all of it.
+/// Takes the other pending inputs, so that one turn handles them all.
 fn drain(
     outlets: &mut Outlets,
     mail: &mut Vec<Mail>,
@@ -197,7 +196,7 @@ fn drain(
     }
 }
 
-/// A request's id as it stands in logs.
+/// Displays a request id in logs.
 struct Printed<'a>(&'a [u8]);
 
 impl fmt::Display for Printed<'_> {
@@ -224,21 +223,21 @@ struct Task {
     drains: Vec<oneshot::Sender<()>>,
     looked: Mono,
     commits: Commits,
-    /// Of warnings about dropped hints: with a full disk there is one for each write.
+    /// Limits warnings about dropped hints: with a full disk there is one for each write.
     quiet: Quiet,
     sibling_warnings: Quiet,
 }
 
-/// What the committer has of this shard.
+/// This shard's batches in flight at the committer.
 #[derive(Default)]
 struct Commits {
-    /// Batches without an outcome, but for those in `apart`.
+    /// Batches without a result yet, excluding those in `apart`.
     open: usize,
-    /// Of those, handed over in this turn.
+    /// The number of those submitted in this turn.
     new: usize,
     /// Batches that wait for an fsync of their own: others may overtake them.
     apart: BTreeSet<CommitId>,
-    /// One of them was handed over in this turn.
+    /// Whether one of those was submitted in this turn.
     new_apart: bool,
     outcomes: Vec<Outcome>,
 }
@@ -340,7 +339,7 @@ impl Task {
             }
             _ => {}
         }
-        // Whoever has gone away does not want the answer any more.
+        // The client may have disconnected, and then needs no reply.
         let _ = waiting.reply.send(reply);
     }
 
@@ -413,8 +412,8 @@ impl Task {
         }
     }
 
-    /// Has the batches of this turn written: here, where the disk makes nobody wait and no outcome is on
-    /// its way that these would overtake.
+    /// Commits this turn's batches: inline if that does not block on the disk and cannot overtake an outstanding
+    /// result, and otherwise on the committer thread.
     fn commit_all(&mut self, now: Now) {
         let (index, committer) = (self.tools.index, self.tools.committer.clone());
         for _ in 0..COMMITS_MAX {
@@ -543,11 +542,11 @@ impl Task {
     }
 
     fn tell(&self, news: ShardNews) {
-        // The cluster task ends only when the node stops.
+        // The cluster task exits only when the node stops.
         let _ = self.tools.news.send(news);
     }
 
-    /// At once where nobody has to wait for it; what does goes to the pool.
+    /// Reads inline if that does not block, and otherwise on the blocking pool.
     fn read(&mut self, now: Now, id: ReadId, query: Query) {
         if let Some(result) = self.tools.store.query_here(&query) {
             self.feed(now, Input::Read(id, result));
@@ -568,8 +567,8 @@ impl Task {
         });
     }
 
-    /// Clients that hung up: what they waited for need not be kept. Looked at now and then, because only
-    /// watches last long enough for it to matter.
+    /// Cancels the requests of disconnected clients. Runs only periodically, because only watches last long enough for
+    /// it to matter.
     fn forget_the_gone(&mut self, now: Now) {
         if now.mono.since(self.looked) < LOOK_EVERY {
             return;
@@ -599,9 +598,9 @@ impl Task {
 mod tests {
     use super::*;
 
-    /// The order in which tokio runs tasks is no promise of its: this notices when it changes.
+    /// tokio does not guarantee its scheduling order. This test detects a change in it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn requests_of_all_tasks_that_are_ready_share_one_turn() {
+    async fn runnable_tasks_share_one_turn() {
         const CONNECTIONS: usize = 20;
         let shard = tokio::spawn(async {
             let (submit, mut submissions) = mpsc::unbounded_channel();

@@ -1,4 +1,4 @@
-//! Brings what the transport receives to the shards and to the cluster machine.
+//! Routes incoming peer messages to the shards and the cluster state machine.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::metrics::{Direction, Metrics};
 use crate::runtime::shard_task::Inlets;
 use crate::transport::{Inbound, TransportMetrics};
 
-/// Number of partitions, as far as the transport needs it to find a message's shard.
+/// The partition and shard counts needed to find a message's shard.
 #[derive(Debug)]
 pub(crate) struct Routing {
     bits: AtomicU8,
@@ -35,7 +35,7 @@ impl Routing {
         self.bits.store(bits, Ordering::Release);
     }
 
-    /// The shards that a message is for; `None` for one to the cluster machine.
+    /// Returns the shards that a message is for; `None` if it is for the cluster state machine.
     fn shards(&self, message: &PeerMessage) -> Option<Range<usize>> {
         let number = match &message.body {
             PeerBody::Cluster(_) => return None,
@@ -55,7 +55,7 @@ impl Routing {
     }
 }
 
-/// Brings what the transport receives to the shards and to the cluster machine.
+/// Routes incoming peer messages to the shards and the cluster state machine.
 pub(crate) struct Switchboard {
     pub(crate) routing: Arc<Routing>,
     pub(crate) shards: Vec<Inlets>,
@@ -105,7 +105,7 @@ impl Inbound for Switchboard {
 }
 
 impl Switchboard {
-    /// A full queue drops: senders have deadlines and hints for that.
+    /// Drops the batch if the queue is full; the senders' deadlines and hints cover the loss.
     fn deliver(&self, shard: usize, from: NodeId, batch: Vec<PeerMessage>) {
         let count = batch.len() as u64;
         if self.shards[shard].peers.try_send((from, batch)).is_err() {

@@ -31,7 +31,7 @@ pub(crate) struct TokenIndex {
 }
 
 impl TokenIndex {
-    /// Takes over the tokens of a newer config. Unchanged tokens keep their rate limiters.
+    /// Loads the tokens of a newer config. Unchanged tokens keep their rate limiters.
     pub(super) fn update(&mut self, config: &Config, rate: Option<NonZeroU32>) {
         if self.version >= Some(config.version) {
             return;

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_values_share_a_buffer_that_counts_until_its_last_use() {
+    fn equal_values_share_one_counted_buffer() {
         let record = |hlc| {
             let version = Version {
                 hlc: Hlc(hlc),

@@ -18,12 +18,12 @@ use torc_ring::{
 
 use super::{Handle, plans, registers, views};
 
-/// How often a bucket's settings are put together anew because the configuration has changed meanwhile.
+/// Maximum attempts to update a bucket's settings when the config changes concurrently.
 const TRIES_MAX: u32 = 8;
-/// Changes in one plan.
+/// Maximum changes in one plan.
 const CHANGES_MAX: usize = 256;
 
-/// Why an admin request failed.
+/// The failure of an admin request.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The cluster machine refused it; `detail` is its message with node names in place of ids.
@@ -194,7 +194,7 @@ pub(crate) async fn put_bucket(
     let ttl = ttl.transpose()?;
     let mut tries = 0;
     let (config, bucket, created, reply) = loop {
-        // The newest config, which this node may not apply yet: what is left out is to stay as the last change left it.
+        // Use the newest config, even if not yet applied here, so that omitted settings keep their latest values.
         let config = status(handle).await?.config;
         let before = config.bucket(&name).cloned();
         let created = before.is_none();
@@ -219,7 +219,7 @@ pub(crate) async fn put_bucket(
         tries += 1;
         match decide(handle, client, AdminRequest::Bucket(change)).await {
             Ok(reply) => break (config, bucket, created, reply),
-            // Somebody else was quicker.
+            // A concurrent change won; retry.
             Err(Failure::Refused {
                 error: AdminError::Moved { .. } | AdminError::Overtaken { .. },
                 ..
@@ -259,7 +259,7 @@ fn ttl_ms(text: &str) -> Result<u64, Failure> {
         })
 }
 
-/// From names to ids.
+/// Resolves the node names in the changes to ids.
 async fn resolve(handle: &Handle, written: Vec<Change>) -> Result<Vec<RingChange>, Failure> {
     if written.is_empty() || written.len() > CHANGES_MAX {
         let detail = format!("`changes` must have 1 to {CHANGES_MAX} entries");
@@ -298,12 +298,12 @@ async fn resolve(handle: &Handle, written: Vec<Change>) -> Result<Vec<RingChange
         .collect()
 }
 
-/// Members and nodes that want to be members, by name and by id.
+/// Looks up members and nodes waiting to join, by name or id.
 pub(super) struct Names<'a>(BTreeMap<&'a str, NodeId>, Vec<NodeId>);
 
 impl<'a> Names<'a> {
     pub(super) fn new(config: &'a Config, waiting: &'a [Member]) -> Self {
-        // A member comes last and wins: a name is unique among members only.
+        // Members come last, so they win: names are unique only among members.
         let all = || waiting.iter().chain(config.all_members());
         Self(
             all().map(|m| (m.name.as_str(), m.id)).collect(),
@@ -321,7 +321,7 @@ impl<'a> Names<'a> {
     }
 }
 
-/// About how many bytes would be copied, from what this node holds for its share.
+/// Estimates the bytes that the plan would transfer, by extrapolating from this node's data size.
 fn estimate(handle: &Handle, config: &Config, plan: &Plan) -> Option<u64> {
     let properties = handle.parts()?.store.properties();
     let own = handle.node();

@@ -9,7 +9,7 @@ use torc_ring::auth::{AccessError, ApiToken, Credential, Role, SecretHash};
 use super::Handle;
 use crate::runtime::tokens::Grant;
 
-/// Why a request is denied.
+/// The reason that a request is denied.
 #[derive(Debug)]
 pub(crate) enum Denial {
     NoToken,

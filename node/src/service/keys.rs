@@ -17,7 +17,7 @@ pub(crate) struct Accepted {
     pub(crate) record: Record,
 }
 
-/// Why a write was not queued.
+/// The reason that a write was not queued.
 pub(crate) enum EnqueueError {
     Coordinator(ClientError),
     Queue(PublishError),
@@ -26,8 +26,8 @@ pub(crate) enum EnqueueError {
 }
 
 impl Handle {
-    /// Has the request done, and answers by its deadline. A full queue is answered with
-    /// [`ClientError::Overloaded`] at once. Reads that may be, are answered by the cache.
+    /// Executes a request and responds by its deadline. A full queue fails at once with [`ClientError::Overloaded`].
+    /// Eligible reads are served from the cache.
     pub async fn submit(&self, request: ClientRequest) -> ClientReply {
         if matches!(request.op, ClientOp::List { .. }) && self.has_registers(request.bucket) {
             return Box::pin(self.list_registers(request)).await;
@@ -41,13 +41,13 @@ impl Handle {
         }
         match &self.side().cache {
             None => self.dispatch(request).await,
-            // In a box, or requests without a cache would carry the room for it.
+            // Boxed, so that this future's size does not affect requests without a cache.
             Some(cache) => Box::pin(self.submit_beside(cache, request, false)).await.0,
         }
     }
 
-    /// The same for a read that may be answered by the cache whatever its bucket says. Answers also
-    /// whether it was.
+    /// Like [`Self::submit`], for a read that may be served from the cache regardless of its bucket's settings. Also
+    /// returns whether it was.
     pub async fn submit_to_cache(&self, request: ClientRequest) -> (ClientReply, bool) {
         match &self.side().cache {
             None => (self.dispatch(request).await, false),
@@ -141,7 +141,7 @@ impl Handle {
     }
 }
 
-/// Whether a read asks fewer replicas than the bucket's reads do.
+/// Returns whether a read uses fewer replicas than the bucket's default `r`.
 fn is_by_fewer(bucket: &Bucket, r: Option<Quorum>) -> bool {
     let asked = |r: Quorum| r.required(usize::from(bucket.n));
     r.is_some_and(|r| asked(r) < asked(bucket.r))

@@ -1,4 +1,4 @@
-//! What a request means, apart from how HTTP carries it.
+//! Request semantics, independent of HTTP.
 
 pub(crate) mod admin;
 pub(crate) mod auth;
@@ -71,7 +71,7 @@ impl Handle {
         &self.0.backups
     }
 
-    /// Hands in the side services; only the first call counts, and none before it finds any.
+    /// Sets the side services. Only the first call has an effect; until then, the node has none.
     pub fn set_side(&self, side: Side) {
         let _ = self.0.side.set(side);
     }

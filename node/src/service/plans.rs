@@ -1,4 +1,4 @@
-//! What a change of the ring moves, for whoever looks at it.
+//! Computes and caches the data movement of a ring change, for display.
 
 use std::sync::Arc;
 
@@ -6,23 +6,23 @@ use tokio::sync::Mutex;
 use tokio::task::{JoinError, spawn_blocking};
 use torc_ring::{Config, ConfigVersion, Plan};
 
-/// The plan of the configuration that was asked about last.
+/// Caches the plan of the most recently requested config.
 ///
-/// Computing one takes a processor some ten milliseconds, and whoever follows a change asks several times a second. So
-/// it is computed once, and on a thread that serves no clients.
+/// A plan takes about 10 ms of CPU, and clients that follow a change poll several times per second. So it is computed
+/// once, on the blocking pool.
 #[derive(Debug, Default)]
 pub(crate) struct Plans(Mutex<Option<(ConfigVersion, Option<Arc<Plan>>)>>);
 
 impl Plans {
-    /// What is moving in that configuration; `None` where nothing is.
+    /// Returns the data movement under `config`; `None` if there is none.
     ///
     /// # Errors
-    /// The node stops, or the computation failed, which is a fault.
+    /// When the node is stopping, or the computation panicked, which is a bug.
     pub(crate) async fn running(
         &self,
         config: &Arc<Config>,
     ) -> Result<Option<Arc<Plan>>, JoinError> {
-        // Whoever else asks waits for the same plan.
+        // Concurrent callers wait for the same plan.
         let mut known = self.0.lock().await;
         if let Some((version, plan)) = &*known
             && *version == config.version
@@ -35,7 +35,7 @@ impl Plans {
     }
 }
 
-/// What moves in a configuration that nobody will ask about again.
+/// Computes the data movement under `config` without caching it.
 ///
 /// # Errors
 /// As [`Plans::running`].

@@ -1,9 +1,9 @@
 //! Waits until a page of a scan changes. All watchers of one page share one task.
 //!
-//! The task scans when a replica reports a write in the range, when a listed key expires, when a watcher
-//! arrives, and at an interval. Reports only cut the latency; the interval guarantees the last state.
+//! The task scans when a replica reports a write in the range, when a listed key expires, when a watcher arrives, and
+//! at an interval. Reports only cut the latency; the interval guarantees the last state.
 //!
-//! Invariant: a watcher is answered only from a scan that began after it arrived.
+//! Invariant: a watcher's response only comes from a scan that began after it arrived.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -188,13 +188,13 @@ impl Handle {
 fn until_expiry(items: &[ScanItem], has_siblings: bool, now_micros: u64) -> Duration {
     let until = |item: &ScanItem| {
         let ScanItem::Key(_, summary, _) = item else {
-            // A folder lists no expiry.
+            // A common prefix lists no expiry.
             return RECHECK_UNLISTED;
         };
         let listed = summary.expiry.map_or(RECHECK, |at| {
             Duration::from_micros(at.saturating_sub(now_micros)) + REST_MIN
         });
-        // A sibling set lists only its last one.
+        // A sibling set lists only its latest expiry.
         if has_siblings {
             listed.min(RECHECK_UNLISTED)
         } else {
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rescan_follows_every_possible_expiry_within_two_seconds() {
+    fn rescan_follows_expiry_within_two_seconds() {
         let key = |expiry| {
             let summary = Summary {
                 digest: parse_etag("1-1-1").expect("an ETag"),

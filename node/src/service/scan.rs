@@ -33,7 +33,7 @@ pub(crate) struct ScanQuery {
     pub(crate) trace: Bytes,
 }
 
-/// What the ETag of a page covers besides its keys and folders.
+/// The data that a page's ETag covers besides its keys and common prefixes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum EtagKind {
     /// The version of each key, so every write changes it.
@@ -52,7 +52,7 @@ pub(crate) struct Page {
     pub(crate) etag: String,
     /// The ETag of kind [`EtagKind::Version`], which a scan without values also yields.
     pub(super) version_etag: String,
-    /// The time by which the values were judged, in microseconds since 1970.
+    /// The time against which expiry was evaluated, in microseconds since 1970.
     pub(crate) now_micros: u64,
     /// The response body, which all watchers of the page share.
     pub(crate) rendered: OnceLock<Bytes>,
@@ -273,7 +273,7 @@ fn etag(kind: EtagKind, items: &[ScanItem], cut_at: Option<&Bytes>, now_micros: 
         };
         match (kind, record) {
             (EtagKind::Version, _) => {
-                // The expiry of one sibling changes only the length. The replicas judged it slightly later.
+                // One sibling's expiry changes only the length. The replicas evaluated expiry slightly later.
                 let shown = record.as_ref().and_then(|it| it.summary(now_micros));
                 let (digest, value_len) = (summary.digest, shown.unwrap_or(*summary).value_len);
                 for word in [digest.version.hlc.0, digest.hash, value_len] {

@@ -43,7 +43,7 @@ pub(crate) fn read_admin_token(path: &Path) -> Result<SecretHash, NodeError> {
     hash(&secret).map_err(|error| NodeError::AdminToken(error.to_string()))
 }
 
-/// Agrees on an edit, which gets the time in milliseconds. Waits briefly until it holds on all live members.
+/// Commits an edit, which gets the time in milliseconds. Waits briefly for all live members to learn of it.
 pub(crate) async fn update<T>(
     handle: &Handle,
     client: Credential,

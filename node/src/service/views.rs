@@ -266,13 +266,13 @@ pub(crate) fn verified(
     }
 }
 
-/// Whether all owners have answered, and hold the same.
+/// Returns whether all replicas responded with the same state.
 fn agree(held: &[Held]) -> bool {
     let answered = |held: &Held| matches!(held.holding, Holding::State(_));
     held.iter().all(answered) && held.windows(2).all(|two| two[0].holding == two[1].holding)
 }
 
-/// Why an owner does not say what it holds.
+/// Returns the label for a replica's refusal to report its state.
 fn reason(refusal: Refusal) -> &'static str {
     match refusal {
         Refusal::RingVersion { .. } => "ring_version",
@@ -288,7 +288,7 @@ fn reason(refusal: Refusal) -> &'static str {
     }
 }
 
-/// Omits which partitions move: there may be thousands.
+/// Converts a plan, omitting which partitions move: there may be thousands.
 pub(super) fn plan(plan: &Plan) -> PlanView {
     let layouts = plan.layouts.iter().map(|layout| {
         let nodes = layout.nodes.iter().map(|node| NodePlanView {

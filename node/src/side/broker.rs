@@ -1,8 +1,8 @@
-//! RabbitMQ: a connection to whichever broker answers, and what is declared there.
+//! RabbitMQ: connects to the first broker that responds, and declares the queues and the exchange.
 //!
-//! Everything declared is durable: two quorum queues (`torc.writes`, and `torc.writes.dead` for what was
-//! given up) and the topic exchange `torc.changes`. Declaring again what is there changes nothing: a queue
-//! that was made with another length is used as it is.
+//! All are durable: two quorum queues (`torc.writes`, and the dead-letter queue `torc.writes.dead`) and the topic
+//! exchange `torc.changes`. Redeclaring changes nothing: a queue that was created with a different maximum length is
+//! used as it is.
 
 use std::io;
 use std::net::{Shutdown, TcpStream};
@@ -25,19 +25,19 @@ use tracing::warn;
 use super::SideError;
 use crate::config;
 
-/// Writes that wait.
+/// The queue of pending writes.
 pub(super) const WRITES: &str = "torc.writes";
-/// Writes that were given up.
+/// The dead-letter queue.
 pub(super) const DEAD: &str = "torc.writes.dead";
-/// Changes that were applied.
+/// The exchange of the change feed.
 pub(super) const CHANGES: &str = "torc.changes";
-/// Deliveries after which the broker itself gives a message up: one that ends every worker which takes it.
+/// Deliveries after which the broker dead-letters a message, such as one that crashes every worker.
 const DELIVERIES_MAX: i64 = 50;
-/// For one connection to one broker, and for what is declared there.
+/// Timeout for connecting to one broker, including the declarations.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// What is said at the end of a connection may take so long to arrive.
+/// Grace period for a connection's closing handshake.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// A broker that is silent for twice this long, in seconds, is taken for gone.
+/// Heartbeat interval in seconds. A broker that is silent for twice as long is considered dead.
 const HEARTBEAT_SECONDS: u16 = 5;
 
 /// How to reach the brokers.
@@ -46,11 +46,11 @@ pub(super) struct Brokers {
     password: String,
     tls: Option<Arc<rustls::ClientConfig>>,
     name: String,
-    /// Whose turn it is.
+    /// Index of the next broker to try.
     next: usize,
 }
 
-/// Why there is no connection.
+/// An error connecting to a broker.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BrokerError {
     #[error("{broker}: {source}")]
@@ -62,7 +62,7 @@ pub(super) enum BrokerError {
     Silent { broker: String },
 }
 
-/// A connection to a broker. Soon after it is dropped nothing is left of it, whatever the broker does.
+/// A connection to a broker. Its resources are freed soon after it is dropped, even if the broker hangs.
 pub(super) struct Line {
     connection: Connection,
     #[allow(dead_code, reason = "dropped with the connection")]
@@ -77,9 +77,9 @@ impl Deref for Line {
     }
 }
 
-/// Shuts a connection's socket when nobody wants the connection any more, a while later, so that there is time for a
-/// farewell. lapin serves each connection on a thread, which waits without a deadline for what the broker owes it: one
-/// that takes connections and then is silent would cost a thread with each attempt.
+/// Shuts down a connection's socket when dropped, after a grace period for the closing handshake. lapin serves each
+/// connection on a thread that waits for the broker without a timeout, so a broker that accepts connections and then
+/// hangs would leak a thread per attempt.
 #[derive(Default)]
 struct Socket(Arc<Mutex<Wire>>);
 
@@ -102,7 +102,7 @@ impl Wire {
 
     fn cut(&mut self) {
         if let Self::Open(stream) = std::mem::replace(self, Self::Cut) {
-            // It may have ended by itself.
+            // The socket may already be closed.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -136,15 +136,15 @@ impl Brokers {
         })
     }
 
-    /// A connection to the next broker in turn, with everything declared. Not every failure is the
-    /// broker's: whoever fails should wait a moment before the next attempt.
+    /// Connects to the next broker in turn, and declares the queues and the exchange. A failure is not always the
+    /// broker's fault, so the caller should back off before retrying.
     pub(super) async fn connect(&mut self) -> Result<(Line, Channel), BrokerError> {
         let at = self.next % self.settings.brokers.len().max(1);
         self.next = self.next.wrapping_add(1);
         let broker = self.settings.brokers.get(at).cloned().unwrap_or_default();
         match timeout(PATIENCE, self.open(&broker)).await {
             Ok(Ok(open)) => {
-                // What works is used again after a short loss.
+                // After a brief outage, try the working broker first.
                 self.next = at;
                 Ok(open)
             }
@@ -159,7 +159,7 @@ impl Brokers {
         self.settings.brokers.get(at).map_or("", String::as_str)
     }
 
-    /// The broker last connected to is not to be tried first.
+    /// Makes the next attempt start with a different broker than the last connected one.
     pub(super) fn skip(&mut self) {
         self.next = self.next.wrapping_add(1);
     }
@@ -218,7 +218,7 @@ impl Brokers {
         Ok((line, channel))
     }
 
-    /// Declares what is needed; answers with the channel to go on with.
+    /// Declares the queues and the exchange, and returns a usable channel.
     async fn declare(&self, line: &Line, broker: &str) -> Result<Channel, lapin::Error> {
         let channel = line.create_channel().await?;
         let text = |text: &str| AMQPValue::LongString(LongString::from(text));
@@ -248,8 +248,8 @@ impl Brokers {
             ("x-delivery-limit", AMQPValue::LongLongInt(DELIVERIES_MAX)),
             ("x-dead-letter-exchange", text("")),
             ("x-dead-letter-routing-key", text(DEAD)),
-            // The broker keeps what it gives up until it is in the other queue. Needs reject-publish, which
-            // is what tells the publisher that the queue is full.
+            // The broker keeps a dead-lettered message until the other queue has it. This requires reject-publish,
+            // which also tells the publisher that the queue is full.
             ("x-dead-letter-strategy", text("at-least-once")),
             ("x-overflow", text("reject-publish")),
             ("x-max-length", AMQPValue::LongLongInt(length)),
@@ -263,7 +263,7 @@ impl Brokers {
                      change it, stop asynchronous writes, wait until the queue is empty, then run \
                      `rabbitmqctl delete_queue {WRITES}`"
                 );
-                // The refusal has closed the first one.
+                // The error has closed the first channel.
                 let channel = line.create_channel().await?;
                 depth(&channel, WRITES).await?;
                 Ok(channel)
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broker_that_is_silent_costs_no_thread_for_long() {
+    async fn silent_broker_does_not_leak_a_thread() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let settings = config::Queue {
@@ -341,7 +341,7 @@ mod tests {
         );
         let end = Instant::now() + 4 * PATIENCE;
         while threads() > 0 {
-            assert!(Instant::now() < end, "the thread ends");
+            assert!(Instant::now() < end, "the thread leaked");
             sleep(Duration::from_millis(5)).await;
         }
     }

@@ -1,14 +1,12 @@
-//! The read cache: a Redis, alone or behind sentinels.
+//! The read cache: Redis, standalone or with Sentinel.
 //!
-//! Only reads that one replica would answer use it, so that it weakens no promise; whoever coordinates a
-//! write puts what it wrote there. It is never waited for longer than its budget, and never a reason to
-//! fail: down or slow, it is bypassed.
+//! Only reads that one replica could serve use it, so it weakens no guarantee. A write's coordinator writes through to
+//! it. Each access is limited by a timeout and never fails a request: a cache that is down or slow is bypassed.
 //!
-//! Invariants: what is there only ever gives way to the same or a newer version of its key (the script
-//! compares), so a slow reader cannot bring back what a writer has replaced. Nothing is served that was
-//! read or written longer than `ttl` ago: each entry carries its own end, by the clock of the node that
-//! made it, and Redis has it too. A write of this node that has not certainly reached Redis makes its key
-//! doubtful: this node does not ask Redis for it until the entry has been removed there.
+//! Invariants: an entry is only replaced by the same or a newer version of its key (the script compares them), so a
+//! slow reader cannot restore an overwritten value. Nothing read or written more than `ttl` ago is served: each entry
+//! carries its own expiry, by the clock of the node that created it, and Redis expires it too. If a write by this node
+//! may not have reached Redis, its key is marked doubtful: this node bypasses Redis for it until the entry is removed.
 
 mod doubts;
 mod finder;
@@ -39,27 +37,27 @@ use crate::metrics::{CacheResult, Metrics};
 pub use crate::status::CacheState;
 use crate::status::Condition;
 
-/// Between two looks at the sentinels and at Redis' figures.
+/// Interval between polls of the sentinels and of Redis's statistics.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// For connecting, and for figures.
+/// Timeout for connecting and for reading statistics.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Failures in a row after which Redis is left alone for [`REST`].
+/// Consecutive failures after which Redis is bypassed for [`REST`].
 const FAILURES_MAX: u32 = 5;
-/// For how long a failing Redis is left alone, so that nobody waits for its budget again and again.
+/// How long a failing Redis is bypassed, so that requests do not each wait for its timeout.
 const REST: Duration = Duration::from_millis(250);
-/// Reads whose answers wait to be put into the cache; more are left out.
+/// Maximum read results queued for insertion into the cache; further ones are dropped.
 const FILLS_MAX: usize = 1024;
-/// Doubtful entries that are removed from Redis at a time.
+/// Doubtful entries removed from Redis per command.
 const DOUBTS_PAGE: usize = 512;
-/// Bytes before the record in an entry: the moment, in microseconds since 1970, from which on it is stale. An odd one
-/// says that fewer replicas were asked than the bucket's reads ask: what they had may have been old already.
+/// Length of an entry's header: its expiry in microseconds since 1970. An odd value marks a result read from fewer
+/// replicas than the bucket's default `r`, which may already have been stale.
 const HEAD: usize = 8;
 
-/// Puts an entry unless a newer version of the key is there; makes room when there are too many keys.
+/// Stores an entry unless a newer version of the key is cached, and evicts keys when there are too many.
 ///
-/// Compares bytes 2..26 of the records, which order versions (`protocol/src/types/record.rs`), one by one: Lua's
-/// own comparison of strings goes by the locale. KEYS: the entry. ARGV: the entry's bytes, its end in
-/// milliseconds since 1970, the greatest number of keys, how many keys should go for want of memory.
+/// Compares bytes 2..26 of the records, which order versions (`protocol/src/types/record.rs`), one by one, because
+/// Lua's string comparison depends on the locale. KEYS: the entry. ARGV: the entry's bytes, its expiry in milliseconds
+/// since 1970, the maximum number of keys, and the number of keys to evict to free memory.
 const PUT: &str = r"
 local old = redis.call('GETRANGE', KEYS[1], 10, 33)
 local new = ARGV[1]
@@ -97,7 +95,7 @@ pub struct Cache {
     /// Failures in a row.
     failures: AtomicU32,
     resting_until: Mutex<Option<Instant>>,
-    /// Wakes whoever connects.
+    /// Wakes the reconnect loop.
     lost: Notify,
     doubts: Doubts,
     put: Script,
@@ -109,14 +107,14 @@ pub struct Cache {
     misses: AtomicU64,
 }
 
-/// A write on its way, see [`Cache::undecided`].
+/// A write in flight; see [`Cache::undecided`].
 pub(crate) struct Undecided<'a> {
     cache: &'a Cache,
     name: Option<Bytes>,
 }
 
 impl Undecided<'_> {
-    /// The cache was told.
+    /// Disarms the guard once the cache has been updated.
     pub(crate) fn decided(mut self) {
         self.name = None;
     }
@@ -182,7 +180,7 @@ impl Cache {
         })
     }
 
-    /// What it is like now.
+    /// Returns the connection state and statistics.
     #[must_use]
     pub fn state(&self) -> CacheState {
         CacheState {
@@ -199,7 +197,7 @@ impl Cache {
         }
     }
 
-    /// How it is, for health.
+    /// Returns the status for health checks.
     #[must_use]
     pub fn condition(&self) -> Condition {
         if self.connection.read().is_some() {
@@ -209,7 +207,7 @@ impl Cache {
         Condition::Down { reason }
     }
 
-    /// Whether this read may be answered from the cache.
+    /// Returns whether this read may be served from the cache.
     #[must_use]
     pub fn allows(&self, bucket: &Bucket, r: Option<Quorum>) -> bool {
         match r.unwrap_or(bucket.r) {
@@ -220,8 +218,8 @@ impl Cache {
         }
     }
 
-    /// The state of a key as a read would have found it at most `ttl` ago, one of the bucket's usual reads or `by_fewer`
-    /// replicas; `None` when the cache cannot say.
+    /// Returns a key's record as a read found it at most `ttl` ago; `None` on a miss or bypass. A result from fewer
+    /// replicas than the bucket's default `r` is returned only if `by_fewer` is set.
     pub async fn find(
         &self,
         (view, bucket): (&View, BucketId),
@@ -260,8 +258,8 @@ impl Cache {
         }
     }
 
-    /// A read that began at `begun_micros` has found this, perhaps `by_fewer` replicas than the bucket's reads ask; to be
-    /// kept when there is time.
+    /// Queues the result of a read that began at `begun_micros` for caching, best effort. `by_fewer` means that it used
+    /// fewer replicas than the bucket's default `r`.
     pub fn fill(
         &self,
         (view, bucket): (&View, BucketId),
@@ -273,14 +271,14 @@ impl Cache {
             return;
         }
         let (entry, end_ms) = self.entry(record, begun_micros, by_fewer);
-        // A full queue means that Redis is slow: it need not know.
+        // A full queue means that Redis is slow; skipping a fill is harmless.
         let _ = self
             .fills
             .try_send((name_of(view, bucket, key), entry, end_ms));
     }
 
-    /// Whoever waits for a write may go away before its outcome is known, and it takes effect all the same: the key is
-    /// doubtful then.
+    /// Returns a guard that marks the key doubtful when dropped. The caller may be cancelled before the write's outcome
+    /// is known, and the write can still take effect.
     pub(crate) fn undecided(&self, view: &View, write: &Written) -> Undecided<'_> {
         let name = name_of(view, write.bucket, &write.key);
         Undecided {
@@ -289,7 +287,7 @@ impl Cache {
         }
     }
 
-    /// Tells the cache what a write that began at `begun_micros` has come to.
+    /// Updates the cache with the outcome of a write that began at `begun_micros`.
     pub async fn on_write(
         &self,
         view: &View,
@@ -301,7 +299,7 @@ impl Cache {
         };
         let name = name_of(view, request.bucket, &request.key);
         match reply {
-            // What a newer write has replaced already may be older than the cache may be.
+            // A superseded write may be staler than the cache's TTL allows, so it is not cached.
             ClientReply::Stored {
                 superseded: true, ..
             } => {}
@@ -315,8 +313,8 @@ impl Cache {
                     ),
                     What::Record(record) => record.clone(),
                 };
-                // What is too large for the cache still has to end what is there. The digests differ if the
-                // clock offset was raised meanwhile.
+                // A value too large to cache must still invalidate the old entry. The digests differ if the clock
+                // offset was raised meanwhile.
                 if !self.fits(&record) || record.digest() != *digest {
                     return self.forget(name).await;
                 }
@@ -326,7 +324,7 @@ impl Cache {
                     self.doubts.add(name, self.settings.ttl);
                 }
             }
-            // It may take effect, or already has.
+            // The write may have taken effect, or may still do so.
             ClientReply::Failed(
                 ClientError::Quorum {
                     maybe_applied: true,
@@ -362,7 +360,7 @@ impl Cache {
         .await
     }
 
-    /// Removes from Redis what is doubtful, so that other nodes do not find it either.
+    /// Removes the doubtful entries from Redis, so that other nodes do not read them either.
     async fn settle_doubts(&self) {
         loop {
             let names = self.doubts.some(DOUBTS_PAGE);
@@ -410,7 +408,7 @@ impl Cache {
         (entry.into(), end / 1_000)
     }
 
-    /// Has Redis do something, if it is there and does it in time.
+    /// Runs a Redis command. Returns `None` if Redis is unavailable, fails or times out.
     async fn within_budget<T, F>(&self, ask: impl FnOnce(MultiplexedConnection) -> F) -> Option<T>
     where
         F: Future<Output = Result<T, RedisError>>,
@@ -445,7 +443,7 @@ impl Cache {
         }
     }
 
-    /// A broken connection, or a master that has become a replica, is given up at once.
+    /// Drops the connection at once if it is broken or its master has become a replica.
     fn on_error(&self, error: &RedisError, generation: u64) {
         self.on_failure();
         let is_lost = error.is_io_error()
@@ -472,7 +470,7 @@ impl Cache {
         }
     }
 
-    /// Keeps it connected to the present master, reads its figures, and puts into it what reads have found.
+    /// Stays connected to the current master, polls its statistics, and stores queued read results.
     pub async fn keep(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         let Some(mut waiting) = self.waiting.lock().take() else {
             return;
@@ -507,7 +505,7 @@ impl Cache {
                         }
                     }
                 }
-                // A loss is looked into at once, but not faster than this.
+                // A lost connection wakes the loop early; this sleep limits the reconnect rate.
                 tokio::time::sleep(LOOK_EVERY / 5).await;
                 let _ = timeout(LOOK_EVERY, self.lost.notified()).await;
             }
@@ -522,7 +520,7 @@ impl Cache {
     async fn look(&self, generation: u64) -> Result<(), RedisError> {
         let (client, address) = match self.finder.find().await {
             Ok(found) => found,
-            // Sentinels that are away are no reason to leave a master that answers.
+            // Keep using a responsive master while the sentinels are unreachable.
             Err(error) if self.connection.read().is_none() => return Err(error),
             Err(_) => return self.read_figures().await,
         };
@@ -569,7 +567,7 @@ impl Cache {
     }
 }
 
-/// What a write is about, kept while it is on its way.
+/// The key and value of a write, kept while it is in flight.
 #[derive(Debug)]
 pub struct Written {
     bucket: BucketId,
@@ -584,7 +582,7 @@ enum What {
 }
 
 impl Written {
-    /// What the cache has to know of this request; `None` when it is no write.
+    /// Extracts the data that the cache needs from a request; `None` if it is not a cacheable write.
     #[must_use]
     pub fn of(request: &ClientRequest) -> Option<Self> {
         let (key, what) = match &request.op {
@@ -627,7 +625,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_served_until_its_end_and_only_whole() {
+    fn expired_or_truncated_entry_is_not_served() {
         let record = Record::tombstone(torc_protocol::version::Version {
             hlc: torc_protocol::hlc::Hlc(5),
             node: torc_ring::NodeId(1),

@@ -1,9 +1,9 @@
-//! The change feed: notes of changes, written in the batch that makes the change durable, and told to the
-//! topic exchange `torc.changes` until the broker has confirmed each.
+//! The change feed. Entries are written in the same batch as their change, and published to the topic exchange
+//! `torc.changes` until the broker confirms them.
 //!
-//! Which replica notes and tells what is the core's to say (`torc_protocol::changes`). Bounded: beyond
-//! `queue.changes_max` waiting notes a change is not noted; how many were left out is counted, logged, and
-//! told as a gap once there is room again.
+//! The core decides which replica records and publishes a change (`torc_protocol::changes`). Beyond `queue.changes_max`
+//! pending entries, changes are dropped. Drops are counted, logged, and published as a gap event once the backlog has
+//! cleared.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,21 +30,20 @@ use super::queue::{PublishError, Queue};
 use crate::runtime::RuntimeHandle;
 pub use crate::runtime::outbox::Outbox;
 
-/// Notes that are told, or looked through, at a time.
+/// Entries published or scanned at a time.
 const PAGE: usize = 256;
-/// For the broker to confirm one page.
+/// Timeout for the broker to confirm one page.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two looks at the notes that wait for other owners.
+/// Interval between scans of the entries kept for other replicas.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
-/// After a failure.
+/// Delay after a failure.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Greatest length of a routing key in bytes, as AMQP has it.
+/// AMQP's maximum length of a routing key in bytes.
 const ROUTING_MAX: usize = 255;
-/// Index under which the committer knows the feed, above those of shards and cluster machine: nobody waits
-/// for its outcomes.
+/// The feed's committer index, above those of the shards and the cluster state machine. Its commit results are ignored.
 pub const COMMIT_INDEX: usize = SHARDS_MAX;
 
-/// Tells what is noted, until `stopping`.
+/// Publishes the recorded changes until `stopping`.
 pub async fn tell(
     (handle, queue, outbox): (impl Into<RuntimeHandle>, Arc<Queue>, Arc<Outbox>),
     (store, committer): (Store, Committer),
@@ -64,7 +63,7 @@ pub async fn tell(
             teller.queue.wait_connected().await;
             match teller.turn().await {
                 Ok(()) => {
-                    // One page may have been all, or new notes have come: look again soon either way.
+                    // Poll again when new entries are recorded, or after the sweep interval.
                     let _ = tokio::time::timeout(SWEEP_EVERY, teller.outbox.noted.notified()).await;
                 }
                 Err(TellError::Publish(error)) => {
@@ -91,7 +90,7 @@ struct Teller {
     outbox: Arc<Outbox>,
     store: Store,
     committer: Committer,
-    /// The last number of each lane whose note was done with; its removal may still be on its way to disk.
+    /// The last processed sequence number of each lane. Its deletion may not be committed yet.
     told_until: [Option<u64>; 2],
     gaps_told: u64,
 }
@@ -110,7 +109,7 @@ impl Teller {
         Ok(())
     }
 
-    /// Deals with the next notes of a lane; answers how many it has done with.
+    /// Processes the next page of a lane, and returns the number of entries finished.
     async fn page(&mut self, lane: Lane) -> Result<usize, TellError> {
         let at = usize::from(lane == Lane::Later);
         let (store, after) = (self.store.clone(), self.told_until[at]);
@@ -124,7 +123,7 @@ impl Teller {
             Err(_) => return Err(TellError::Storage),
         };
         if notes.is_empty() {
-            // Notes whose batch was not committed were counted all the same.
+            // Reset the count, which also includes entries whose batch failed to commit.
             self.outbox.lane(lane).forget(u64::MAX);
         }
         let Some(view) = self.handle.view() else {
@@ -143,7 +142,7 @@ impl Teller {
             match changes::duty(&view, node, (lane, &change), (now, &dead)) {
                 Duty::Tell => tell.push(change),
                 Duty::Forget => {}
-                // Notes lie in the order in which they came: the later ones are younger still.
+                // Entries are in arrival order, so all later ones are too young as well.
                 Duty::Keep => break,
             }
             done.push(number);
@@ -187,7 +186,7 @@ impl Teller {
             writes: writes.collect(),
             sync: Sync::Policy,
         };
-        // What is told twice after a crash is no harm.
+        // Publishing an entry twice after a crash is harmless.
         if self
             .committer
             .submit(COMMIT_INDEX, CommitId(0), batch)
@@ -200,7 +199,7 @@ impl Teller {
         Ok(())
     }
 
-    /// Says that changes were left out, once there is room again.
+    /// Publishes a gap event for dropped changes, once the backlog has cleared.
     async fn tell_gap(&mut self) -> Result<(), TellError> {
         let dropped = self.outbox.dropped.load(Ordering::Relaxed);
         if dropped == self.gaps_told {
@@ -231,7 +230,7 @@ struct Event {
     body: Vec<u8>,
 }
 
-/// What is told of a change; `None` when its bucket is gone.
+/// Builds the event for a change; `None` if its bucket was deleted.
 fn event_of(view: &View, change: &Change) -> Option<Event> {
     let bucket = view.bucket(change.key.bucket)?;
     let etag = etag(change.digest);
@@ -277,8 +276,7 @@ fn put_key(told: &mut Value, key: &Bytes) {
     }
 }
 
-/// `bucket.key`; bytes that are no UTF-8 are replaced, and what AMQP has no room for is cut off: the body
-/// has the whole key.
+/// Returns `bucket.key`, with invalid UTF-8 replaced and truncated to AMQP's limit. The message body has the full key.
 fn routing_key(bucket: &str, key: &[u8]) -> String {
     let mut routing = format!("{bucket}.{}", String::from_utf8_lossy(key));
     while routing.len() > ROUTING_MAX {

@@ -1,5 +1,5 @@
-//! Side services: a read cache, a write queue, a change feed. A node without them is whole, and a node
-//! whose side services are away serves keys as if it had none.
+//! Optional side services: a read cache, a write queue and a change feed. While they are unreachable, a node serves
+//! keys as if it had none.
 
 mod broker;
 pub mod cache;
@@ -29,22 +29,22 @@ pub struct Side {
     pub cache: Option<Arc<Cache>>,
     /// The write queue.
     pub queue: Option<Arc<Queue>>,
-    /// Notes of changes that others are to be told of.
+    /// Unpublished change feed entries.
     pub outbox: Option<Arc<Outbox>>,
 }
 
 impl Side {
-    /// None at all.
+    /// No side services.
     pub const NONE: Self = Self {
         cache: None,
         queue: None,
         outbox: None,
     };
 
-    /// Sets up what the settings name and begins to connect in the background, until `stopping`.
+    /// Sets up the configured services, which connect in the background until `stopping`.
     ///
     /// # Errors
-    /// When a password cannot be read, or waiting notes cannot be counted.
+    /// When a password cannot be read, or the unpublished change feed entries cannot be counted.
     pub async fn start(
         settings: &Settings,
         metrics: &Arc<Metrics>,
@@ -81,8 +81,7 @@ pub trait SideOwner: Deref<Target = RuntimeHandle> {
     fn adopt(&self, side: Side);
 }
 
-/// Sets up the side services of a node and begins to connect; whether they are there is found out later.
-/// They go on until what this answers with is dropped.
+/// Starts a node's side services without waiting for them to connect. They run until the returned sender is dropped.
 ///
 /// # Errors
 /// As [`Side::start`].
@@ -106,7 +105,7 @@ pub async fn start(
     Ok(stop)
 }
 
-/// What the file holds, without the line's end that editors leave.
+/// Reads a password file, stripping the trailing newline that editors add.
 fn password(path: &Path) -> Result<String, SideError> {
     let text = std::fs::read_to_string(path).map_err(|source| SideError::Password {
         path: path.to_owned(),

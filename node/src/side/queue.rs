@@ -1,7 +1,7 @@
-//! The write queue: accepted writes go there as persistent messages, and count as accepted only when the
-//! broker has confirmed that it has them.
+//! The write queue. Writes are published as persistent messages, and count as accepted only once the broker has
+//! confirmed them.
 //!
-//! Nothing waits for a broker that is away: without a connection a write is refused at once.
+//! Without a broker connection, a write is refused at once instead of waiting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,11 +21,11 @@ use crate::room::Room;
 use crate::status::Condition;
 pub use crate::status::QueueState;
 
-/// Between two looks at the queue's length; also the greatest time that a lost connection goes unnoticed.
+/// Interval between polls of the queue depth. It also bounds how long a lost connection goes unnoticed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Between two attempts to connect: at first, and at most.
+/// Initial and maximum delay between connection attempts.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// For the queue's length.
+/// Timeout for reading the queue depth.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PERSISTENT: u8 = 2;
 /// Bytes of messages that a broker may leave unconfirmed. They are kept in memory until it confirms them.
@@ -38,9 +38,9 @@ pub struct Queue {
     settings: config::Queue,
     brokers: Mutex<Option<Brokers>>,
     link: RwLock<Option<Link>>,
-    /// Wakes whoever connects.
+    /// Wakes the reconnect loop.
     lost: Notify,
-    /// Wakes whoever waits for a connection.
+    /// Wakes the tasks that wait for a connection.
     connected: Notify,
     depth: AtomicU64,
     dead: AtomicU64,
@@ -50,9 +50,9 @@ pub struct Queue {
 struct Link {
     channel: Channel,
     broker: String,
-    // Dropping the last of it ends the connection.
+    // Dropping the last reference closes the connection.
     connection: Arc<Line>,
-    /// For messages that are not confirmed yet.
+    /// Memory budget for unconfirmed messages.
     room: Room,
     /// Size of the largest message that this broker is known to accept.
     accepted_size: Arc<AtomicUsize>,
@@ -75,13 +75,13 @@ impl Link {
     }
 }
 
-/// Why a message was not taken.
+/// An error publishing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// No broker is connected; nothing was sent.
     #[error("no queue broker is reachable")]
     Away,
-    /// The broker refuses: the queue is full, or it has no memory or disk left for now.
+    /// The broker refused it: the queue is full, or the broker is out of memory or disk space.
     #[error("the queue is full")]
     Full,
     /// It was sent and not confirmed: the broker may have it.
@@ -117,7 +117,7 @@ impl Queue {
         })
     }
 
-    /// What it is like.
+    /// Returns the connection state and queue depths.
     #[must_use]
     pub fn state(&self) -> QueueState {
         QueueState {
@@ -127,7 +127,7 @@ impl Queue {
         }
     }
 
-    /// How it is, for health.
+    /// Returns the status for health checks.
     #[must_use]
     pub fn condition(&self) -> Condition {
         if self.link.read().is_some() {
@@ -137,7 +137,7 @@ impl Queue {
         Condition::Down { reason }
     }
 
-    /// Age from which on a queued write is not stored any more, in milliseconds.
+    /// Returns the age at which a queued write is no longer applied, in milliseconds.
     #[must_use]
     pub fn lifetime_ms(&self) -> u64 {
         self.settings.lifetime.as_millis() as u64
@@ -146,7 +146,7 @@ impl Queue {
     /// Puts a write into the queue; `Ok` means that the broker has it on disk.
     ///
     /// # Errors
-    /// Says whether the broker may have it all the same.
+    /// The error tells whether the broker may still have the message.
     pub async fn put(
         &self,
         message: Vec<u8>,
@@ -162,7 +162,7 @@ impl Queue {
     /// Publishes a persistent message and waits for the broker's confirmation.
     ///
     /// # Errors
-    /// Says whether the broker may have it all the same.
+    /// The error tells whether the broker may still have the message.
     pub(super) async fn publish(
         &self,
         (exchange, key): (&str, &str),
@@ -175,7 +175,7 @@ impl Queue {
         let share = link.room.take(message.len().min(UNCONFIRMED_MAX));
         let share = share.filter(|_| !link.connection.status().blocked());
         let share = share.ok_or(PublishError::Full)?;
-        // A message to a queue must reach it; that nobody listens to changes is nobody's fault.
+        // A write must be routed to its queue, but a change event may have no subscribers.
         let is_to_queue = exchange.is_empty();
         let options = BasicPublishOptions {
             mandatory: is_to_queue,
@@ -185,7 +185,8 @@ impl Queue {
         let (exchange, key) = (exchange.into(), key.into());
         let size = message.len();
         let sender = link.clone();
-        // On its own, whoever waits for it: the message is in memory until the broker has it, or is given up.
+        // Spawned, so that the message counts against the budget until it is confirmed or fails, even if the caller
+        // stops waiting.
         let sent = tokio::spawn(async move {
             let channel = sender.channel_for(size).await?;
             // A pending message must not keep an abandoned connection open.
@@ -204,7 +205,7 @@ impl Queue {
                 Ok(())
             }
             Ok(Confirmation::Ack(Some(_))) => {
-                // The queue is gone: it is declared again with the next connection.
+                // The queue was deleted. The next connection declares it again.
                 self.give_up(&link, "the queue does not exist");
                 Err(PublishError::Away)
             }
@@ -228,11 +229,10 @@ impl Queue {
         }
     }
 
-    /// Whether a refusal means that the queue is full.
+    /// Returns whether a nack means that the queue is full.
     ///
-    /// A channel keeps, from the first message on, where the queue's leader is said to be. One that began
-    /// when the leader had just died goes on asking the dead one, and refuses everything until that broker is
-    /// back (RabbitMQ 3.10); a new channel asks the new leader.
+    /// A channel caches the queue's leader from its first message on. If that leader had just died, the channel keeps
+    /// using it and nacks everything until that broker is back (RabbitMQ 3.10). A new channel finds the new leader.
     async fn is_full(&self, link: &Link, until: Instant) -> bool {
         let length = self.settings.length;
         if may_be_full(self.depth.load(Ordering::Relaxed), length) {
@@ -244,7 +244,7 @@ impl Queue {
                 may_be_full(depth, length)
             }
             Ok(Err(_)) => false,
-            // There was no time to find out. A broker that does not answer at all is given up by who looks at its depth.
+            // No time to find out. If the broker is unresponsive, `watch` drops the connection.
             Err(_) => true,
         }
     }
@@ -275,7 +275,7 @@ impl Queue {
         }
     }
 
-    /// Keeps it connected, and looks at its length.
+    /// Stays connected to a broker and polls the queue depth.
     pub async fn keep(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         let Some(mut brokers) = self.brokers.lock().take() else {
             return;
@@ -319,7 +319,7 @@ impl Queue {
         *self.link.write() = None;
     }
 
-    /// Until the connection is lost.
+    /// Polls the queue depths until the connection is lost.
     async fn watch(&self, link: &Link) {
         loop {
             let look = async {
@@ -333,7 +333,7 @@ impl Queue {
                     self.dead.store(dead, Ordering::Relaxed);
                 }
                 Ok(Err(error)) => self.give_up(link, &error.to_string()),
-                // One that is short of memory or disk reads nothing more from who has published.
+                // A broker that is low on memory or disk space stops reading from publishers.
                 Err(_) if link.connection.status().blocked() => {}
                 Err(_) => self.give_up(link, "the broker is not responding"),
             }
@@ -345,12 +345,12 @@ impl Queue {
     }
 }
 
-/// A queue that was full takes messages again only when it is well below its length.
+/// A full queue accepts messages again only once it is well below its maximum length.
 fn may_be_full(depth: u64, length: u64) -> bool {
     depth >= length / 2
 }
 
-/// Message ids are at most 255 bytes in AMQP; the ids of writes may be longer.
+/// Puts the write id in a header, because it may exceed AMQP's 255-byte limit for message ids.
 fn of_id(id: &str) -> lapin::types::FieldTable {
     let mut headers = lapin::types::FieldTable::default();
     let id = lapin::types::AMQPValue::LongString(id.into());
@@ -363,12 +363,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_of_a_queue_that_is_half_empty_has_another_reason() {
+    fn half_empty_queue_is_not_considered_full() {
         assert!(may_be_full(1_000, 1_000));
-        // It was full a moment ago, and takes nothing yet.
+        // It was full a moment ago, and still refuses messages.
         assert!(may_be_full(801, 1_000));
         assert!(!may_be_full(0, 1_000));
-        // A queue of one is never called half empty.
+        // A queue of length one may always be full.
         assert!(may_be_full(0, 1));
     }
 }

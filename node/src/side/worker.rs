@@ -1,12 +1,12 @@
-//! The queue's consumer: takes queued writes and hands each to a node until one has stored it.
+//! The queue consumer: sends each queued write to the nodes until one has stored it.
 //!
-//! It decides nothing about keys: a message is opaque to it, and the node that it is handed to checks,
-//! stores and says what came of it. A message is acknowledged only after that, so a worker that is killed
-//! leaves it to the next one; storing it twice changes nothing, for it carries its version.
+//! Messages are opaque to the worker; the node validates and stores them and reports the result. A message is
+//! acknowledged only after that, so it is redelivered if a worker is killed. Storing it twice is harmless, because it
+//! carries its version.
 //!
-//! What an answer means: stored; try again, for the cluster cannot do it now (that is never the message's
-//! fault, and lasts as long as it lasts); try again a few times; or give up at once. What is given up is
-//! noted by a node, so that `/writes/{id}` says so, and goes to the dead letters.
+//! A response means one of: stored; retry indefinitely, because the cluster is unavailable through no fault of the
+//! message; retry a few times; or fail at once. A failed write is recorded by a node, so that `/writes/{id}` reports
+//! it, and moves to the dead-letter queue.
 
 mod face;
 mod link;
@@ -38,7 +38,7 @@ use super::broker::{self, Brokers, WRITES};
 use crate::config;
 use crate::metrics::Counter;
 
-/// How a worker works.
+/// A worker's settings.
 #[derive(Clone, Debug)]
 pub struct WorkerSettings {
     /// The brokers.
@@ -47,35 +47,35 @@ pub struct WorkerSettings {
     pub nodes: Vec<String>,
     /// Where health and metrics are served.
     pub http: SocketAddr,
-    /// Greatest number of messages in work.
+    /// Maximum messages in flight.
     pub prefetch: u16,
-    /// Attempts after which a message that a node refuses is given up.
+    /// Attempts after which a message that nodes refuse is dead-lettered.
     pub tries: u32,
 }
 
-/// Why a worker cannot work.
+/// A fatal worker error.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
     /// Its password cannot be read.
     #[error(transparent)]
     Side(#[from] SideError),
-    /// No broker does what is asked of it.
+    /// No broker is usable.
     #[error("no usable broker: {0}")]
     Broker(String),
-    /// It cannot listen.
+    /// The health and metrics listener cannot be bound.
     #[error("cannot listen on {address} for health and metrics: {source}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
 }
 
-/// Puts what is in the dead letters now back into the queue, each under its old version; answers how many.
+/// Moves the current dead letters back into the queue with their original versions, and returns their number.
 ///
 /// # Errors
-/// When no broker answers, or one takes a write no more; what was put back until then stays there.
+/// When no broker responds, or the queue refuses a write. Writes that were already moved stay in the queue.
 pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
     let count = queue.brokers.len();
     let mut brokers = Brokers::new(queue, "redrive")?;
@@ -88,7 +88,7 @@ pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
             Err(_) => {}
         }
     };
-    // What workers give up again meanwhile stays there.
+    // Messages that workers dead-letter again meanwhile are not moved a second time.
     let there = answered(broker::depth(&channel, broker::DEAD)).await?;
     let mut moved = 0;
     while moved < there
@@ -109,7 +109,7 @@ pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
                 "the queue refuses further writes; moved back so far: {moved}"
             )));
         }
-        // Not before: a write that stands in both queues is no harm, one in neither is lost.
+        // Acknowledge only now: a write in both queues is harmless, but one in neither is lost.
         answered(dead.ack(BasicAckOptions::default())).await?;
         moved += 1;
     }
@@ -117,7 +117,7 @@ pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
     Ok(moved)
 }
 
-/// What a broker says, if it says something in time: one that is short of memory or disk does not.
+/// Awaits a broker's response with a timeout: a broker that is low on memory or disk space does not respond.
 async fn answered<T>(
     answer: impl Future<Output = Result<T, lapin::Error>>,
 ) -> Result<T, WorkerError> {
@@ -129,17 +129,17 @@ async fn answered<T>(
     }
 }
 
-/// Between two attempts: at first, and at most.
+/// Initial and maximum delay between attempts to store a message.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// Between two attempts to connect: at first, and at most.
+/// Initial and maximum delay between connection attempts.
 const RECONNECT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// Time that messages in work have to end when the worker stops; the others are left to the next one.
+/// Time for messages in flight to finish at shutdown; the rest are redelivered to another worker.
 const STOP_MAX: Duration = Duration::from_secs(8);
-/// Between two looks at the queue's length.
+/// Interval between polls of the queue depth.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What a worker has done.
+/// A worker's status and counters.
 #[derive(Debug, Default)]
 pub(super) struct Book {
     connected: AtomicBool,
@@ -156,21 +156,21 @@ pub(super) struct Book {
     redelivered: Counter,
 }
 
-/// What is to be done with a message.
+/// The disposition of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
-    /// It is done with.
+    /// Acknowledge it.
     Acknowledge,
-    /// It goes to the dead letters.
+    /// Move it to the dead-letter queue.
     Bury,
-    /// It stays in the queue: the worker stops.
+    /// Leave it in the queue, because the worker is stopping.
     Leave,
 }
 
-/// Works until `stop` is ready, then ends what is in work.
+/// Runs until `stop` resolves, then finishes the messages in flight.
 ///
 /// # Errors
-/// When it cannot begin; that brokers or nodes are away is no reason.
+/// When the worker cannot start. Unreachable brokers or nodes are not errors.
 pub async fn run(
     settings: WorkerSettings,
     stop: impl Future<Output = ()>,
@@ -211,7 +211,7 @@ pub async fn run_with_credentials(
             info!("stopping");
             worker.book.stopping.store(true, Ordering::Relaxed);
             let _ = stop_all.send(true);
-            // It ends by itself; the margin is for a broker that does not answer.
+            // The worker stops by itself; the margin is for an unresponsive broker.
             if timeout(STOP_MAX + PATIENCE, working).await.is_err() {
                 warn!("broker not responding; messages in flight will be redelivered");
             }
@@ -242,7 +242,7 @@ impl Worker {
                         Err(error) => warn!(broker, %error, "broker connection lost"),
                     }
                     self.book.connected.store(false, Ordering::Relaxed);
-                    // What was in work is delivered again.
+                    // The broker redelivers the messages that were in flight.
                     self.book.in_work.store(0, Ordering::Relaxed);
                     brokers.skip();
                 }
@@ -256,7 +256,7 @@ impl Worker {
         }
     }
 
-    /// Until the connection is lost (an error) or the worker stops.
+    /// Consumes messages until the connection is lost (an error) or the worker stops.
     async fn consume(
         self: &Arc<Self>,
         connection: &Connection,
@@ -264,7 +264,7 @@ impl Worker {
         prefetch: u16,
     ) -> Result<(), lapin::Error> {
         let tag = "torc-worker";
-        // A broker that has just started may take the connection and then never answer.
+        // A broker that has just started may accept the connection and then never respond.
         let begin = async {
             channel
                 .basic_qos(prefetch, BasicQosOptions::default())
@@ -308,7 +308,7 @@ impl Worker {
         .await;
         let until = Instant::now() + STOP_MAX;
         while let Ok(Some(_)) = timeout_at(until, work.join_next()).await {}
-        // What is still in work goes back to the queue with the connection.
+        // Closing the connection requeues the messages still in flight.
         let _ = timeout(
             PATIENCE,
             connection.close(200, "worker shutting down".into()),
@@ -348,12 +348,12 @@ impl Worker {
             End::Leave => Ok(true),
         };
         if let Err(error) = outcome {
-            // It is delivered again, and changes nothing then.
+            // The message will be redelivered, which is harmless.
             warn!(%error, "failed to acknowledge a message");
         }
     }
 
-    /// Hands a message to nodes until one has stored it, or it is given up.
+    /// Sends a message to the nodes until one has stored it or it fails permanently.
     async fn store(&self, message: &Bytes) -> End {
         let (mut refused, mut waits) = (0, 0);
         loop {
@@ -400,7 +400,7 @@ impl Worker {
         }
     }
 
-    /// Has a node note that the write is given up. Until that is noted it is not.
+    /// Has a node record the write as failed. The message is not dead-lettered until a node has responded.
     async fn give_up(&self, message: &Bytes, reason: &str) -> End {
         let mut waits = 0;
         loop {
@@ -410,7 +410,7 @@ impl Worker {
                     return End::Leave;
                 }
             } else {
-                // Whatever else it says: nothing more can be done about it.
+                // Any other response is final: nothing more can be done.
                 self.book.failed.add(1);
                 warn!(
                     reason,
@@ -421,7 +421,7 @@ impl Worker {
         }
     }
 
-    /// Waits longer with each attempt, never alike; answers whether the worker stops.
+    /// Sleeps with exponential backoff and jitter. Returns whether the worker is stopping.
     async fn pause(&self, attempt: u32) -> bool {
         let longest = (BACKOFF.0 * 2_u32.saturating_pow(attempt.min(10))).min(BACKOFF.1);
         let time = longest.mul_f64(0.5 + 0.5 * rand::random::<f64>());
@@ -431,11 +431,11 @@ impl Worker {
     }
 }
 
-/// What an answer of a node means for a message.
+/// Classifies a node's response to a message.
 fn judge(status: StatusCode, superseded: bool, detail: impl FnOnce() -> String) -> Answer {
     match status {
         StatusCode::NO_CONTENT | StatusCode::OK => Answer::Stored { superseded },
-        // Overloaded, no quorum, not ready, full, or a bad worker token: another time.
+        // Overloaded, no quorum, not ready, disk full, or a bad worker token: retry later.
         StatusCode::UNAUTHORIZED
         | StatusCode::FORBIDDEN
         | StatusCode::TOO_MANY_REQUESTS
@@ -463,7 +463,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_cluster_cannot_do_now_is_never_the_messages_fault() {
+    fn transient_errors_never_fail_a_message() {
         let of = |status| judge(status, false, || "why".to_owned());
         for status in [401, 403, 429, 502, 503, 504, 507, 408] {
             let status = StatusCode::from_u16(status).expect("a status");

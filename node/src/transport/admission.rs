@@ -97,8 +97,8 @@ impl Inner {
         self.state.read().peers.get(&node).cloned()
     }
 
-    /// Returns whether `node` is a member without a connection. One that was meant for another node is then
-    /// kept, which reconnects members that have traded addresses.
+    /// Returns whether `node` is a member without a connection. A connection that was meant for another node is then
+    /// kept, which reconnects members that have swapped addresses.
     pub(super) fn is_missing(&self, node: NodeId) -> bool {
         self.peer(node)
             .is_some_and(|peer| peer.is_member() && peer.chosen.borrow().is_none())
@@ -175,7 +175,7 @@ impl Link {
             frames.acks + frames.ping
         };
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        // Packets that are already on their way prove nothing.
+        // Packets that are already in flight prove nothing.
         tokio::time::sleep(PROBE_INTERVAL).await;
         let before = received();
         while self.connection.close_reason().is_none() && Instant::now() < deadline {

@@ -1,7 +1,7 @@
-//! A connection's beginning (both greetings, and the judgement of them) and its receiving side.
+//! A connection's handshake (exchanging and validating hellos) and its receiving side.
 //!
-//! Invariant: nothing of a node that is not a member is passed on but membership talk, and whatever a
-//! peer sends costs this node a bounded amount of memory and, at worst, the connection.
+//! Invariant: only membership messages are delivered from a non-member, and anything that a peer sends costs this node
+//! a bounded amount of memory and, at worst, the connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,44 +27,44 @@ use super::queue::SMALL_LEN_MAX;
 use super::{Build, Inner, tls};
 use crate::pki::PEER_DNS_NAME;
 
-/// Time for a handshake and both greetings.
+/// Timeout for the TLS handshake and both hellos.
 pub(super) const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
-/// Time for a name's resolution.
+/// DNS resolution timeout.
 const RESOLVE_TIME: Duration = Duration::from_secs(2);
-/// Addresses of one name that are tried.
+/// Maximum addresses tried per name.
 const ADDRESSES_MAX: usize = 4;
-/// Chunks that are taken from a stream at a time.
+/// Maximum chunks read from a stream at a time.
 const CHUNKS: usize = 64;
-/// Longest time that a stream of a single message may stand still.
+/// Maximum time that a single-message stream may stall.
 const STALL_TIME: Duration = Duration::from_secs(10);
-/// Memory that a message's announced length claims before any of it has come, in bytes.
+/// Maximum bytes allocated up front on the basis of a message's announced length.
 const TRUST_LEN: usize = 1 << 20;
-/// Longest message of a node that is not a member, in bytes.
+/// Maximum length of a non-member's message in bytes.
 const GUEST_LEN_MAX: usize = 4 << 20;
-/// Time for a message on its own stream of a node that is not a member.
+/// Timeout for receiving a non-member's single-message stream.
 const GUEST_TIME: Duration = Duration::from_secs(5);
-/// Longest gossip message in bytes. chitchat names each life of each node in 57 bytes, those of the last minutes too:
-/// more than a UDP datagram holds when 600 nodes are restarted, and less than this when 1,000 are, many times.
+/// Maximum gossip message length in bytes. chitchat uses 57 bytes per node generation, including those of the last few
+/// minutes. That exceeds a UDP datagram when 600 nodes restart, but fits here even when 1,000 restart many times.
 pub(super) const GOSSIP_LEN_MAX: usize = 1 << 20;
 /// First byte of a stream with a single message.
 pub(super) const KIND_MESSAGE: u8 = 1;
 /// First byte of a stream with a gossip message.
 pub(super) const KIND_GOSSIP: u8 = 2;
 
-/// A refusal by this node, with what it is about.
+/// A refusal by this node, with its details.
 type Refused = (Reason, String);
 
-/// Why a connection ends.
+/// The reason that a connection ends.
 enum End {
     /// The other side closed it, or it was lost.
     Closed(ConnectionError),
     /// The other side will send no more.
     Finished,
-    /// This node refuses to go on.
+    /// This node refuses to continue.
     Refused(Reason, String),
 }
 
-/// Connects to `addr` (`host:port`) and greets. With `expected`, only that node will do.
+/// Connects to `addr` (`host:port`) and exchanges hellos. `expected` is the node that should respond.
 pub(super) async fn dial(
     inner: &Arc<Inner>,
     addr: &str,
@@ -82,7 +82,7 @@ pub(super) async fn dial(
     let mut last = TransportError::NoAddress {
         addr: addr.to_owned(),
     };
-    // In any order: whoever dials may have no time for more than the first, and that one may be down.
+    // Shuffle, because the caller may time out after the first address, and that one may be down.
     let mut addresses: Vec<SocketAddr> = addresses.take(ADDRESSES_MAX).collect();
     addresses.shuffle(&mut rand::rng());
     for address in addresses {
@@ -149,7 +149,7 @@ async fn dial_one(
     Ok(node)
 }
 
-/// Takes in a connection that somebody else has begun.
+/// Accepts an incoming connection.
 pub(super) async fn receive(inner: &Arc<Inner>, incoming: quinn::Incoming) {
     let addr = incoming.remote_address();
     let error = match timeout(HANDSHAKE_TIME, receive_one(inner, incoming)).await {
@@ -163,7 +163,7 @@ pub(super) async fn receive(inner: &Arc<Inner>, incoming: quinn::Incoming) {
     if let TransportError::Refused { reason, .. } = &error {
         inner.metrics.refused(reason.label());
     }
-    // The port of a dialling peer is its listener's, but a stranger's may change each time.
+    // Key by IP: a peer dials from its listener's port, but an unknown sender's port may change each time.
     inner.log_failure(&addr.ip().to_string(), &error);
 }
 
@@ -200,7 +200,7 @@ fn refuse(connection: &Connection, addr: SocketAddr, (reason, what): Refused) ->
     TransportError::Refused { addr, reason, what }
 }
 
-/// What can be said of a greeting without knowing the members.
+/// Runs the checks on a hello that do not depend on the member list.
 fn judge(inner: &Inner, hello: &Hello, connection: &Connection) -> Result<(), Refused> {
     if hello.wire != WIRE_VERSION {
         let what = format!("wire version {}, expected {WIRE_VERSION}", hello.wire);
@@ -252,7 +252,7 @@ fn admit(
     connection: Connection,
     (out, from): (SendStream, RecvStream),
 ) -> Result<(), Refused> {
-    // Small frames go first; values wait for the room that they leave.
+    // Small frames have priority; large values use the remaining bandwidth.
     let _ = out.set_priority(1);
     let link = Arc::new(Link {
         id: inner.next_link.fetch_add(1, Ordering::Relaxed),
@@ -280,7 +280,7 @@ fn admit(
     Ok(())
 }
 
-/// Receives until the connection ends, and tidies up after it.
+/// Receives until the connection ends, then cleans up.
 async fn receive_all(inner: Arc<Inner>, peer: Arc<Peer>, link: Arc<Link>, from: RecvStream) {
     let mut streams = JoinSet::new();
     let end = tokio::select! {
@@ -296,7 +296,7 @@ async fn receive_all(inner: Arc<Inner>, peer: Arc<Peer>, link: Arc<Link>, from: 
             _ => tracing::debug!(peer = %link.name, %addr, %error, "peer connection closed"),
         },
         End::Finished => {
-            // Nothing is sent on it any more, but what has been sent is still read.
+            // Stop sending on it, but read what the peer has already sent.
             peer.remove(inner.settings.node, link.id);
             let _ = timeout(STALL_TIME, receive_rest(&inner, &peer, &link, &mut streams)).await;
             link.close(Reason::Stopping, "the peer closed its stream");
@@ -340,7 +340,7 @@ async fn receive_small(inner: &Inner, peer: &Peer, link: &Link, mut from: RecvSt
             }
         }
         inner.metrics.received(peer.counted(), bytes as u64);
-        // What came whole before a bad frame is as good as ever.
+        // Complete messages before a bad frame are still valid.
         if let Err(end) = deliver(inner, (peer, link), messages) {
             return end;
         }
@@ -357,7 +357,7 @@ async fn receive_streams(
     streams: &mut JoinSet<()>,
 ) -> End {
     loop {
-        // The number of streams at a time is bounded by QUIC's own credit.
+        // QUIC's stream limit bounds the number of concurrent streams.
         tokio::select! {
             stream = link.connection.accept_uni() => match stream {
                 Ok(stream) => start_stream(inner, peer, link, stream, streams),
@@ -368,7 +368,7 @@ async fn receive_streams(
     }
 }
 
-/// Receives the streams that are there already.
+/// Receives the streams that are already open.
 async fn receive_rest(
     inner: &Arc<Inner>,
     peer: &Arc<Peer>,
@@ -397,13 +397,13 @@ fn start_stream(
     streams.spawn(async move {
         match receive_stream(&inner, &peer, &link, stream).await {
             Ok(()) | Err(End::Closed(_) | End::Finished) => {}
-            // Closing the connection ends the task that receives from it, which tidies up.
+            // Closing the connection ends its receive task, which cleans up.
             Err(End::Refused(reason, what)) => inner.refuse_link(&link, reason, what),
         }
     });
 }
 
-/// A stream with a single message.
+/// Receives a stream that carries a single message.
 async fn receive_stream(
     inner: &Inner,
     peer: &Peer,
@@ -433,7 +433,7 @@ async fn receive_stream(
                 };
                 Ok((room, body(link, &mut from, len).await?))
             };
-            // A member may take its time as long as it goes on; the room is not for a guest to hold.
+            // A member may be slow as long as it makes progress, but a guest must not hold the memory budget for long.
             let (_room, frame) = if peer.is_member() {
                 whole.await?
             } else {
@@ -490,7 +490,7 @@ async fn exact(link: &Link, from: &mut RecvStream, buffer: &mut [u8]) -> Result<
     }
 }
 
-/// Exactly `len` bytes. Memory follows what has come, so that a mere announcement costs little.
+/// Reads exactly `len` bytes. Memory is allocated as data arrives, so announcing a large length alone costs little.
 async fn body(link: &Link, from: &mut RecvStream, len: usize) -> Result<Bytes, End> {
     let mut body = BytesMut::with_capacity(len.min(TRUST_LEN));
     while body.len() < len {
@@ -513,10 +513,10 @@ async fn body(link: &Link, from: &mut RecvStream, len: usize) -> Result<Bytes, E
     Ok(body.freeze())
 }
 
-/// All that a stream still has; nothing when that is more than `most` bytes.
+/// Reads the rest of a stream; `None` if that exceeds `most` bytes.
 ///
-/// In order, as its beginning was read: quinn's own `read_to_end` reads out of order, and after an ordered read it
-/// gives back bytes a second time that the network had delivered twice (quinn-proto 0.11.19).
+/// Reads in order, like the stream's beginning. quinn's `read_to_end` reads out of order, and after an ordered read it
+/// returns bytes twice if the network delivered them twice (quinn-proto 0.11.19).
 pub(super) async fn rest(from: &mut RecvStream, most: usize) -> Result<Option<Bytes>, ReadError> {
     let mut rest = BytesMut::new();
     while let Some(chunk) = from.read_chunk(most + 1 - rest.len(), true).await? {
@@ -535,19 +535,18 @@ fn cut_off() -> End {
     )
 }
 
-/// How the connection ended, from a failure to read. A stream that was given up by its sender ends
-/// nothing else.
+/// Maps a read error to the connection's end. A stream reset by its sender affects only that stream.
 async fn lost(link: &Link, error: ReadError) -> End {
     match error {
         ReadError::ConnectionLost(error) => End::Closed(error),
         ReadError::Reset(_) => End::Finished,
-        // Nobody else closes these streams: our own connection is closing.
+        // Nothing else closes these streams, so our own connection must be closing.
         _ => End::Closed(link.connection.closed().await),
     }
 }
 
-/// Passes messages on, as far as their sender may send them. Whoever asks to be taken in under another name
-/// than its certificate's is refused: the certificates of members are bound to their names.
+/// Delivers the messages that their sender is allowed to send. A join under a name other than the certificate's is
+/// refused, because members' certificates are bound to their names.
 fn deliver(
     inner: &Inner,
     (peer, link): (&Peer, &Link),

@@ -1,5 +1,5 @@
-//! Why two nodes do not talk, typed on both sides: the one that refuses closes the connection with a
-//! code, which the other one turns back into the same [`Reason`].
+//! Typed reasons for refused peer connections. The refusing side closes the connection with a code, which the other
+//! side converts back into the same [`Reason`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,16 +9,16 @@ use torc_ring::NodeId;
 
 use crate::pki::PkiError;
 
-/// Longest text of a peer that is repeated in an error, in characters.
+/// Maximum characters of a peer's text quoted in an error.
 const SAID_LEN_MAX: usize = 200;
 
-/// Why a node refuses another one, or closes a connection. The message says what to do.
+/// The reason that a node refuses another one or closes a connection. The message says what to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum Reason {
     /// Another version of the wire format or of the handshake.
     #[error("the two nodes use different wire versions; run the same release on both")]
     WireVersion,
-    /// The certificate is of another CA, expired, or no node's certificate.
+    /// The certificate is from another CA, expired, or not a node certificate.
     #[error(
         "the certificate is not accepted; both nodes need a currently valid certificate from the same CA"
     )]
@@ -48,34 +48,34 @@ pub enum Reason {
         "another process with the same node id is connected; is a copy of the data directory in use?"
     )]
     DuplicateId,
-    /// Another node answered than was meant.
+    /// A different node responded than expected.
     #[error("the node at this address is not the expected member")]
     OtherNode,
-    /// The first frame is no greeting.
+    /// The first frame is not a hello.
     #[error("the first frame is not a torc handshake")]
     MalformedHello,
-    /// A frame that is longer than its kind may be.
+    /// A frame exceeds the length limit for its kind.
     #[error("a frame exceeds the length limit")]
     FrameTooLong,
     /// A frame that cannot be decoded.
     #[error("a frame cannot be decoded")]
     MalformedFrame,
-    /// A bulk stream stood still for too long.
+    /// A bulk stream stalled for too long.
     #[error("a stream stalled and timed out")]
     Stalled,
     /// Too many connections or handshakes.
     #[error("the node has too many peer connections")]
     TooMany,
-    /// Something about keys from a node that is not a member; the connection stays open.
+    /// A non-member sent a message that is not about membership; the connection stays open.
     #[error("a node that is not a member may only send membership messages")]
     Guest,
     /// A newer connection took this one's place.
     #[error("a newer connection replaced this one")]
     Replaced,
-    /// Not needed any more.
+    /// The connection is no longer needed.
     #[error("the connection was idle")]
     Idle,
-    /// The node stops.
+    /// The node is shutting down.
     #[error("the node is shutting down")]
     Stopping,
     /// A forced recovery has excluded the node.
@@ -132,7 +132,7 @@ impl Reason {
         }
     }
 
-    /// Whether this ends a connection in the ordinary course of things.
+    /// Returns whether this is a normal close rather than an error.
     #[must_use]
     pub fn is_ordinary(self) -> bool {
         matches!(self, Self::Replaced | Self::Idle | Self::Stopping)
@@ -168,9 +168,9 @@ impl Reason {
     }
 }
 
-/// What the transport cannot do.
+/// A transport error.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the error messages document the variants
 pub enum TransportError {
     #[error("cannot listen for peers on {addr} (UDP): {source}; choose another --peer address")]
     Listen { addr: SocketAddr, source: io::Error },
@@ -255,7 +255,7 @@ impl TransportError {
     }
 }
 
-/// What a peer said, fit for a log line.
+/// Truncates and sanitizes a peer's text for a log line.
 pub(super) fn printable(said: &str) -> String {
     said.chars()
         .take(SAID_LEN_MAX)

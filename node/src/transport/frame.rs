@@ -1,7 +1,7 @@
-//! Frames on a stream: a length (`u32`, little endian), then a message of `torc_protocol::wire`.
+//! Framing on a stream: a length (`u32`, little endian), then a `torc_protocol::wire` message.
 //!
-//! Invariant: a frame that lies inside one received chunk shares its memory; one that straddles chunks
-//! is put together in memory of exactly its length. A length over the limit allocates nothing.
+//! Invariant: a frame within one received chunk shares its memory; one that spans chunks is assembled in a buffer of
+//! exactly its length. A length over the limit allocates nothing.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -19,10 +19,10 @@ pub(super) struct TooLong {
 #[derive(Debug)]
 pub(super) struct Splitter {
     limit: usize,
-    /// Beginning of a length.
+    /// A partially received length prefix.
     prefix: [u8; PREFIX_LEN],
     prefix_len: usize,
-    /// Beginning of a frame, and its whole length.
+    /// A partially received frame, and its full length.
     partial: Option<(BytesMut, usize)>,
 }
 
@@ -37,7 +37,7 @@ impl Splitter {
         }
     }
 
-    /// Hands every frame that is complete with `chunk` to `on_frame`, until that says no.
+    /// Passes each frame that `chunk` completes to `on_frame`, stopping at the first error.
     pub(super) fn push<E: From<TooLong>>(
         &mut self,
         mut chunk: Bytes,
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_out_whole_however_the_stream_is_cut() {
+    fn frames_reassemble_for_any_chunk_size() {
         let bodies: [&[u8]; 5] = [b"one", b"", b"three and more", &[7; 300], b"x"];
         let mut stream = BytesMut::new();
         for body in bodies {

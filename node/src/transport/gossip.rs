@@ -1,9 +1,8 @@
-//! Gossip: who is alive, and a few dozen bytes of news per node. It decides nothing (protocol, section 4).
+//! Gossip: liveness and a few dozen bytes of status per node. It makes no decisions (protocol, section 4).
 //!
-//! chitchat (scuttlebutt reconciliation) spreads heartbeats and news; its messages travel as streams of
-//! the authenticated peer connections, never as plain UDP, and only between members (docs/adr/0003).
-//! A member whose heartbeat has not moved within the patience is reported dead. chitchat's own server is
-//! watched and started anew when it ends, under a higher generation.
+//! chitchat (Scuttlebutt reconciliation) spreads heartbeats and status. Its messages use streams of the authenticated
+//! peer connections, never plain UDP, and pass only between members (docs/adr/0003). A member whose heartbeat has not
+//! advanced within `patience` is reported dead. If chitchat's server exits, it is restarted with a higher generation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,11 +26,11 @@ use tracing::warn;
 use crate::status::{Load, Report};
 use crate::transport::Transport;
 
-/// Gossip messages that wait to be looked at; what comes beyond is dropped, the next round repeats it.
+/// Capacity of the queue of incoming gossip. Further messages are dropped; the next round repeats their content.
 const ARRIVALS_MAX: usize = 256;
-/// The key under which a node tells its news.
+/// The chitchat key of a node's `News`.
 const NEWS_KEY: &str = "news";
-/// The key under which a node tells its load.
+/// The chitchat key of a node's load.
 const LOAD_KEY: &str = "load";
 /// The key of a node's address and findings.
 const REPORT_KEY: &str = "report";
@@ -39,14 +38,14 @@ const REPORT_KEY: &str = "report";
 const RESTART_BITS: u32 = 16;
 /// Wait before chitchat is started again.
 const RESTART_WAIT: Duration = Duration::from_millis(200);
-/// How long chitchat remembers a node that does not speak any more.
+/// How long chitchat remembers a dead node.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
-/// Time for an orderly end.
+/// Graceful shutdown timeout.
 const STOP_TIME: Duration = Duration::from_secs(1);
-/// Intervals' worth of samples in chitchat's own failure detector, which only paces its rounds.
+/// Sampling window of chitchat's own failure detector, in intervals. That detector only paces its rounds.
 const SAMPLES: usize = 100;
 
-/// What gossip is told when it starts.
+/// Gossip settings.
 #[derive(Clone, Debug)]
 pub struct GossipSettings {
     /// This node.
@@ -61,7 +60,7 @@ pub struct GossipSettings {
     pub generation: u64,
 }
 
-/// What a node tells all others.
+/// The status that a node gossips to all others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct News {
     /// Config version that it has applied.
@@ -70,28 +69,28 @@ pub struct News {
     pub known: ConfigVersion,
     /// Its durable clock bound, as a number; 0 when it has none yet.
     pub hlc_bound: u64,
-    /// When its oldest waiting hint was written, in microseconds since 1970; 0 when none waits.
+    /// When its oldest pending hint was written, in microseconds since 1970; 0 if there is none.
     pub oldest_hint: u64,
 }
 
 /// The other members as gossip sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GossipView {
-    /// Members that were heard of within the patience, ordered.
+    /// Members whose heartbeat advanced within `patience`, sorted.
     pub live: Vec<NodeId>,
-    /// Members that were not, ordered; a new member is neither for the first patience.
+    /// Members whose heartbeat did not, sorted. A new member may be in neither list for up to `patience`.
     pub dead: Vec<NodeId>,
-    /// The last news of each, dead ones too.
+    /// The last news of each member, including dead ones.
     pub news: BTreeMap<NodeId, News>,
-    /// The last load that each has told, dead ones too.
+    /// The last load of each member, including dead ones.
     pub loads: BTreeMap<NodeId, Load>,
-    /// The last report of each, dead ones too.
+    /// The last report of each member, including dead ones.
     pub reports: BTreeMap<NodeId, Report>,
 }
 
-/// Why gossip does not start.
+/// An error starting gossip.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the error messages document the variants
 pub enum GossipError {
     #[error(
         "gossip generation {generation} is not below 2^48; it must be a counter or seconds since 1970"
@@ -101,15 +100,15 @@ pub enum GossipError {
     NoInterval,
 }
 
-/// Takes what the transport hands over, without waiting.
+/// Accepts gossip messages from the transport without blocking.
 #[derive(Clone, Debug)]
 pub struct Inbox(mpsc::Sender<(SocketAddr, Bytes)>);
 
-/// What an [`Inbox`] has taken; goes into [`start`].
+/// The receiving end of an [`Inbox`], to be passed to [`start`].
 #[derive(Debug)]
 pub struct Arrivals(mpsc::Receiver<(SocketAddr, Bytes)>);
 
-/// A place for arriving gossip, which exists before gossip starts.
+/// Creates the queue for incoming gossip, which must exist before gossip starts.
 #[must_use]
 pub fn inbox() -> (Inbox, Arrivals) {
     let (sender, receiver) = mpsc::channel(ARRIVALS_MAX);
@@ -117,13 +116,13 @@ pub fn inbox() -> (Inbox, Arrivals) {
 }
 
 impl Inbox {
-    /// Takes a message, or drops it when too many wait.
+    /// Queues a message, or drops it if the queue is full.
     pub fn deliver(&self, from: SocketAddr, bytes: Bytes) {
         let _ = self.0.try_send((from, bytes));
     }
 }
 
-/// Running gossip. Cheap to clone; all clones are the same one.
+/// A handle to the running gossip task. Cheap to clone; clones share the same task.
 #[derive(Clone, Debug)]
 pub struct Gossip(Arc<Shared>);
 
@@ -138,11 +137,10 @@ struct Shared {
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Starts gossip over the transport's connections. It speaks with the members of
-/// [`Gossip::set_members`], none at first.
+/// Starts gossip over the transport's connections. It has no peers until [`Gossip::set_members`] is called.
 ///
 /// # Errors
-/// When the settings make no sense.
+/// When the settings are invalid.
 #[expect(
     clippy::unused_async,
     reason = "starting spawns a task: the runtime is part of the contract"
@@ -191,14 +189,14 @@ pub async fn start(
 }
 
 impl Gossip {
-    /// Tells the others, with the next round.
+    /// Publishes this node's news with the next round.
     pub fn set_news(&self, news: News) {
         self.0
             .news
             .send_if_modified(|current| std::mem::replace(current, news) != news);
     }
 
-    /// Tells the others how much this node has to carry, with the next round.
+    /// Publishes this node's load with the next round.
     pub fn set_load(&self, load: Load) {
         self.0.load.send_replace(load);
     }
@@ -210,7 +208,7 @@ impl Gossip {
             .send_replace(serde_json::to_string(report).unwrap_or_default());
     }
 
-    /// The members to speak with and to judge, with or without this node.
+    /// Sets the members to gossip with and monitor. The list may include this node.
     pub fn set_members(&self, members: &[NodeId]) {
         let mut members = members.to_vec();
         members.sort_unstable();
@@ -222,13 +220,13 @@ impl Gossip {
         });
     }
 
-    /// The view, now and whenever it changes.
+    /// Subscribes to the current view and its changes.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<GossipView> {
         self.0.view.clone()
     }
 
-    /// Ends gossip; the others will take this node for dead.
+    /// Stops gossip. The other nodes will mark this one dead.
     pub async fn stop(&self) {
         self.0.stop.send_replace(true);
         let task = self.0.task.lock().take();
@@ -240,13 +238,13 @@ impl Gossip {
     }
 }
 
-/// A member's heartbeat as it was last seen to move.
+/// A member's heartbeat, and when it last advanced.
 #[derive(Debug)]
 struct Heartbeat {
     /// Generation of the node's chitchat and its heartbeat, once heard.
     value: Option<(u64, chitchat::Heartbeat)>,
     moved_at: Instant,
-    /// It has moved while we looked; what is first heard may be an old story about a dead node.
+    /// Whether it advanced while observed. The first value heard may be stale gossip about a dead node.
     moved: bool,
 }
 
@@ -292,7 +290,7 @@ impl Runner {
             cluster_id: self.settings.cluster.to_string(),
             gossip_interval: self.settings.interval,
             listen_addr: advertise,
-            // Members that chitchat does not know are greeted by `greet`, at the addresses of their connections.
+            // No seeds: `greet` contacts members that chitchat does not know, at the addresses of their connections.
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig {
                 sampling_window_size: SAMPLES,
@@ -307,7 +305,7 @@ impl Runner {
         }
     }
 
-    /// Keeps the view until gossip is to stop, or its server has ended by itself.
+    /// Maintains the view until gossip is stopped or chitchat's server exits.
     async fn watch_over(&mut self, handle: &ChitchatHandle) -> Result<(), anyhow::Error> {
         let ended = handle.termination_watcher();
         tokio::pin!(ended);
@@ -349,10 +347,10 @@ impl Runner {
         }
     }
 
-    /// Judges the members by what chitchat knows of them.
+    /// Derives the members' liveness and status from chitchat's state.
     fn look(&mut self, chitchat: &Chitchat, members: impl Iterator<Item = NodeId>) -> GossipView {
         let now = Instant::now();
-        // When this process itself stood still, the others' silence meanwhile says nothing about them.
+        // If this process was paused, the others' silence during the pause says nothing about them.
         let pause = now
             .duration_since(self.looked_at)
             .saturating_sub(self.settings.interval);
@@ -415,8 +413,8 @@ impl Runner {
         view
     }
 
-    /// Starts a round with one member that is not live, so that newcomers and those that come back are
-    /// heard within a few intervals.
+    /// Starts a round with one member that is not live, so that new and returning members are detected within a few
+    /// intervals.
     fn greet(&self, handle: &ChitchatHandle, view: &GossipView, members: &[NodeId]) {
         let silent: Vec<_> = members
             .iter()
@@ -450,7 +448,7 @@ impl News {
     }
 }
 
-/// chitchat's way to the peer connections.
+/// Adapts the peer connections to chitchat's transport interface.
 #[derive(Clone)]
 struct Carrier {
     transport: Transport,
@@ -481,7 +479,7 @@ impl Socket for Carrier {
         let mut arrivals = self.arrivals.lock().await;
         loop {
             let Some((from, bytes)) = arrivals.recv().await else {
-                // The node is going down; the end comes by `stop`.
+                // The node is shutting down; `stop` will end this task.
                 return std::future::pending().await;
             };
             match ChitchatMessage::deserialize(&mut &bytes[..]) {
@@ -585,7 +583,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn news_arrive_and_a_death_and_a_return_are_seen() {
+    async fn gossip_spreads_news_death_and_return() {
         let dir = TempDir::new().unwrap();
         pki::init(dir.path()).unwrap();
         let any: SocketAddr = ([127, 0, 0, 1], 0).into();
@@ -662,7 +660,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn garbage_is_survived_and_a_member_that_never_spoke_is_dead_in_the_end() {
+    async fn garbage_is_ignored_and_silent_member_is_dead() {
         let dir = TempDir::new().unwrap();
         pki::init(dir.path()).unwrap();
         let any: SocketAddr = ([127, 0, 0, 1], 0).into();
@@ -690,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn news_survive_the_way_and_ignore_what_later_versions_add() {
+    fn news_round_trips_and_ignores_new_fields() {
         let news = News {
             applied: ConfigVersion(3),
             known: ConfigVersion(4),

@@ -1,8 +1,8 @@
-//! The greeting: the first frame in each direction of a connection.
+//! The hello: the first frame in each direction of a connection.
 //!
-//! Layout (integers little endian): length of the rest `u16`, `b"torc"`, handshake version `u8`, wire
-//! version `u8`, node `u64`, process `u64`, flag `u8` and cluster `u64`, length `u8` and name, length
-//! `u8` and peer address as text. A JSON object may follow, which the first release ignores.
+//! Layout (integers little endian): length of the rest `u16`, `b"torc"`, handshake version `u8`, wire version `u8`,
+//! node `u64`, process `u64`, flag `u8` and cluster `u64`, length `u8` and name, length `u8` and peer address as text.
+//! A JSON object may follow, which the first release ignores.
 
 use std::net::SocketAddr;
 
@@ -18,28 +18,28 @@ use super::error::Reason;
 /// Version of this layout.
 pub(crate) const HELLO_VERSION: u8 = 1;
 const MAGIC: &[u8; 4] = b"torc";
-/// Greatest length of a greeting in bytes; later versions have room.
+/// Maximum length of a hello in bytes, with space for later versions.
 const HELLO_LEN_MAX: usize = 1024;
 
-/// What a node says of itself.
+/// A node's description of itself in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     /// Version of the wire format.
     pub(crate) wire: u8,
     /// The node.
     pub(crate) node: NodeId,
-    /// Drawn at each start: tells a restarted process, or a second one with a copied data directory.
+    /// Random for each start. Distinguishes a restarted process, or a second one with a copied data directory.
     pub(crate) process: u64,
     /// Its cluster, once it has one.
     pub(crate) cluster: Option<ClusterId>,
-    /// Its name; the certificate must say the same.
+    /// Its name, which must match its certificate.
     pub(crate) name: String,
     /// Where others reach it.
     pub(crate) advertise: SocketAddr,
     pub(crate) tail: Tail,
 }
 
-/// The optional end of a greeting. Unknown fields are ignored.
+/// The optional end of a hello. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tail {
     pub(crate) build: Option<Build>,
@@ -68,7 +68,7 @@ impl Hello {
         out
     }
 
-    /// The greeting in `bytes`, without its length.
+    /// Decodes a hello without its length prefix.
     pub(crate) fn decode(mut bytes: &[u8]) -> Result<Self, Reason> {
         const FIXED: usize = 4 + 1 + 1 + 8 + 8 + 1 + 8;
         if bytes.len() < FIXED || &bytes[..4] != MAGIC {
@@ -101,12 +101,12 @@ impl Hello {
         })
     }
 
-    /// Sends this greeting.
+    /// Sends this hello.
     pub(crate) async fn send(&self, out: &mut SendStream) -> Result<(), quinn::WriteError> {
         out.write_chunk(self.encode().freeze()).await
     }
 
-    /// Receives the other's greeting. `None` when the connection ended first.
+    /// Receives the peer's hello. Returns `None` if the connection ended first.
     pub(crate) async fn receive(from: &mut RecvStream) -> Option<Result<Self, Reason>> {
         let mut len = [0; 2];
         from.read_exact(&mut len).await.ok()?;
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_leaves_the_fields_of_the_first_release_in_place() {
+    fn tail_preserves_first_release_layout() {
         let tail = Tail {
             build: Some(Build::own()),
             target: Some((NodeId(u64::MAX), "b".into())),
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greeting_survives_the_wire_also_with_something_appended() {
+    fn hello_round_trips_with_trailing_bytes() {
         for cluster in [Some(ClusterId(0)), None] {
             let hello = Hello { cluster, ..hello() };
             let mut bytes = hello.encode().to_vec();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greeting_that_is_cut_off_or_not_one_is_refused() {
+    fn truncated_or_invalid_hello_is_refused() {
         let bytes = hello().encode().to_vec();
         for len in 0..bytes.len() - 2 {
             assert_eq!(

@@ -1,4 +1,4 @@
-//! Takes in connections: a bounded number in all, and a bounded number of handshakes at a time.
+//! Accepts peer connections, limiting both their total number and the concurrent handshakes.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
             .handshakes
             .saturating_sub(inner.handshakes.available_permits());
         if busy > TRUSTING_MAX && !incoming.remote_address_validated() {
-            // An error means that it has been validated after all; the peer tries again.
+            // An error means that the address was already validated; the peer will retry.
             let _ = incoming.retry();
             continue;
         }

@@ -1,11 +1,10 @@
-//! Messages between nodes over QUIC: mutual TLS, one long-lived connection per pair, small messages
-//! multiplexed and batched on one stream, large ones and gossip on streams of their own.
+//! Peer messaging over QUIC: mutual TLS, one long-lived connection per pair, small messages multiplexed and batched on
+//! one stream, large ones and gossip on streams of their own.
 //!
-//! Invariants: [`Transport::send`] never waits; every queue, connection and wait is bounded; only members
-//! talk about keys, and a certificate's name is bound to its member's node id. Delivery is not promised:
-//! a message may be lost, and may overtake another one (the protocol is made for that).
-//! Measurements behind this shape: docs/architecture.md. Nothing here knows what messages mean, beyond
-//! which of them a node that is not a member may send.
+//! Invariants: [`Transport::send`] never blocks; every queue, connection and wait is bounded; only members exchange
+//! messages about keys, and a certificate's name is bound to its member's node id. Delivery is best effort: messages
+//! may be lost or reordered, which the protocol tolerates. See docs/architecture.md for the design. This module does
+//! not interpret messages, except to restrict which ones a non-member may send.
 
 mod admission;
 mod build;
@@ -47,49 +46,49 @@ use self::peer::{Link, Peer, Role};
 use self::queue::{Bounds, Rejected};
 use crate::pki::Identity;
 
-/// Label of `torc_shed_total` for messages that a peer's queue had no room or time for.
+/// Label of `torc_shed_total` for messages dropped because a peer's queue was full or they waited too long.
 pub const SHED_PEER_QUEUE: &str = "peer_queue";
 
-/// Bytes of large messages that may be on their way in, from all peers together.
+/// Memory budget in bytes for large messages being received, across all peers.
 const BULK_ROOM: usize = 512 << 20;
-/// A connection that is not sent on is closed when nothing has come on it for this long.
+/// Idle timeout of a connection that is not the one chosen for sending.
 const SPARE_IDLE: Duration = Duration::from_secs(3);
-/// A connection with a guest is closed when nothing has come on it for this long.
+/// Idle timeout of a connection with a guest (a non-member).
 const GUEST_IDLE: Duration = Duration::from_secs(300);
-/// How often idle connections are looked for.
+/// Interval between checks for idle connections.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The same thing about the same peer is logged again after this long.
+/// Minimum interval between logs of the same failure for the same peer.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Things that are remembered as logged.
+/// Maximum failures remembered for log deduplication.
 const LOGGED_MAX: usize = 1024;
-/// Time for what is queued to leave when the transport stops.
+/// Timeout for flushing the queues at shutdown.
 const STOP_TIME: Duration = Duration::from_secs(2);
 
-/// What the transport is told when it starts.
+/// Transport settings.
 #[derive(Clone, Debug)]
 pub struct TransportSettings {
     /// UDP address to listen on.
     pub listen: SocketAddr,
-    /// Address at which others reach it; `None`: the one that it listens on.
+    /// The address to advertise to peers; `None` for the listen address.
     pub advertise: Option<SocketAddr>,
     /// This node.
     pub node: NodeId,
     /// This node's certificate, with its name.
     pub identity: Identity,
-    /// Messages that may wait for one peer.
+    /// Maximum queued messages per peer.
     pub queue_messages: usize,
-    /// Bytes that may wait for one peer; one message may always.
+    /// Maximum queued bytes per peer. An empty queue accepts one message of any size.
     pub queue_bytes: usize,
-    /// Open connections.
+    /// Maximum open connections.
     pub connections: usize,
-    /// Handshakes in progress at a time.
+    /// Maximum concurrent handshakes.
     pub handshakes: usize,
-    /// Connected nodes that are not members.
+    /// Maximum connected non-members.
     pub guests: usize,
 }
 
 impl TransportSettings {
-    /// The usual bounds: 16,384 messages or 64 MiB per peer, 4,096 connections, 64 handshakes, 64 guests.
+    /// Uses the default limits: 16,384 messages or 64 MiB per peer, 4,096 connections, 64 handshakes, 64 guests.
     #[must_use]
     pub fn new(listen: SocketAddr, node: NodeId, identity: Identity) -> Self {
         Self {
@@ -106,34 +105,32 @@ impl TransportSettings {
     }
 }
 
-/// Where what arrives goes. Called from the connections' tasks: must not block, and must not call
+/// The receiver of incoming messages. Called from the connections' tasks: must not block, and must not call
 /// [`Transport::set_members`].
 pub trait Inbound: Send + Sync + 'static {
     /// Messages from one read, in order.
     fn on_messages(&self, from: NodeId, messages: Vec<PeerMessage>);
     /// A gossip message of a member, and the address that the member advertises.
     fn on_gossip(&self, from: SocketAddr, bytes: Bytes);
-    /// The first connection with a node is there, or the last one gone. A restarted node goes and comes.
+    /// The first connection with a node opened, or the last one closed. A restarted node is reported down, then up.
     fn on_link(&self, peer: NodeId, up: bool);
 }
 
-/// What the transport counts.
+/// The transport's metrics.
 pub trait TransportMetrics: Send + Sync + 'static {
-    /// Bytes handed to QUIC (`torc_peer_bytes_total{direction="out"}`).
-    /// `None` stands for all nodes that are no members.
+    /// Bytes handed to QUIC (`torc_peer_bytes_total{direction="out"}`). `None` stands for all non-members.
     fn sent(&self, peer: Option<NodeId>, bytes: u64);
-    /// Bytes taken from QUIC (`torc_peer_bytes_total{direction="in"}`).
-    /// `None` stands for all nodes that are no members.
+    /// Bytes read from QUIC (`torc_peer_bytes_total{direction="in"}`). `None` stands for all non-members.
     fn received(&self, peer: Option<NodeId>, bytes: u64);
     /// A peer or a message of one was refused (`torc_peer_refused_total{reason}`).
     fn refused(&self, reason: &'static str);
-    /// Messages for which there was no room or time (`torc_shed_total{reason}`).
+    /// Messages dropped because a queue was full or they waited too long (`torc_shed_total{reason}`).
     fn shed(&self, reason: &'static str, messages: u64);
     /// Messages that were lost with a connection.
     fn lost(&self, peer: NodeId, messages: u64);
 }
 
-/// A peer at one moment.
+/// A snapshot of a peer's state.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
     /// The node.
@@ -148,7 +145,7 @@ pub struct PeerStatus {
     pub queued_bytes: usize,
 }
 
-/// The transport. Cheap to clone; all clones are the same one.
+/// The peer transport. Cheap to clone; clones share the same state.
 #[derive(Clone)]
 pub struct Transport(Arc<Inner>);
 
@@ -164,7 +161,7 @@ struct Inner {
     settings: TransportSettings,
     advertise: SocketAddr,
     local: SocketAddr,
-    /// This process, drawn at random.
+    /// A random id of this process.
     process: u64,
     started: Instant,
     endpoint: quinn::Endpoint,
@@ -175,7 +172,7 @@ struct Inner {
     state: RwLock<State>,
     next_link: AtomicU64,
     handshakes: Arc<Semaphore>,
-    /// Room for large messages on their way in, in KiB.
+    /// Memory budget for large messages being received, in KiB.
     bulk_room: Semaphore,
     logged: Mutex<HashMap<(String, &'static str), Instant>>,
 }
@@ -193,7 +190,7 @@ struct State {
 }
 
 impl State {
-    /// Tells the peers whether they are cut off.
+    /// Updates each peer's `cut` flag.
     fn apply_cut(&self) {
         for peer in self.peers.values() {
             peer.set_cut(!self.cut.is_empty() && peer.is_called(&self.cut));
@@ -202,7 +199,7 @@ impl State {
 }
 
 impl Transport {
-    /// Listens, inside a tokio runtime. Nobody is connected to before [`Transport::set_members`] or
+    /// Starts listening; must be called inside a tokio runtime. Dials no node before [`Transport::set_members`] or
     /// [`Transport::dial`].
     ///
     /// # Errors
@@ -248,7 +245,7 @@ impl Transport {
         self.0.local
     }
 
-    /// The address at which others reach it, as it tells them.
+    /// Returns the address that it advertises to peers.
     #[must_use]
     pub fn advertised(&self) -> SocketAddr {
         self.0.advertise
@@ -259,8 +256,8 @@ impl Transport {
         self.0.state.write().cluster = Some(cluster);
     }
 
-    /// The members (with or without this node). Keeps a connection with each of the others; whoever is
-    /// not among them is a guest from now on, also on connections that are open.
+    /// Sets the members, which may include this node, and keeps a connection with each of the others. Any other node
+    /// becomes a guest, even on open connections.
     pub fn set_members(&self, members: &[Member]) {
         let inner = &self.0;
         let own = inner.settings.node;
@@ -311,17 +308,16 @@ impl Transport {
         }
     }
 
-    /// From now on everything to and from the nodes of these names is thrown away, as if the cables
-    /// between them were cut; an empty set mends them all. For demonstrations and tests: connections stay
-    /// open, so that mending takes effect at once.
+    /// Simulates a network partition: drops all traffic to and from the named nodes. An empty set heals it. For demos
+    /// and tests. Connections stay open, so that healing takes effect at once.
     pub fn set_cut(&self, names: BTreeSet<String>) {
         let mut state = self.0.state.write();
         state.cut = names;
         state.apply_cut();
     }
 
-    /// Queues the message for that node. Never waits: what has no room is dropped and counted, as is
-    /// what waits for more than a second.
+    /// Queues a message for a node. Never blocks: a message is dropped and counted if the queue is full, or if it waits
+    /// for more than a second.
     pub fn send(&self, to: NodeId, message: PeerMessage) {
         let inner = &self.0;
         let rejected = match inner.state.read().peers.get(&to) {
@@ -339,11 +335,11 @@ impl Transport {
         }
     }
 
-    /// Connects to a node by address (`host:port`) and says who it is; [`Transport::send`] reaches it
-    /// from then on, for as long as the connection lasts.
+    /// Connects to a node by address (`host:port`) and returns its id. [`Transport::send`] can reach it for as long as
+    /// the connection lasts.
     ///
     /// # Errors
-    /// When nobody answers within a few seconds, or one of the two refuses the other.
+    /// When there is no response within a few seconds, or either node refuses the other.
     pub async fn dial(&self, addr: &str) -> Result<NodeId, TransportError> {
         if self.0.state.read().stopped {
             return Err(TransportError::Stopped);
@@ -362,7 +358,7 @@ impl Transport {
                     .as_ref()
                     .is_some_and(|link| link.advertise == addr)
         };
-        // A few looks per second, and no table that somebody who is no member could write into.
+        // A scan is cheap at a few calls per second, and avoids an address table that non-members could write to.
         let peer = self.0.state.read().peers.values().find(advertises).cloned();
         if let Some(peer) = peer {
             sender::send_gossip(&self.0, &peer, bytes);
@@ -386,7 +382,7 @@ impl Transport {
         all
     }
 
-    /// Lets what is queued leave, for two seconds at most, and closes all connections.
+    /// Flushes the queues for at most two seconds, and closes all connections.
     pub async fn stop(&self) {
         let inner = &self.0;
         let peers: Vec<_> = {
@@ -447,7 +443,7 @@ impl Inner {
         peer
     }
 
-    /// The peer that a new connection is with, as a guest when it is not known.
+    /// Returns the peer of a new connection, adding it as a guest if it is unknown.
     fn peer_for(
         self: &Arc<Self>,
         node: NodeId,
@@ -496,7 +492,7 @@ impl Inner {
         }
     }
 
-    /// Closes a connection for a reason that its peer has given.
+    /// Closes a connection because the peer misbehaved, and counts and logs the refusal.
     fn refuse_link(&self, link: &Link, reason: Reason, what: String) {
         self.metrics.refused(reason.label());
         link.close(reason, &what);
@@ -504,7 +500,7 @@ impl Inner {
         self.log_failure(&link.name, &TransportError::Refused { addr, reason, what });
     }
 
-    /// Logs a failed connection, once in a while per peer and kind.
+    /// Logs a failed connection, rate-limited per peer and kind.
     fn log_failure(&self, peer: &str, error: &TransportError) {
         let kind = match error.reason() {
             Some(reason) if reason.is_ordinary() => return,
@@ -553,7 +549,7 @@ impl Peer {
         }
     }
 
-    /// Waits until what was queued has been received by the other side.
+    /// Waits until the peer has received all queued messages.
     async fn flush(&self) {
         if self.chosen.borrow().is_none() {
             return;
@@ -561,13 +557,13 @@ impl Peer {
         while self.queue.depth().0 > 0 {
             sleep(Duration::from_millis(2)).await;
         }
-        // Slots come back when the other side has all of a message.
+        // A slot is released once the peer has received the whole message.
         let _slots = self.bulk.acquire_many(peer::BULK_STREAMS_MAX as u32).await;
-        // The writer lets go of its stream.
+        // Makes the writer release its stream.
         self.chosen.send_replace(None);
         for link in self.links() {
-            // What QUIC has acknowledged may still be unread, and would be thrown away by our close: the
-            // other side closes when it has read all.
+            // Data that QUIC has acknowledged may still be unread, and closing would discard it. So wait for the peer
+            // to close after it has read everything.
             let mut out = link.out.lock().await;
             if out.finish().is_ok() {
                 link.connection.closed().await;
@@ -576,7 +572,7 @@ impl Peer {
     }
 }
 
-/// Closes connections that nobody needs.
+/// Closes idle connections that are no longer needed.
 async fn sweep(inner: std::sync::Weak<Inner>) {
     loop {
         sleep(SWEEP_INTERVAL).await;

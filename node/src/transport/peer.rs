@@ -1,8 +1,8 @@
-//! One other node: its queue, the connections with it, and which of them is used for sending.
+//! One peer: its queue, its connections, and the choice of the one used for sending.
 //!
-//! Either side may dial, also again. Both send on the newest connection that the lower node id dialled,
-//! or else on the newest one; the others stay open for receiving until they are idle. So no message
-//! waits for the decision, and none is lost by it.
+//! Either side may dial, even repeatedly. Both send on the newest connection that the lower node id dialled, or else on
+//! the newest one. The others stay open for receiving until they are idle, so the choice neither delays nor loses
+//! messages.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -17,30 +17,30 @@ use torc_ring::NodeId;
 use super::error::Reason;
 use super::queue::{Bounds, Queue};
 
-/// Messages that travel at a time on streams of their own, and gossip likewise.
+/// Maximum concurrent streams per peer for large messages, and separately for gossip.
 pub(super) const BULK_STREAMS_MAX: usize = 4;
-/// Connections that one side has dialled and that are open at a time.
+/// Maximum open connections dialled by each side.
 const LINKS_MAX: usize = 4;
-/// Former processes of a node that are remembered.
+/// Maximum former processes remembered per node.
 const FORMER_MAX: usize = 8;
 
-/// What another node is to this one.
+/// A peer's relation to this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// A member: linked to for as long as it is one.
+    /// A member, which this node stays connected to.
     Member {
         /// Its name, to which its certificate is bound.
         name: String,
         /// Where it is reached, `host:port`.
         addr: String,
     },
-    /// Known by a connection only; may talk about membership.
+    /// A non-member known only by its connection. It may send only membership messages.
     Guest,
     /// Forgotten; its tasks end.
     Retired,
 }
 
-/// A connection after both greetings.
+/// A connection after the exchange of hellos.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) id: u64,
@@ -56,7 +56,7 @@ pub(super) struct Link {
     pub(super) build: super::Build,
     /// The stream of small messages.
     pub(super) out: tokio::sync::Mutex<SendStream>,
-    /// When something last came, in milliseconds since the transport started.
+    /// When data last arrived, in milliseconds since the transport started.
     pub(super) active_ms: AtomicU64,
 }
 
@@ -87,17 +87,17 @@ pub(super) struct Peer {
 struct Links {
     /// In order of arrival; all of the same process.
     all: Vec<Arc<Link>>,
-    /// Processes that a later one took over from.
+    /// Processes that a later one has replaced.
     former: VecDeque<u64>,
     retired: bool,
 }
 
-/// Why a link was not added.
+/// The reason that a link was not added.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NotAdded {
     /// The peer was forgotten meanwhile; look it up again.
     Retired,
-    /// Another process of this node id is connected, and took over from this one.
+    /// Another process with this node id has replaced this one and is connected.
     Former,
 }
 
@@ -123,12 +123,12 @@ impl Peer {
         self.member.load(Ordering::Acquire)
     }
 
-    /// Under whom its bytes are counted: any number of nodes may be guests, one after the other.
+    /// Returns the id under which its bytes are counted; `None` for guests, whose number over time is unbounded.
     pub(super) fn counted(&self) -> Option<NodeId> {
         self.is_member().then_some(self.node)
     }
 
-    /// Whether everything between the two nodes is thrown away: see [`super::Transport::set_cut`].
+    /// Returns whether all traffic with this peer is dropped; see [`super::Transport::set_cut`].
     pub(super) fn is_cut(&self) -> bool {
         self.cut.load(Ordering::Acquire)
     }
@@ -137,7 +137,7 @@ impl Peer {
         self.cut.store(cut, Ordering::Release);
     }
 
-    /// Its name as far as one is known: as a member, or by its certificate.
+    /// Returns whether `names` contains its member name or, for a non-member, its certificate's name.
     pub(super) fn is_called(&self, names: &BTreeSet<String>) -> bool {
         match &*self.role.borrow() {
             Role::Member { name, .. } => names.contains(name),
@@ -157,7 +157,7 @@ impl Peer {
         });
     }
 
-    /// Puts a new connection in place.
+    /// Adds a new connection.
     pub(super) fn add(&self, own: NodeId, link: &Arc<Link>) -> Result<(), NotAdded> {
         let mut links = self.links.lock();
         if links.retired {
@@ -181,7 +181,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Takes a connection away that has ended. True when it was the last one.
+    /// Removes a closed connection. Returns true if it was the last one.
     pub(super) fn remove(&self, own: NodeId, id: u64) -> bool {
         let mut links = self.links.lock();
         links.all.retain(|link| link.id != id);
@@ -223,7 +223,7 @@ impl Peer {
 }
 
 impl Links {
-    /// A new process speaks for the node: what its predecessor left is closed.
+    /// Closes the previous process's connections when a new process takes over the node id.
     fn take_over(&mut self) {
         for old in self.all.drain(..) {
             if !self.former.contains(&old.process) {

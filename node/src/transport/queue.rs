@@ -1,9 +1,8 @@
-//! What waits to be sent to one peer: small messages already encoded, in batches that become one write
-//! each, and large ones apart.
+//! The send queue of one peer. Small messages are encoded into batches, each of which becomes one write; large ones are
+//! queued separately.
 //!
-//! Invariant: bounded in messages and in bytes; what does not fit is refused to the caller, never waited
-//! for. What has waited for longer than [`AGE_MAX`] is dropped: a request carries its remaining time, so
-//! one that is delivered late would be taken for a fresh one.
+//! Invariant: bounded in messages and bytes; a message that does not fit is rejected without blocking. Messages older
+//! than [`AGE_MAX`] are dropped: a request carries its remaining time, so a late one would be mistaken for a fresh one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -19,11 +18,11 @@ use super::frame::PREFIX_LEN;
 
 /// Messages whose encoding is longer than this many bytes travel on a stream of their own.
 pub(super) const SMALL_LEN_MAX: usize = 16 << 10;
-/// Messages in one write.
+/// Maximum messages in one write.
 const BATCH_FRAMES_MAX: u32 = 64;
-/// Bytes in one write, about.
+/// Approximate maximum bytes in one write.
 const BATCH_LEN_MAX: usize = 256 << 10;
-/// Room that a batch begins with, in bytes.
+/// Initial capacity of a batch in bytes.
 const BATCH_CAPACITY: usize = 32 << 10;
 /// Longest time that a message waits to be written.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(1);
@@ -35,7 +34,7 @@ pub(super) struct Bounds {
     pub(super) bytes: usize,
 }
 
-/// Why a message is not taken.
+/// The reason that a message was not queued.
 #[derive(Debug)]
 pub(super) enum Rejected {
     /// The queue is full.
@@ -65,9 +64,9 @@ pub(super) enum Large {
 pub(super) struct Queue {
     state: Mutex<State>,
     bounds: Bounds,
-    /// Small messages have come into an empty queue.
+    /// Notified when a small message enters an empty queue.
     pub(super) small: Notify,
-    /// A large message has come.
+    /// Notified when a large message is queued.
     pub(super) large: Notify,
 }
 
@@ -102,11 +101,11 @@ impl Queue {
         }
     }
 
-    /// Takes the message, or says why not. Encodes small ones at once: cheaper than to move them twice.
+    /// Queues a message. Small ones are encoded at once, which is cheaper than moving them twice.
     pub(super) fn push(&self, message: PeerMessage) -> Result<(), Rejected> {
         let payload = payload_len(&message);
         let mut state = self.state.lock();
-        // A message that is larger than the whole bound is taken by an empty queue.
+        // An empty queue accepts even a message that exceeds the byte limit.
         let fits = state.bytes + payload <= self.bounds.bytes || state.messages == 0;
         if state.messages >= self.bounds.messages || !fits {
             return Err(Rejected::Full);
@@ -135,7 +134,7 @@ impl Queue {
         Ok(())
     }
 
-    /// The next write. Dropped for their age: the second number of messages.
+    /// Returns the next batch to write, and the number of messages dropped as too old.
     pub(super) fn take(&self, now: Instant) -> (Option<Batch>, u64) {
         let mut state = self.state.lock();
         let mut dropped = 0;
@@ -155,7 +154,7 @@ impl Queue {
         }
     }
 
-    /// The next large message with its length in bytes, about; and how many were dropped for their age.
+    /// Returns the next large message with its approximate length in bytes, and the number dropped as too old.
     pub(super) fn take_large(&self, now: Instant) -> (Option<(Large, usize)>, u64) {
         let mut state = self.state.lock();
         let mut dropped = 0;
@@ -170,7 +169,7 @@ impl Queue {
         (None, dropped)
     }
 
-    /// Drops what is too old; answers how many messages.
+    /// Drops the messages that are too old, and returns their number.
     pub(super) fn discard_old(&self, now: Instant) -> u64 {
         let mut state = self.state.lock();
         let before = state.messages;
@@ -200,7 +199,7 @@ impl Queue {
         (before - state.messages) as u64
     }
 
-    /// Messages and bytes that wait.
+    /// Returns the number of queued messages and bytes.
     pub(super) fn depth(&self) -> (usize, usize) {
         let state = self.state.lock();
         (state.messages, state.bytes)
@@ -208,7 +207,7 @@ impl Queue {
 }
 
 impl State {
-    /// Encodes the message with its prefix behind the open batch; answers its length.
+    /// Appends the encoded message with its prefix to the open batch, and returns its length.
     fn append(&mut self, message: &PeerMessage) -> Result<usize, WireError> {
         if self.open.capacity() - self.open.len() < PREFIX_LEN {
             self.open.reserve(BATCH_CAPACITY);
@@ -257,7 +256,7 @@ impl State {
     }
 }
 
-/// Length of what dominates a large message's encoding, in bytes, without encoding it.
+/// Estimates a large message's encoded length in bytes from its payload, without encoding it.
 fn payload_len(message: &PeerMessage) -> usize {
     match &message.body {
         PeerBody::Request(request) => match &request.kind {

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Credentials {
     pub(super) client: quinn::ClientConfig,
     expires: SystemTime,
-    /// Why the files on disk are not the ones in use.
+    /// The error that prevents using the files on disk.
     reload_error: Option<String>,
 }
 

@@ -1,5 +1,5 @@
-//! A peer's sending side: one task that writes batches of small messages, one that hands large messages
-//! to streams of their own, and one that keeps a member linked.
+//! A peer's sending side: one task writes batches of small messages, one sends large messages on their own streams, and
+//! one keeps a member connected.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,18 +17,18 @@ use super::frame::PREFIX_LEN;
 use super::peer::{Link, Peer, Role};
 use super::queue::Large;
 
-/// First and last wait between attempts to connect.
+/// Initial and maximum delay between connection attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// A connection that lived for less counts as a failed attempt.
 const LIVED: Duration = Duration::from_secs(5);
 /// Head start of the node whose connection wins, so that two nodes seldom dial each other at once.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// How often the queue of a peer without a connection is cleared of what is too old.
+/// Interval for dropping old messages from a disconnected peer's queue.
 const DISCARD_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest time that a gossip message may take; the next one says the same and more.
+/// Timeout for sending a gossip message; the next one supersedes it.
 const GOSSIP_TIME: Duration = Duration::from_secs(2);
-/// Values longer than this many bytes are encoded off the threads that serve everything else.
+/// Values longer than this many bytes are encoded on the blocking pool.
 const ENCODE_INLINE_MAX: usize = 1 << 20;
 
 /// Starts a peer's tasks; they end when it is retired.
@@ -38,7 +38,7 @@ pub(super) fn start(inner: &Arc<Inner>, peer: &Arc<Peer>) {
     tokio::spawn(keep_linked(inner.clone(), peer.clone()));
 }
 
-/// Writes small messages to whichever connection is chosen, and announces its coming and going.
+/// Writes small messages to the chosen connection, and reports when the link goes up or down.
 async fn write_small(inner: Arc<Inner>, peer: Arc<Peer>) {
     let mut chosen = peer.chosen.subscribe();
     let mut role = peer.role.subscribe();
@@ -70,7 +70,7 @@ async fn write_small(inner: Arc<Inner>, peer: Arc<Peer>) {
         };
         drop(out);
         if broken {
-            // Mostly it is closed already; a stream alone does not come back either.
+            // Usually the connection is already closed. If only the stream is, it cannot be reopened either.
             link.close(Reason::Idle, "the stream for small messages is closed");
             wait_for_other(&mut chosen, &link).await;
         }
@@ -106,7 +106,7 @@ fn announce(inner: &Inner, peer: &Peer, announced: &mut Option<u64>, link: Optio
     *announced = process;
 }
 
-/// Waits until another connection than the broken `link` is chosen; its own task will see to that.
+/// Waits until the broken `link` is no longer chosen; its receive task will remove it.
 async fn wait_for_other(chosen: &mut watch::Receiver<Option<Arc<Link>>>, link: &Link) {
     let other = chosen.wait_for(|now| now.as_ref().is_none_or(|now| now.id != link.id));
     let _ = timeout(Duration::from_secs(1), other).await;
@@ -152,7 +152,7 @@ async fn write_large(inner: Arc<Inner>, peer: Arc<Peer>) {
     }
 }
 
-/// Sends one message on its own stream; answers the bytes sent.
+/// Sends one message on its own stream, and returns the bytes sent.
 async fn send_large(link: &Link, message: Large, payload: usize) -> Option<u64> {
     let bytes = match message {
         Large::Encoded(bytes) => bytes,
@@ -183,7 +183,7 @@ async fn send_large(link: &Link, message: Large, payload: usize) -> Option<u64> 
     let mut chunks = [Bytes::from_static(&[KIND_MESSAGE]), bytes];
     out.write_all_chunks(&mut chunks).await.ok()?;
     out.finish().ok()?;
-    // Only what has arrived makes room for the next one: that bounds what QUIC holds for this peer.
+    // Hold the slot until the peer has the message, which bounds what QUIC buffers for this peer.
     out.stopped()
         .await
         .ok()
@@ -191,7 +191,7 @@ async fn send_large(link: &Link, message: Large, payload: usize) -> Option<u64> 
         .map(|_| len)
 }
 
-/// Sends one gossip message on its own stream, or drops it when the last few are still on their way.
+/// Sends one gossip message on its own stream, or drops it if the previous few are still in flight.
 pub(super) fn send_gossip(inner: &Arc<Inner>, peer: &Arc<Peer>, bytes: Bytes) {
     let link = peer.chosen.borrow().clone();
     let (Some(link), Ok(slot)) = (link, peer.gossip.clone().try_acquire_owned()) else {
@@ -216,7 +216,7 @@ pub(super) fn send_gossip(inner: &Arc<Inner>, peer: &Arc<Peer>, bytes: Bytes) {
     });
 }
 
-/// Dials a member whenever no connection with it is there.
+/// Dials a member whenever there is no connection with it.
 async fn keep_linked(inner: Arc<Inner>, peer: Arc<Peer>) {
     let mut chosen = peer.chosen.subscribe();
     let mut role = peer.role.subscribe();
@@ -270,7 +270,7 @@ async fn keep_linked(inner: Arc<Inner>, peer: Arc<Peer>) {
     }
 }
 
-/// Doubles the wait, with jitter, so that nodes that lost each other do not dial in step.
+/// Doubles the backoff, with jitter, so that disconnected nodes do not redial in lockstep.
 fn grow(backoff: &mut Duration) -> Duration {
     let next = backoff.mul_f64(rand::random_range(1.5..2.5));
     *backoff = next.min(BACKOFF_MAX);

@@ -19,7 +19,7 @@ mod repeated;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What one transport saw.
+/// An event that one transport delivered.
 #[derive(Debug)]
 enum Event {
     Message(NodeId, PeerMessage),
@@ -31,7 +31,7 @@ enum Event {
 struct Counts {
     refused: Mutex<BTreeMap<&'static str, u64>>,
     received: AtomicU64,
-    /// Under whom bytes were counted that came.
+    /// The peers under which received bytes were counted.
     counted: Mutex<BTreeSet<Option<NodeId>>>,
     shed: AtomicU64,
     lost: AtomicU64,
@@ -77,7 +77,7 @@ struct Node {
     member: Member,
 }
 
-/// One CA and what is issued from it.
+/// A CA, and the nodes with certificates from it.
 struct Cluster {
     dir: TempDir,
 }
@@ -270,19 +270,19 @@ async fn small_messages_do_not_wait_behind_a_large_value() {
         assert_eq!(
             b.message().await.1.hlc,
             Hlc(number),
-            "a small one comes first, and in order"
+            "small messages arrive first, in order"
         );
     }
     let mut left: Vec<u64> = (0..2).collect();
     while !left.is_empty() {
         let (_, message) = b.message().await;
         left.retain(|number| *number != message.hlc.0);
-        assert!(message == large[message.hlc.0 as usize], "it comes whole");
+        assert!(message == large[message.hlc.0 as usize], "it is intact");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn simultaneous_dials_settle_on_the_lower_nodes_connection() {
+async fn simultaneous_dials_pick_lower_node_id() {
     let cluster = Cluster::new();
     let mut a = cluster.node(1);
     let mut b = cluster.node(2);
@@ -321,7 +321,7 @@ async fn simultaneous_dials_settle_on_the_lower_nodes_connection() {
     b.transport.send(NodeId(1), membership(2));
     assert_eq!(b.message().await, (NodeId(1), membership(1)));
     assert_eq!(a.message().await, (NodeId(2), membership(2)));
-    // The other connection goes when it has been idle; nobody is told that a peer went.
+    // The other connection closes once idle, without a link-down event.
     for node in [&a, &b] {
         eventually("the spare connection is closed", || {
             node.transport
@@ -345,7 +345,7 @@ async fn simultaneous_dials_settle_on_the_lower_nodes_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_peer_is_linked_again_by_either_side() {
+async fn either_side_reconnects_a_restarted_peer() {
     let cluster = Cluster::new();
     for (stays, restarts) in [(1, 2), (2, 1)] {
         let mut nodes: Vec<_> = cluster.nodes(2);
@@ -393,7 +393,7 @@ async fn gossip_passes_between_members() {
     assert_eq!(got.await, (a.transport.advertised(), sent));
 }
 
-/// Both sides' errors of a dial that must be refused: the dialler's, and what the other one counted.
+/// Dials, expects a refusal, and returns its reason.
 async fn refusal(from: &Node, to: &Node) -> Reason {
     let error = from
         .transport
@@ -402,11 +402,11 @@ async fn refusal(from: &Node, to: &Node) -> Reason {
         .expect_err("it is refused");
     error
         .reason()
-        .unwrap_or_else(|| panic!("typed, not: {error}"))
+        .unwrap_or_else(|| panic!("no typed reason: {error}"))
 }
 
-/// The same where the other side greets before it refuses: what it says first may arrive first, and then the
-/// connection is there for a moment.
+/// Like `refusal`, for a peer that sends its hello before refusing. The hello may arrive first, and then the dial
+/// briefly succeeds.
 async fn late_refusal(from: &Node, to: &Node) -> Reason {
     let refused = async {
         loop {
@@ -415,7 +415,7 @@ async fn late_refusal(from: &Node, to: &Node) -> Reason {
                 Err(error) => {
                     return error
                         .reason()
-                        .unwrap_or_else(|| panic!("typed, not: {error}"));
+                        .unwrap_or_else(|| panic!("no typed reason: {error}"));
                 }
             }
         }
@@ -467,12 +467,12 @@ async fn a_certificate_is_bound_to_its_members_node_id() {
 async fn a_copied_data_directory_is_noticed() {
     let cluster = Cluster::new();
     let (a, mut b) = (cluster.node(1), cluster.node(2));
-    // The copy meets the node itself.
+    // The copy dials the original node.
     let copy = cluster.node(1);
     assert_eq!(refusal(&copy, &a).await, Reason::OwnId);
-    // It closes the connection first, and counts then.
+    // It closes the connection first, and counts the refusal afterwards.
     eventually("it is counted", || a.refused(Reason::OwnId) == 1).await;
-    // And both meet a third one: the earlier one keeps its place while it runs.
+    // Both dial a third node: the first keeps its connection for as long as it runs.
     a.transport.dial(&b.member.peer).await.unwrap();
     b.link(1, true).await;
     assert_eq!(refusal(&copy, &b).await, Reason::DuplicateId);
@@ -484,7 +484,7 @@ async fn a_copied_data_directory_is_noticed() {
         late_refusal(&cluster.node(1), &b).await,
         Reason::DuplicateId
     );
-    // A node that dials itself is told so.
+    // A node that dials itself gets `SelfDial`.
     assert_eq!(refusal(&b, &b).await, Reason::SelfDial);
 }
 
@@ -495,7 +495,7 @@ async fn a_full_queue_drops_and_counts() {
     settings.queue_messages = 100;
     settings.queue_bytes = 50_000;
     let a = Node::start(settings);
-    // Nobody listens there.
+    // Nothing listens at this address.
     let absent = Member {
         id: NodeId(2),
         name: "n2".into(),
@@ -510,7 +510,7 @@ async fn a_full_queue_drops_and_counts() {
         (a.queued(), a.counts.shed.load(Ordering::Relaxed)),
         (100, 50)
     );
-    // What nobody came for is dropped by its age.
+    // Unsent messages are dropped once they are too old.
     eventually("the queue is cleared", || a.queued() == 0).await;
     assert_eq!(a.counts.shed.load(Ordering::Relaxed), 150);
     for number in 0..10 {
@@ -521,7 +521,7 @@ async fn a_full_queue_drops_and_counts() {
     assert_eq!(a.counts.shed.load(Ordering::Relaxed), 155);
 }
 
-/// A greeting as `id`, and then whatever the test wants, by hand.
+/// Completes a handshake as `id`, and returns the raw connection for the test to write to.
 async fn raw(
     cluster: &Cluster,
     id: u64,
@@ -565,7 +565,7 @@ async fn closed_for(connection: &quinn::Connection) -> Option<Reason> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_ends_the_connection_and_harms_nothing() {
+async fn garbage_closes_only_its_connection() {
     let cluster = Cluster::new();
     let mut victim = cluster.node(1);
     let other = cluster.node(3);
@@ -592,7 +592,7 @@ async fn garbage_ends_the_connection_and_harms_nothing() {
         assert_eq!(closed_for(&connection).await, Some(reason), "{bytes:x?}");
         assert_eq!(victim.refused(reason), before + 1);
     }
-    // The same on streams of single messages.
+    // Repeat this on single-message streams.
     let long = [&[1][..], &u32::MAX.to_le_bytes()].concat();
     let cases: [(&[u8], Reason); 4] = [
         (&[77], Reason::MalformedFrame),
@@ -612,7 +612,7 @@ async fn garbage_ends_the_connection_and_harms_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_greetings_are_refused() {
+async fn invalid_hellos_are_refused() {
     let cluster = Cluster::new();
     let victim = cluster.node(1);
     let cases: [(Vec<u8>, Reason); 5] = [
@@ -668,7 +668,7 @@ async fn bad_greetings_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_handshake_is_refused_by_tls_on_both_sides() {
+async fn alpn_mismatch_is_refused_on_both_sides() {
     let cluster = Cluster::new();
     let ours = cluster.node(1);
     let settings = cluster.settings(2);
@@ -692,7 +692,7 @@ async fn another_handshake_is_refused_by_tls_on_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_link_carries_nothing_until_it_is_mended() {
+async fn cut_link_drops_messages_until_healed() {
     let cluster = Cluster::new();
     let mut nodes = cluster.nodes(2);
     let (mut b, mut a) = (nodes.pop().unwrap(), nodes.pop().unwrap());
@@ -715,7 +715,7 @@ async fn a_cut_link_carries_nothing_until_it_is_mended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_where_nobody_answers_is_an_error_that_says_so() {
+async fn failed_dial_error_names_the_address() {
     let cluster = Cluster::new();
     let a = cluster.node(1);
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -724,14 +724,14 @@ async fn an_address_where_nobody_answers_is_an_error_that_says_so() {
         .transport
         .dial(&addr.to_string())
         .await
-        .expect_err("nobody is there");
+        .expect_err("nothing responds there");
     assert!(error.to_string().contains(&addr.to_string()), "{error}");
     let error = a.transport.dial("no-port").await.expect_err("no address");
     assert!(matches!(error, TransportError::Resolve { .. }), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_queued_is_sent_before_the_transport_stops() {
+async fn stop_flushes_queued_messages() {
     let cluster = Cluster::new();
     let mut nodes = cluster.nodes(2);
     let (mut b, mut a) = (nodes.pop().unwrap(), nodes.pop().unwrap());

@@ -1,9 +1,8 @@
-//! QUIC's settings: mutual TLS 1.3 from the cluster's CA, no 0-RTT (it can be replayed), windows that
-//! bound memory, and quick detection of a dead peer.
+//! QUIC settings: mutual TLS 1.3 with the cluster's CA, no 0-RTT (it can be replayed), flow control windows that bound
+//! memory, and fast detection of dead peers.
 //!
-//! Small frames must never wait behind values: bulk streams together (their number × their window) stay
-//! below the connection's windows, so flow control leaves room for the stream of small frames, and that
-//! one has the higher priority.
+//! Small frames must never wait behind large values. The bulk streams' windows together (their number × their window)
+//! stay below the connection's, which leaves flow control credit for the higher-priority stream of small frames.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -20,11 +19,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::error::TransportError;
 use crate::pki::{self, Identity};
 
-/// Names the handshake: a peer that greets in another way is refused by TLS itself.
+/// Identifies the handshake version, so that TLS itself refuses an incompatible peer.
 pub(super) const ALPN: &[u8] = b"torc-peer/1";
 /// Interval of keep-alives.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
-/// A peer that is silent for this long is gone.
+/// Idle timeout in milliseconds, after which a silent peer's connection is closed.
 const IDLE_MS_MAX: u32 = 3_000;
 /// Bytes that one stream may have in flight.
 pub(super) const STREAM_WINDOW: u32 = 1 << 20;
@@ -32,14 +31,14 @@ pub(super) const STREAM_WINDOW: u32 = 1 << 20;
 pub(super) const UNI_STREAMS_MAX: u32 = 16;
 /// Bytes that a connection may have in flight, in each direction.
 const CONNECTION_WINDOW: u32 = (UNI_STREAMS_MAX + 4) * STREAM_WINDOW;
-/// What is asked of the kernel for the socket's buffers; it gives at most `net.core.[rw]mem_max`.
+/// Requested socket buffer size; the kernel caps it at `net.core.[rw]mem_max`.
 const SOCKET_BUFFER: usize = 4 << 20;
-/// Handshakes that may wait to be looked at.
+/// Maximum handshakes waiting to be accepted.
 const INCOMING_MAX: usize = 256;
 
 const _: () = assert!(CONNECTION_WINDOW > (UNI_STREAMS_MAX + 1) * STREAM_WINDOW);
 
-/// The socket's endpoint, listening and able to dial those that speak `alpn` too.
+/// Creates an endpoint that listens on `listen`, and can dial peers that use the same `alpn`.
 pub(super) fn endpoint(
     listen: SocketAddr,
     identity: &Identity,
@@ -63,7 +62,7 @@ pub(super) fn endpoint(
     Ok(endpoint)
 }
 
-/// The name in the certificate that the other side of `connection` has proved to own.
+/// Returns the node name in the peer's verified certificate.
 pub(super) fn certified_name(connection: &quinn::Connection) -> Option<String> {
     pki::node_name(peer_chain(connection)?.first()?)
 }
@@ -99,7 +98,7 @@ pub(super) fn server_config(
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain().to_vec(), identity.key())?;
     tls.alpn_protocols = vec![alpn.to_vec()];
-    // Every connection proves its certificate anew: nothing is resumed.
+    // No session resumption: every connection presents its certificate again.
     tls.send_tls13_tickets = 0;
     let tls = QuicServerConfig::try_from(tls).map_err(|_| TransportError::NoInitialCipher)?;
     let mut config = ServerConfig::with_crypto(Arc::new(tls));

@@ -1,4 +1,4 @@
-//! Keys for which Redis may not be asked: a write of this node has not certainly reached it.
+//! Doubtful keys, for which Redis is bypassed because a write by this node may not have reached it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,21 +8,21 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Keys that may be doubtful at a time; beyond, the whole cache is, until everything in it is too old.
+/// Maximum doubtful keys. Beyond it, the whole cache is doubtful until all of its entries have expired.
 const DOUBTS_MAX: usize = 1 << 16;
 
 /// Keys whose entries in Redis may be older than what this node has written.
 #[derive(Debug, Default)]
 pub(super) struct Doubts {
     keys: Mutex<BTreeMap<Bytes, Instant>>,
-    /// So that reads need no lock while there are none, which is nearly always.
+    /// Lets reads skip the lock while there are no doubtful keys, which is nearly always.
     count: AtomicUsize,
     /// Until then every key is doubtful.
     all_until: Mutex<Option<Instant>>,
 }
 
 impl Doubts {
-    /// A write of this key may not have reached Redis, whose entry ends after `ttl` at the latest.
+    /// Marks a key whose write may not have reached Redis. Its entry there expires within `ttl`.
     pub(super) fn add(&self, name: Bytes, ttl: Duration) {
         let until = Instant::now() + ttl;
         let mut keys = self.keys.lock();
@@ -35,7 +35,7 @@ impl Doubts {
         self.count.store(keys.len() + 1, Ordering::Relaxed);
     }
 
-    /// Whether Redis may not be asked for this key.
+    /// Returns whether Redis must be bypassed for this key.
     pub(super) fn contains(&self, name: &Bytes) -> bool {
         if self.count.load(Ordering::Relaxed) == 0 {
             return false;
@@ -45,7 +45,7 @@ impl Doubts {
             || self.keys.lock().get(name).is_some_and(|until| now < *until)
     }
 
-    /// Some of them, each with its end; what has become too old by itself is dropped.
+    /// Returns up to `count` doubtful keys with their expiry times, and drops those that have expired.
     pub(super) fn some(&self, count: usize) -> Vec<(Bytes, Instant)> {
         let now = Instant::now();
         let mut keys = self.keys.lock();
@@ -62,11 +62,11 @@ impl Doubts {
             .collect()
     }
 
-    /// These entries were removed from Redis.
+    /// Clears keys whose entries were removed from Redis.
     pub(super) fn settle(&self, names: &[(Bytes, Instant)]) {
         let mut keys = self.keys.lock();
         for (name, until) in names {
-            // One that has become doubtful again meanwhile stays so.
+            // A key that was marked again meanwhile stays doubtful.
             if keys.get(name) == Some(until) {
                 keys.remove(name);
             }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_doubtful_key_is_so_until_it_is_settled_and_too_many_make_all_doubtful() {
+    fn doubts_settle_and_overflow_to_all_keys() {
         let doubts = Doubts::default();
         let (a, b) = (Bytes::from_static(b"a"), Bytes::from_static(b"b"));
         let ttl = Duration::from_secs(600);
@@ -98,7 +98,7 @@ mod tests {
         }
         assert!(
             doubts.contains(&b),
-            "nobody knows any more which keys they were"
+            "after an overflow, every key is doubtful"
         );
     }
 }

@@ -9,7 +9,7 @@ use redis::{
 use crate::config::{self, CachePlace, SideTls};
 use crate::side::{SideError, tls_config};
 
-/// Knows which server is to be used.
+/// Finds the Redis server to use.
 pub(super) enum Finder {
     Server(Client, String),
     Sentinels(tokio::sync::Mutex<SentinelClient>),
@@ -98,7 +98,7 @@ impl Finder {
     }
 }
 
-/// Host and port of an address that the settings have checked.
+/// Splits an already validated address into host and port.
 fn split(address: &str) -> (&str, u16) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -1,4 +1,4 @@
-//! From a worker to the nodes: one that answers is asked, and the next one when it does not.
+//! A worker's HTTP client for the nodes, with failover to the next node.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,28 +17,28 @@ use torc_client::Credentials;
 use super::{content_type, judge};
 use crate::quiet::Quiet;
 
-/// For one node to answer; above the nodes' own deadline.
+/// Timeout for one node's response; longer than the nodes' own deadline.
 const PATIENCE: Duration = Duration::from_secs(10);
 const CONNECT_MAX: Duration = Duration::from_secs(1);
-/// Below the time for which nodes keep an idle connection, so that it is the worker that hangs up.
+/// Shorter than the nodes' idle timeout, so that the worker is the one to close an idle connection.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// What came of a message.
+/// The result of sending a message to the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// It is stored, or something newer is.
+    /// The write was stored, or superseded.
     Stored {
-        /// Something newer is.
+        /// A newer version already exists.
         superseded: bool,
     },
-    /// No node can do it now.
+    /// No node can store it now.
     Unavailable,
-    /// A node refuses it; it might not another time.
+    /// A node refused it, but a retry may succeed.
     Refused(String),
-    /// It never will be stored.
+    /// It can never be stored.
     Never(String),
-    /// It is no queued write.
+    /// The message is not a valid queued write.
     Poison(String),
 }
 
@@ -82,14 +82,14 @@ impl Nodes {
     }
 
     pub(super) async fn give_up(&self, message: &Bytes, reason: &str) -> Answer {
-        // Short, and without anything that a query would have to escape.
+        // Truncate the reason, and replace characters that a query string would have to escape.
         let fit = |c: char| if c.is_ascii_alphanumeric() { c } else { '+' };
         let reason: String = reason.chars().take(200).map(fit).collect();
         self.ask(&format!("/writes?give_up={reason}"), message)
             .await
     }
 
-    /// Each node in turn, once, until one gives an answer that is worth something.
+    /// Tries each node once, in turn, until one gives a response other than `Unavailable`.
     async fn ask(&self, target: &str, message: &Bytes) -> Answer {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         for at in 0..self.addresses.len() {
@@ -151,7 +151,7 @@ impl Nodes {
     }
 }
 
-/// What a problem document says.
+/// Returns the `detail` of a problem document.
 async fn detail(response: Response<Incoming>) -> Option<String> {
     let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX);
     let body = body.collect().await.ok()?.to_bytes();

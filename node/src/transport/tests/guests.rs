@@ -1,4 +1,4 @@
-//! Nodes that are no members: what they may say, under which name, and how much of this node they may hold.
+//! Tests of non-members: which messages they may send, under which name, and which resources they may hold.
 
 use torc_protocol::cluster_message::CLUSTER_PROTOCOL;
 use torc_ring::ConfigVersion;
@@ -6,7 +6,7 @@ use torc_ring::ConfigVersion;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guests_talk_about_membership_only() {
+async fn guests_may_send_only_membership_messages() {
     let cluster = Cluster::new();
     let mut inside = cluster.node(1);
     let mut guest = cluster.node(2);
@@ -32,7 +32,7 @@ async fn guests_talk_about_membership_only() {
 
     assert_eq!(inside.counted(), [None], "no guest has a series of its own");
 
-    // Once it is a member it may say all, on the same connection; once removed, no more.
+    // As a member it may send anything on the same connection; after its removal it is restricted again.
     let both = [inside.member.clone(), guest.member.clone()];
     inside.transport.set_members(&both);
     guest.transport.set_members(&both);
@@ -47,7 +47,7 @@ async fn guests_talk_about_membership_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_impostor_that_was_a_guest_is_cut_off_when_its_id_becomes_a_member() {
+async fn impostor_is_closed_when_its_id_joins() {
     let cluster = Cluster::new();
     let a = cluster.node(1);
     let mut settings = cluster.settings(3);
@@ -75,7 +75,7 @@ async fn guests_and_connections_are_bounded() {
     let (first, second) = (cluster.node(2), cluster.node(3));
     first.transport.dial(&crowded.member.peer).await.unwrap();
     assert_eq!(refusal(&second, &crowded).await, Reason::TooMany);
-    // A guest that leaves makes room.
+    // A departing guest frees its slot.
     first.transport.stop().await;
     eventually("the guest is forgotten", || {
         crowded.transport.peers().is_empty()
@@ -92,7 +92,7 @@ async fn guests_and_connections_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_joins_under_another_name_than_its_certificates() {
+async fn join_name_must_match_certificate() {
     let cluster = Cluster::new();
     let mut inside = cluster.node(1);
     let honest = cluster.node(2);
@@ -116,14 +116,14 @@ async fn nobody_joins_under_another_name_than_its_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_guest_holds_the_room_of_large_messages_for_seconds_only() {
+async fn slow_bulk_stream_of_a_guest_times_out() {
     let cluster = Cluster::new();
     let inside = cluster.node(1);
     let (_endpoint, connection, _out) = raw(&cluster, 2, &inside).await;
     let mut stream = connection.open_uni().await.unwrap();
     let announced = [&[1][..], &(1_u32 << 20).to_le_bytes()].concat();
     stream.write_all(&announced).await.unwrap();
-    // It never stands still for long, and never ends.
+    // The stream never stalls for long, and never ends.
     let trickle = tokio::spawn(async move {
         while stream.write_all(&[0]).await.is_ok() {
             sleep(Duration::from_millis(50)).await;

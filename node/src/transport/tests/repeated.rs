@@ -1,4 +1,4 @@
-//! What the network delivers twice is read once.
+//! Tests that data which the network delivers twice is read once.
 
 use std::ops::Range;
 use std::sync::atomic::AtomicBool;
@@ -8,12 +8,12 @@ use tokio::net::UdpSocket;
 use super::*;
 use crate::transport::connection;
 
-/// The size of a datagram with the news; probes for the greatest size that passes have at least 1,200 bytes.
+/// Size range of a datagram that carries `NEWS`; MTU probes have at least 1,200 bytes.
 const WITH_NEWS: Range<usize> = 500..1_000;
 const NEWS: [u8; 500] = [7; 500];
 
-/// Passes datagrams between one client and that server. While `hold` is set, one with the news waits until
-/// another one has passed; then `hold` is unset.
+/// Relays datagrams between one client and `server`. While `hold` is set, a datagram with `NEWS` is delayed until a
+/// second one has passed; then `hold` is cleared.
 async fn relay(server: SocketAddr, hold: Arc<AtomicBool>) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -44,9 +44,9 @@ async fn relay(server: SocketAddr, hold: Arc<AtomicBool>) -> SocketAddr {
     address
 }
 
-/// A datagram that is late is taken for lost and sent again; then both may wait to be read.
+/// A late datagram is presumed lost and retransmitted, so both copies may be waiting to be read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_rest_of_a_stream_is_read_once_though_it_came_twice() {
+async fn duplicated_stream_data_is_read_once() {
     let cluster = Cluster::new();
     let endpoint = |id| {
         let settings = cluster.settings(id);
@@ -67,7 +67,7 @@ async fn the_rest_of_a_stream_is_read_once_though_it_came_twice() {
     let mut news = out.open_uni().await.unwrap();
     news.write_all(&[&[1], &NEWS[..]].concat()).await.unwrap();
     news.finish().unwrap();
-    // What comes after it and is acknowledged tells the sender that it is lost.
+    // Acknowledgements of later packets make the sender declare it lost.
     let mut later = Vec::new();
     for _ in 0..8 {
         let before = out.stats().udp_tx.datagrams;
@@ -84,5 +84,5 @@ async fn the_rest_of_a_stream_is_read_once_though_it_came_twice() {
     let mut kind = [0; 1];
     from.read_exact(&mut kind).await.unwrap();
     let rest = timeout(PATIENCE, connection::rest(&mut from, 1 << 10)).await;
-    assert_eq!(rest.expect("it ends").unwrap().unwrap(), NEWS[..]);
+    assert_eq!(rest.expect("the stream ends").unwrap().unwrap(), NEWS[..]);
 }

@@ -1,5 +1,5 @@
-//! What the core costs for each request: a quorum's tally, a whole write and a whole read over three nodes
-//! in memory, and the codec. No disk, no network: what is left is the protocol's own work.
+//! CPU cost of the core per request: a quorum tally, a full write and a full read on three in-memory nodes,
+//! and the codec. There is no disk or network, so only the protocol's own work is measured.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hint::black_box;
@@ -90,7 +90,7 @@ impl Trio {
         trio
     }
 
-    /// What the first node answers to a client, after everything has come to rest.
+    /// Sends a client request to the first node, runs until idle, and returns the reply.
     fn ask(&mut self, op: ClientOp) -> ClientReply {
         self.requests += 1;
         let request = ClientRequest {
@@ -101,7 +101,7 @@ impl Trio {
         };
         let input = Input::Client(RequestId(self.requests), request);
         self.inbox.push_back((0, input));
-        self.settle().expect("an answer")
+        self.settle().expect("a reply")
     }
 
     fn settle(&mut self) -> Option<ClientReply> {

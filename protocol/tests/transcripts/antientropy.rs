@@ -1,4 +1,4 @@
-//! How copies of a partition become equal without a read or a hint: transcripts.
+//! Anti-entropy transcripts: replicas converge without reads or hints.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ use torc_protocol::time::{MS, SECOND};
 use torc_protocol::version::{Digest, Version};
 use torc_ring::NodeId;
 
-/// Long enough for a round of comparisons of everything.
+/// Long enough for one anti-entropy round over all partitions.
 const ROUND: u64 = 400 * SECOND;
 
 fn name(number: usize) -> Vec<u8> {
     format!("key-{number:06}").into_bytes()
 }
 
-/// A record whose version is that number.
+/// Builds a record with timestamp `hlc`.
 fn record(hlc: u64, value: &[u8]) -> Record {
     Record::value(Parts {
         version: Version {
@@ -45,7 +45,7 @@ fn age(cluster: &Cluster, id: NodeId) -> u64 {
         Event::Agreement { age_us, .. } => Some(*age_us),
         _ => None,
     });
-    age.into_iter().next().expect("the age is told")
+    age.into_iter().next().expect("an Agreement event")
 }
 
 fn repaired(cluster: &Cluster, id: NodeId) -> u64 {
@@ -57,20 +57,20 @@ fn repaired(cluster: &Cluster, id: NodeId) -> u64 {
 }
 
 #[test]
-fn a_write_that_two_owners_missed_reaches_them_without_a_read() {
+fn repairs_a_write_that_two_replicas_missed() {
     let mut cluster = Cluster::with_bits(3, 2);
     cluster.plant(A, b"k", record(5, b"v"));
     cluster.repair();
     cluster.advance(ROUND);
     for id in [A, B, C] {
         assert_eq!(cluster.value(id, b"k").as_deref(), Some(&b"v"[..]), "{id}");
-        assert!(age(&cluster, id) <= ROUND, "the copies are known to agree");
+        assert!(age(&cluster, id) <= ROUND, "verified recently");
     }
     assert!(repaired(&cluster, B) >= 1 && repaired(&cluster, C) >= 1);
 }
 
 #[test]
-fn the_newer_state_wins_in_both_directions_and_deletions_are_states() {
+fn newer_value_or_tombstone_wins_both_ways() {
     let mut cluster = Cluster::with_bits(3, 0);
     cluster.plant(A, b"mine", record(9, b"new"));
     cluster.plant(B, b"mine", record(3, b"old"));
@@ -93,7 +93,7 @@ fn the_newer_state_wins_in_both_directions_and_deletions_are_states() {
 }
 
 #[test]
-fn two_equal_partitions_of_many_keys_are_compared_by_their_roots_alone() {
+fn equal_partitions_compare_only_roots() {
     let mut cluster = Cluster::build(3, 0, |_, settings| settings.scrub_rate = 0);
     for number in 0..100_000 {
         for id in [A, B, C] {
@@ -110,7 +110,7 @@ fn two_equal_partitions_of_many_keys_are_compared_by_their_roots_alone() {
     let spent = cluster.sync_bytes - bytes;
     assert!(spent > 0, "compared again");
     assert!(spent <= 8 << 10, "{spent} bytes for several comparisons");
-    assert_eq!(cluster.scanned(A), scanned, "and nothing was read");
+    assert_eq!(cluster.scanned(A), scanned, "no keys were scanned again");
 
     // One more key on one side: little is sent, and little is read.
     cluster.plant_behind_the_back(B, b"one more", record(8, b"v"));
@@ -127,7 +127,7 @@ fn two_equal_partitions_of_many_keys_are_compared_by_their_roots_alone() {
 }
 
 #[test]
-fn a_node_that_lost_everything_is_filled_again() {
+fn refills_an_empty_replica() {
     let mut cluster = Cluster::with_bits(3, 1);
     for number in 0..3_000 {
         cluster.plant(A, &name(number), record(7, &[7; 500]));
@@ -144,11 +144,11 @@ fn a_node_that_lost_everything_is_filled_again() {
 }
 
 #[test]
-fn a_dropped_hint_has_its_partition_compared_at_once() {
+fn dropped_hint_triggers_prompt_repair() {
     let mut cluster = Cluster::build(3, 4, |_, settings| settings.hint_bytes_max = 10);
     cluster.repair();
     cluster.advance(ROUND);
-    // C is cut off for a moment; nobody believes it dead, so nobody sees it come back.
+    // C is isolated briefly. It is never marked dead, so its return triggers no repair.
     cluster.isolate(C);
     cluster.write(A, b"k", b"v");
     cluster.advance(3 * SECOND);
@@ -168,7 +168,7 @@ fn a_dropped_hint_has_its_partition_compared_at_once() {
 }
 
 #[test]
-fn a_coordinator_that_owns_nothing_tells_the_owners_of_a_dropped_hint() {
+fn non_replica_reports_its_dropped_hint() {
     let mut cluster = Cluster::build(4, 4, |_, settings| settings.hint_bytes_max = 10);
     cluster.repair();
     cluster.advance(ROUND);
@@ -185,7 +185,7 @@ fn a_coordinator_that_owns_nothing_tells_the_owners_of_a_dropped_hint() {
 }
 
 #[test]
-fn a_node_that_comes_back_is_compared_before_its_turn() {
+fn returning_node_is_repaired_first() {
     let mut cluster = Cluster::with_bits(3, 3);
     cluster.repair();
     cluster.advance(ROUND);
@@ -201,11 +201,11 @@ fn a_node_that_comes_back_is_compared_before_its_turn() {
 }
 
 #[test]
-fn nodes_that_crashed_together_and_missed_nobody_are_compared_soon() {
+fn repair_runs_soon_after_all_nodes_crash() {
     let mut cluster = Cluster::with_bits(3, 3);
     cluster.repair();
     cluster.advance(ROUND);
-    // The coordinator had its quorum, and crashed before the third owner had the write.
+    // The coordinator reached its quorum and crashed before the third replica got the write.
     for id in [A, B] {
         cluster.plant_behind_the_back(id, b"k", record(9, b"v"));
     }
@@ -217,7 +217,7 @@ fn nodes_that_crashed_together_and_missed_nobody_are_compared_soon() {
 }
 
 #[test]
-fn a_session_that_loses_messages_is_held_again() {
+fn timed_out_session_is_retried() {
     let mut cluster = Cluster::with_bits(3, 0);
     for number in 0..500 {
         cluster.plant(A, &name(number), record(7, b"v"));
@@ -242,7 +242,7 @@ fn a_session_that_loses_messages_is_held_again() {
 }
 
 #[test]
-fn messages_that_come_twice_change_nothing() {
+fn duplicate_messages_are_harmless() {
     let mut cluster = Cluster::with_bits(3, 0);
     cluster.duplicate = true;
     for number in 0..300 {
@@ -256,7 +256,7 @@ fn messages_that_come_twice_change_nothing() {
 }
 
 #[test]
-fn nobody_compares_across_ring_versions_or_before_a_version_is_durable() {
+fn repair_needs_same_durable_ring_version() {
     let mut cluster = Cluster::with_bits(3, 0);
     cluster.plant(A, b"k", record(7, b"v"));
     for id in [A, B, C] {
@@ -277,9 +277,9 @@ fn nobody_compares_across_ring_versions_or_before_a_version_is_durable() {
 }
 
 #[test]
-fn an_owner_that_is_asked_under_a_newer_ring_version_looks_for_the_newer_config() {
+fn newer_ring_version_triggers_config_fetch() {
     let mut cluster = Cluster::with_bits(3, 0);
-    // B and C compare nothing themselves: all that they hear of it is what A asks.
+    // B and C start no sessions, so they learn of the new ring version only from A's requests.
     cluster.repairs = true;
     cluster.raise_ring(A);
     cluster.advance(ROUND);
@@ -290,7 +290,7 @@ fn an_owner_that_is_asked_under_a_newer_ring_version_looks_for_the_newer_config(
 }
 
 #[test]
-fn trees_survive_a_stop_in_order_and_are_built_anew_after_a_crash() {
+fn trees_survive_shutdown_but_not_a_crash() {
     let mut cluster = Cluster::build(3, 1, |_, settings| settings.scrub_rate = 0);
     for number in 0..2_000 {
         for id in [A, B, C] {
@@ -305,7 +305,7 @@ fn trees_survive_a_stop_in_order_and_are_built_anew_after_a_crash() {
     assert_eq!(
         cluster.scanned(A),
         0,
-        "the stored trees served (counted anew)"
+        "the saved trees were used (the counter resets on restart)"
     );
     assert!(age(&cluster, A) <= ROUND);
     cluster.restart(A);
@@ -314,7 +314,7 @@ fn trees_survive_a_stop_in_order_and_are_built_anew_after_a_crash() {
 }
 
 #[test]
-fn what_rots_unseen_is_found_by_the_slow_scan_and_repaired() {
+fn scrub_finds_and_repairs_silent_loss() {
     let mut cluster = Cluster::build(3, 0, |_, settings| {
         settings.antientropy_age_target = 8 * SECOND;
     });
@@ -331,7 +331,7 @@ fn what_rots_unseen_is_found_by_the_slow_scan_and_repaired() {
 }
 
 #[test]
-fn no_more_is_sent_in_a_second_than_the_rate_allows() {
+fn repair_respects_its_rate_limit() {
     let mut cluster = Cluster::build(3, 0, |_, settings| settings.repair_rate = 100_000);
     for number in 0..1_000 {
         cluster.plant(A, &name(number), record(7, &[7; 1_000]));
@@ -344,7 +344,7 @@ fn no_more_is_sent_in_a_second_than_the_rate_allows() {
         seconds += 1;
         assert!(seconds < 400);
     }
-    // Each owner reads a megabyte for its tree first, and then sends or takes one.
+    // Each replica first reads a megabyte to build its tree, then sends or receives one.
     assert!(seconds >= 10, "a megabyte at 100 kB/s took {seconds} s");
 }
 
@@ -372,7 +372,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn whatever_happened_all_owners_end_up_with_the_same_newest_states(steps in prop::collection::vec(step(), 1..40)) {
+    fn replicas_converge_on_newest_versions(steps in prop::collection::vec(step(), 1..40)) {
         let mut cluster = Cluster::build(3, 1, |_, settings| settings.antientropy_age_target = 8 * SECOND);
         cluster.repair();
         let mut newest: BTreeMap<usize, u64> = BTreeMap::new();
@@ -384,7 +384,7 @@ proptest! {
                     let known = newest.entry(key).or_default();
                     *known = version.max(*known);
                 }
-                // A rotten page: the slow scan must find it. (Never of the last copy.)
+                // Silent data loss, which the scrub must find. Applied only if all replicas have the newest version.
                 Step::Lose(node, key) => {
                     let held = [A, B, C].iter().filter(|&&id| {
                         let stored = cluster.stored(id, &name(key));
@@ -409,11 +409,11 @@ proptest! {
 }
 
 #[test]
-fn a_node_that_goes_on_missing_writes_keeps_no_others_from_being_compared() {
+fn failing_replica_does_not_starve_repair() {
     let mut cluster = Cluster::build(3, 4, |_, settings| settings.hint_bytes_max = 10);
     cluster.repair();
     cluster.advance(ROUND);
-    // B has missed something, as its return shows. C takes nothing, and new doubts of it come all the time.
+    // B missed a write and returns. C's disk is full, so dropped hints keep queuing repairs with C.
     cluster.plant_behind_the_back(A, b"k", record(9, b"v"));
     cluster.fill_disk(C, true);
     for id in [A, C] {

@@ -119,7 +119,7 @@ fn restarts_do_not_confirm_a_minority_clock() {
 }
 
 #[test]
-fn one_right_peer_overrules_a_restarted_minority() {
+fn one_correct_peer_overrules_restarted_minority() {
     let mut world = partitioned(1);
     restart(&mut world, SECOND, YEAR);
     assert_eq!(trust(&world), (false, false));

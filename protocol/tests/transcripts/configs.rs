@@ -1,4 +1,4 @@
-//! How a node comes to the configs that others have decided: transcripts of one cluster machine.
+//! Transcripts of one cluster machine that learns configs decided by other members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn first() -> Config {
     first
 }
 
-/// One of the members, which has applied that config and has no other one.
+/// Builds member 1, which has applied `config` and stores no other version.
 fn at(config: &Config) -> Cluster {
     let encoded = wire::encode_config(config).expect("encodes");
     let state = BTreeMap::from([
@@ -48,11 +48,11 @@ fn at(config: &Config) -> Cluster {
             config.version.0.to_be_bytes().to_vec().into(),
         ),
     ]);
-    let persisted = Persisted::read(member(1), state).expect("it can be read");
+    let persisted = Persisted::read(member(1), state).expect("readable state");
     Cluster::new(persisted, ClusterSettings::new(1), now(0))
 }
 
-/// Three members with the first config, of which one is looked at, and the second config.
+/// Returns one of three members at the first config, and the second config.
 fn first_and_second() -> (Cluster, Config) {
     let first = first();
     let mut second = first.clone();
@@ -61,12 +61,12 @@ fn first_and_second() -> (Cluster, Config) {
     (at(&first), second)
 }
 
-/// What a machine wants: messages, and what is to be stored.
+/// Summary of a machine's outputs: fetches sent and commits requested.
 #[derive(Default)]
 struct Wanted {
     fetches: usize,
     stores: Vec<CommitId>,
-    /// It looks for what it does not own any more.
+    /// Whether it started a search for data that it no longer owns.
     cleans: bool,
 }
 
@@ -101,7 +101,7 @@ fn from_two(message: ClusterMessage) -> ClusterInput {
 }
 
 #[test]
-fn a_config_that_could_not_be_stored_is_asked_for_again_though_it_came_twice() {
+fn failed_config_commit_is_fetched_again() {
     let (mut cluster, second) = first_and_second();
     let encoded = wire::encode_config(&second).expect("encodes");
     let learn = ClusterMessage::Learn {
@@ -110,7 +110,7 @@ fn a_config_that_could_not_be_stored_is_asked_for_again_though_it_came_twice() {
     cluster.handle(now(1), from_two(learn));
     let stores = wanted(&mut cluster, &second).stores;
     assert_eq!(stores.len(), 1, "it is being stored");
-    // The answer to a fetch brings it once more meanwhile.
+    // Meanwhile, a fetch response delivers the same config again.
     let configs = ClusterMessage::Configs {
         oldest: second.version,
         latest: second.version,
@@ -126,10 +126,10 @@ fn a_config_that_could_not_be_stored_is_asked_for_again_though_it_came_twice() {
         cluster.handle(now(turn * SECOND / 10), ClusterInput::Tick);
         fetches += wanted(&mut cluster, &second).fetches;
     }
-    assert!(fetches > 0, "it asks again");
+    assert!(fetches > 0, "the config is fetched again");
     cluster.handle(now(10 * SECOND), from_two(configs));
     let stores = wanted(&mut cluster, &second).stores;
-    assert_eq!(stores.len(), 1, "there is room by now");
+    assert_eq!(stores.len(), 1, "the commit is retried");
     cluster.handle(
         now(10 * SECOND + 1),
         ClusterInput::Committed(stores[0], Ok(())),
@@ -141,7 +141,7 @@ fn a_config_that_could_not_be_stored_is_asked_for_again_though_it_came_twice() {
 }
 
 #[test]
-fn what_a_deleted_bucket_held_is_dropped_when_no_write_to_it_is_on_its_way() {
+fn deleted_bucket_is_cleaned_after_drain() {
     let (mut cluster, _) = first_and_second();
     let first = Arc::clone(cluster.latest().expect("the first config"));
     let second = first.with_buckets(Vec::new(), first.next_bucket);
@@ -151,14 +151,14 @@ fn what_a_deleted_bucket_held_is_dropped_when_no_write_to_it_is_on_its_way() {
     cluster.handle(now(2), ClusterInput::Committed(stores[0], Ok(())));
     assert!(
         !wanted(&mut cluster, &second).cleans,
-        "its shards may still take writes"
+        "the shards may still accept writes"
     );
     cluster.handle(now(3), ClusterInput::Drained(second.ring_version));
     assert!(wanted(&mut cluster, &second).cleans);
 }
 
 #[test]
-fn a_member_that_keeps_few_older_configs_is_asked_for_just_these() {
+fn history_fetch_starts_at_peers_oldest() {
     let (oldest, latest) = (ConfigVersion(97), ConfigVersion(100));
     let mut cluster = at(&Config {
         version: latest,
@@ -178,7 +178,7 @@ fn a_member_that_keeps_few_older_configs_is_asked_for_just_these() {
     };
     let first = asks_after(1, ClusterInput::Tick);
     assert!(first.is_some_and(|after| after < oldest), "{first:?}");
-    // There is nothing that joins up with what was asked for.
+    // The peer has no config that directly follows the requested version.
     let nothing = ClusterMessage::Configs {
         oldest,
         latest,

@@ -118,7 +118,7 @@ fn keep_ttl_ends_a_counter_window_on_time() {
 }
 
 #[test]
-fn expire_changes_only_the_expiry_and_revives_nothing() {
+fn expire_changes_only_a_live_keys_expiry() {
     let mut cluster = cluster(ConflictMode::Linearizable);
     let expire = |expiry| update(Action::Expire, expiry);
     let absent = ClientReply::Updated(Outcome::Absent);
@@ -161,7 +161,7 @@ fn an_expire_that_fails_over_extends_the_ttl_once() {
 }
 
 #[test]
-fn expiry_updates_send_nothing_before_the_upgrade_is_finalized() {
+fn expiry_updates_need_a_finalized_upgrade() {
     let mode = ConflictMode::Linearizable;
     let mut cluster = Cluster::with_bits(3, 0);
     finalize(&mut cluster, mode, Feature::BlobFiles.version());

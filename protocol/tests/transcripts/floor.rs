@@ -1,4 +1,4 @@
-//! How tombstones and expired values are collected, and that nothing comes back afterwards: transcripts.
+//! Tombstone GC transcripts: tombstones and expired values are collected, and deleted data never reappears.
 
 use crate::nodes::{A, B, C, Cluster, delete, get, put, stored};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use torc_ring::NodeId;
 /// Long enough for several raises.
 const WHILE: u64 = 60 * SECOND;
 
-/// Three owners of one partition that collect what is older than five seconds.
+/// Builds three replicas of one partition that collect dead records older than five seconds.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::build(3, 0, |_, settings| {
         settings.floor_interval = 4 * SECOND;
@@ -30,7 +30,7 @@ fn cluster() -> Cluster {
 fn delete_at(cluster: &mut Cluster, node: NodeId, key: &[u8]) {
     let request = cluster.client(node, delete(key));
     cluster.settle();
-    assert!(stored(cluster.reply(request)).is_some(), "it is deleted");
+    assert!(stored(cluster.reply(request)).is_some(), "delete acked");
 }
 
 fn read_at(cluster: &mut Cluster, node: NodeId, key: &[u8]) -> Option<Bytes> {
@@ -39,7 +39,7 @@ fn read_at(cluster: &mut Cluster, node: NodeId, key: &[u8]) -> Option<Bytes> {
     cluster.found(request)
 }
 
-/// A value of a time before everything else.
+/// Builds a value older than any that the cluster mints.
 fn old_value(value: &[u8]) -> Record {
     Record::value(Parts {
         version: Version {
@@ -53,7 +53,7 @@ fn old_value(value: &[u8]) -> Record {
 }
 
 #[test]
-fn a_tombstone_is_gone_from_every_disk_once_the_floor_has_passed() {
+fn tombstones_below_the_floor_are_collected() {
     let mut cluster = cluster();
     cluster.write(A, b"kept", b"v");
     cluster.write(A, b"gone", b"v");
@@ -79,7 +79,7 @@ fn a_tombstone_is_gone_from_every_disk_once_the_floor_has_passed() {
 }
 
 #[test]
-fn a_tombstone_goes_also_where_buckets_are_made_all_the_time() {
+fn gc_proceeds_while_buckets_are_created() {
     let mut cluster = cluster();
     delete_at(&mut cluster, A, b"gone");
     for number in 0..60 {
@@ -95,12 +95,12 @@ fn a_tombstone_goes_also_where_buckets_are_made_all_the_time() {
 }
 
 #[test]
-fn whoever_looks_through_a_bucket_that_goes_stores_nothing_of_it_again() {
+fn gc_scan_stores_no_mark_for_deleted_bucket() {
     let mut cluster = cluster();
     delete_at(&mut cluster, A, b"gone");
     cluster.hold_reads(A);
     cluster.advance(WHILE);
-    assert!(cluster.waiting_digests(A) > 0, "it looks for what is dead");
+    assert!(cluster.waiting_digests(A) > 0, "the GC scan is pending");
     assert!(cluster.marks(A) > 0);
     let config = &cluster.view(A).config;
     let view = View::new(config.with_buckets(Vec::new(), config.next_bucket));
@@ -113,7 +113,7 @@ fn whoever_looks_through_a_bucket_that_goes_stores_nothing_of_it_again() {
 }
 
 #[test]
-fn an_expired_value_goes_when_its_version_and_its_expiry_are_below_the_floor() {
+fn expired_value_below_floor_is_collected() {
     let mut cluster = cluster();
     let mut op = put(b"short", b"v");
     if let ClientOp::Put { value, .. } = &mut op {
@@ -136,7 +136,7 @@ fn an_expired_value_goes_when_its_version_and_its_expiry_are_below_the_floor() {
 }
 
 #[test]
-fn a_dead_owner_freezes_the_floor_and_misses_nothing() {
+fn dead_replica_blocks_the_floor() {
     let mut cluster = cluster();
     cluster.write(A, b"k", b"v");
     cluster.advance(WHILE);
@@ -146,7 +146,7 @@ fn a_dead_owner_freezes_the_floor_and_misses_nothing() {
     }
     delete_at(&mut cluster, A, b"k");
     cluster.advance(600 * SECOND);
-    assert!(cluster.stored(A, b"k").is_some(), "the tombstone waits");
+    assert!(cluster.stored(A, b"k").is_some(), "the tombstone is kept");
     assert_eq!(cluster.mark(A).floor, Hlc(0));
     assert_eq!(cluster.value(C, b"k").as_deref(), Some(&b"v"[..]));
     cluster.heal();
@@ -160,7 +160,7 @@ fn a_dead_owner_freezes_the_floor_and_misses_nothing() {
 }
 
 #[test]
-fn a_shard_says_what_waits_to_be_collected_and_for_whom() {
+fn status_reports_gc_backlog_and_blocker() {
     let mut cluster = cluster();
     delete_at(&mut cluster, A, b"k");
     cluster.advance(2 * SECOND);
@@ -168,7 +168,7 @@ fn a_shard_says_what_waits_to_be_collected_and_for_whom() {
     assert_eq!((young.young, young.due), (1, 0));
     assert_eq!(
         young.uncounted, 1,
-        "what was there before is looked through later"
+        "records from before startup are counted by a later scan"
     );
     assert_eq!(young.lag_us, 0);
     cluster.isolate(C);
@@ -183,7 +183,7 @@ fn a_shard_says_what_waits_to_be_collected_and_for_whom() {
         assert!(status.lag_us > 590 * SECOND, "{status:?}");
     }
     let held: Vec<&FloorHeld> = leads.iter().flat_map(|status| &status.held).collect();
-    assert_eq!(held.len(), 1, "only the first owner leads");
+    assert_eq!(held.len(), 1, "only the first replica leads");
     assert_eq!((held[0].step, held[0].reason), ("begin", "dead"));
     assert_eq!((held[0].node, held[0].partitions), (C, 1));
     assert!(held[0].since_us > 580 * SECOND);
@@ -201,7 +201,7 @@ fn a_shard_says_what_waits_to_be_collected_and_for_whom() {
 }
 
 #[test]
-fn many_partitions_are_looked_through_one_right_after_the_other() {
+fn gc_scans_partitions_back_to_back() {
     let mut cluster = Cluster::build(1, 10, |_, settings| {
         settings.floor_interval = 4 * SECOND;
         settings.floor_margin = 5 * SECOND;
@@ -214,7 +214,7 @@ fn many_partitions_are_looked_through_one_right_after_the_other() {
 }
 
 #[test]
-fn looking_through_partitions_keeps_to_its_rate_though_they_are_empty() {
+fn gc_scan_of_empty_partitions_is_throttled() {
     let mut cluster = Cluster::build(1, 10, |_, settings| {
         settings.floor_interval = 4 * SECOND;
         settings.floor_margin = 5 * SECOND;
@@ -228,7 +228,7 @@ fn looking_through_partitions_keeps_to_its_rate_though_they_are_empty() {
 }
 
 #[test]
-fn a_raise_that_is_not_answered_is_given_up_and_begun_anew() {
+fn timed_out_raise_is_aborted_and_retried() {
     let mut cluster = cluster();
     delete_at(&mut cluster, A, b"k");
     cluster.lose_floor_messages = true;
@@ -243,7 +243,7 @@ fn a_raise_that_is_not_answered_is_given_up_and_begun_anew() {
         )
     };
     let said = |id: &NodeId| cluster.events(*id).iter().any(given_up);
-    assert!([A, B, C].iter().any(said), "whoever leads it says why");
+    assert!([A, B, C].iter().any(said), "the leader reports the timeout");
     cluster.lose_floor_messages = false;
     cluster.advance(WHILE);
     for id in [A, B, C] {
@@ -252,7 +252,7 @@ fn a_raise_that_is_not_answered_is_given_up_and_begun_anew() {
 }
 
 #[test]
-fn no_floor_rises_by_the_word_of_an_owner_whose_clock_is_not_trusted() {
+fn untrusted_clock_blocks_the_floor() {
     let mut cluster = cluster();
     delete_at(&mut cluster, A, b"k");
     cluster.input(C, Input::ClockTrusted(false));
@@ -269,7 +269,7 @@ fn no_floor_rises_by_the_word_of_an_owner_whose_clock_is_not_trusted() {
 }
 
 #[test]
-fn an_owner_has_compared_its_copy_only_when_all_has_come_however_many_messages_it_takes() {
+fn compare_step_waits_for_all_records() {
     let mut cluster = Cluster::build(3, 0, |_, settings| {
         settings.floor_interval = 0;
         settings.floor_margin = 0;
@@ -297,8 +297,8 @@ fn an_owner_has_compared_its_copy_only_when_all_has_come_however_many_messages_i
 }
 
 #[test]
-fn a_comparison_for_an_earlier_raise_does_not_count_for_the_next_one() {
-    // What was deleted since it began may be missing at the other side, and the next raise forgets it here.
+fn earlier_compare_does_not_count_for_next_raise() {
+    // The other replica may lack tombstones written since that comparison began, and the next raise collects them.
     let mut cluster = Cluster::build(3, 0, |_, settings| {
         settings.floor_interval = 0;
         settings.floor_margin = 0;
@@ -320,7 +320,7 @@ fn a_comparison_for_an_earlier_raise_does_not_count_for_the_next_one() {
     cluster.ask_floor(A, C, later, FloorAsk::Close { to });
     cluster.ask_floor(A, C, new, FloorAsk::Compare { to });
     cluster.advance(SECOND);
-    assert_eq!(cluster.waiting_digests(B), 2, "one for each");
+    assert_eq!(cluster.waiting_digests(B), 2, "one per comparison");
     cluster.answer_read(B);
     cluster.settle();
     assert!(!cluster.has_done_floor(A, new));
@@ -331,7 +331,7 @@ fn a_comparison_for_an_earlier_raise_does_not_count_for_the_next_one() {
 }
 
 #[test]
-fn what_is_older_than_the_close_comes_only_from_owners_with_the_floor() {
+fn writes_below_the_close_are_refused() {
     let mut cluster = cluster();
     cluster.write(A, b"k", b"v");
     delete_at(&mut cluster, A, b"k");
@@ -353,14 +353,14 @@ fn what_is_older_than_the_close_comes_only_from_owners_with_the_floor() {
 }
 
 #[test]
-fn a_copy_that_lost_its_floor_is_nobodys_source_and_is_rebuilt() {
+fn replica_that_lost_its_floor_is_rebuilt() {
     let mut cluster = cluster();
     cluster.write(A, b"k", b"v");
     cluster.advance(SECOND);
     delete_at(&mut cluster, A, b"k");
     cluster.advance(WHILE);
     let floor = cluster.mark(A).floor;
-    // An older file comes to light: what was deleted is there again, and the floor is known to be lost.
+    // An old file reappears: the deleted value is back, and the node knows that it lost its floor.
     cluster.plant(C, b"k", old_value(b"back"));
     cluster.lose_floor(C);
     cluster.restart_unconfigured(C);
@@ -380,16 +380,16 @@ fn a_copy_that_lost_its_floor_is_nobodys_source_and_is_rebuilt() {
 }
 
 #[test]
-fn a_copy_with_another_value_under_an_equal_version_is_rebuilt() {
+fn rebuild_drops_other_value_of_same_version() {
     let mut cluster = cluster();
     cluster.write(A, b"k", b"v");
     cluster.write(A, b"gone", b"v");
     delete_at(&mut cluster, A, b"gone");
     cluster.advance(WHILE);
     let floor = cluster.mark(A).floor;
-    let stored = cluster.stored(A, b"k").expect("it is there");
+    let stored = cluster.stored(A, b"k").expect("stored");
     assert!(stored.version().hlc <= floor);
-    // Nothing but a fault makes such a record. Merges prefer it, and a rebuild has to drop it.
+    // Only a fault creates such a record. It wins merges, so the rebuild must drop it.
     let twin = (0..u8::MAX)
         .map(|byte| {
             Record::value(Parts {
@@ -416,7 +416,7 @@ fn a_copy_with_another_value_under_an_equal_version_is_rebuilt() {
 }
 
 #[test]
-fn closes_and_floors_outlive_a_crash() {
+fn closes_and_floors_survive_a_crash() {
     let mut cluster = cluster();
     cluster.write(A, b"k", b"v");
     delete_at(&mut cluster, A, b"k");
@@ -430,18 +430,18 @@ fn closes_and_floors_outlive_a_crash() {
 }
 
 #[test]
-fn a_floor_on_its_way_to_disk_is_not_overwritten_by_the_one_before_it() {
+fn stale_mark_does_not_overwrite_pending_floor() {
     let mut cluster = cluster();
     cluster.write(A, b"k", b"v");
     delete_at(&mut cluster, A, b"k");
     let raised = |event: &Event| matches!(event, Event::FloorRaised { .. });
-    // B's disk is slow: while it stores a floor, all else that B does goes on, ticks as well.
+    // B's disk is slow: B keeps handling other inputs, including ticks, while it commits a floor.
     let mut before = Hlc(0);
     for _ in 0..2_000 {
         cluster.hold_commits(&[B]);
         cluster.advance(SECOND / 4);
         while cluster.commit(B, Ok(())).is_some() {
-            assert!(cluster.mark(B).floor >= before, "it has fallen");
+            assert!(cluster.mark(B).floor >= before, "floor decreased");
             before = cluster.mark(B).floor;
             cluster.settle();
         }
@@ -459,15 +459,15 @@ fn a_floor_on_its_way_to_disk_is_not_overwritten_by_the_one_before_it() {
     panic!("the floor does not rise");
 }
 
-/// Deletes a key while one owner's disk is slow: two others take it.
+/// Deletes a key while one replica's commits are held. The other two form the quorum.
 fn delete_at_held(cluster: &mut Cluster, key: &[u8]) {
     cluster.client(A, delete(key));
     cluster.settle();
 }
 
 #[test]
-fn what_a_disk_saw_before_its_floor_rose_is_no_answer_afterwards() {
-    // A has missed a deletion, and its disk is slow to answer. Meanwhile a raise brings it the tombstone.
+fn read_from_before_a_raise_is_discarded() {
+    // A missed a delete, and its disk read is slow. Meanwhile a raise delivers the tombstone to it.
     let mut cluster = cluster();
     let floor = Hlc::from_micros(1_000_000);
     let tombstone = Record::tombstone(Version {
@@ -493,7 +493,7 @@ fn what_a_disk_saw_before_its_floor_rose_is_no_answer_afterwards() {
     assert_eq!(cluster.found(request), None);
 }
 
-/// Writes something that expires, fills C's disk, and looks whether it goes from all disks while others are written.
+/// Writes a value with a TTL, fills C's disk, and asserts that all replicas collect it while writes continue.
 fn expires_though_a_disk_is_full(cluster: &mut Cluster) {
     let mut op = put(b"short", b"v");
     if let ClientOp::Put { value, .. } = &mut op {
@@ -516,14 +516,14 @@ fn expires_though_a_disk_is_full(cluster: &mut Cluster) {
         cluster.write(B, b"hot", format!("v-{number}").as_bytes());
         cluster.advance(SECOND);
     }
-    assert_eq!(cluster.value(C, b"later-9"), None, "there is no room");
+    assert_eq!(cluster.value(C, b"later-9"), None, "C's disk is full");
     for id in [A, B, C] {
         assert_eq!(cluster.stored(id, b"short"), None, "node {id}");
     }
 }
 
 #[test]
-fn what_has_expired_makes_room_on_a_disk_that_is_full() {
+fn full_disk_collects_expired_values() {
     let mut cluster = cluster();
     expires_though_a_disk_is_full(&mut cluster);
     cluster.fill_disk(C, false);
@@ -532,7 +532,7 @@ fn what_has_expired_makes_room_on_a_disk_that_is_full() {
 }
 
 #[test]
-fn a_full_disk_may_hold_newer_and_older_versions_than_the_others_where_something_expires() {
+fn full_disk_collects_despite_stale_versions() {
     let mut cluster = cluster();
     cluster.write(A, b"hot", b"v");
     expires_though_a_disk_is_full(&mut cluster);
@@ -542,7 +542,7 @@ fn a_full_disk_may_hold_newer_and_older_versions_than_the_others_where_something
 }
 
 #[test]
-fn what_a_full_disk_refused_long_ago_holds_up_nothing_that_expires_later() {
+fn earlier_refused_write_does_not_block_gc() {
     let mut cluster = cluster();
     cluster.fill_disk(C, true);
     cluster.write(A, b"early", b"v");
@@ -553,7 +553,7 @@ fn what_a_full_disk_refused_long_ago_holds_up_nothing_that_expires_later() {
 }
 
 #[test]
-fn what_a_comparison_read_before_a_floor_rose_is_not_handed_on_afterwards() {
+fn repair_read_from_before_a_raise_is_not_sent() {
     let mut cluster = Cluster::build(2, 0, |_, settings| {
         settings.floor_interval = 0;
         settings.antientropy_age_target = 20 * SECOND;
@@ -571,7 +571,7 @@ fn what_a_comparison_read_before_a_floor_rose_is_not_handed_on_afterwards() {
         }
     }
     assert_eq!(cluster.waiting_pulls(B), 1);
-    // B's disk has read the value for A. Before that gets there, a raise brings B a deletion, and ends.
+    // B's disk has read the value for A. Before the read returns, a raise delivers a tombstone to B and completes.
     cluster.snapshot_reads(B);
     let version = Version {
         hlc: Hlc::from_micros(2_000),

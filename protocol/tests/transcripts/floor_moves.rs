@@ -1,4 +1,4 @@
-//! Floors and ring changes together: what new owners and stand-ins must take over. Transcripts.
+//! Transcripts of floors during ring changes: the state that new replicas and fallback replicas must inherit.
 
 use crate::nodes::{A, B, C, Cluster, D, E, get};
 use bytes::Bytes;
@@ -34,7 +34,7 @@ fn record(micros: u64, value: &[u8]) -> Record {
     })
 }
 
-/// An owner that has raised its floor to `floor`, after all have closed it.
+/// Returns the mark of a replica that has completed a raise to `floor`.
 fn raised(floor: Hlc) -> Mark {
     Mark {
         floor,
@@ -43,7 +43,7 @@ fn raised(floor: Hlc) -> Mark {
     }
 }
 
-/// An owner that has closed `close`, and missed the end of the raise.
+/// Returns the mark of a replica that has persisted `close` but missed the final step of the raise.
 fn closed(close: Hlc) -> Mark {
     Mark {
         floor: Hlc(0),
@@ -60,9 +60,9 @@ fn covered(cluster: &Cluster, ring: RingVersion) -> Vec<NodeId> {
 }
 
 #[test]
-fn new_owners_take_over_the_floor_before_they_are_complete() {
-    // A value was deleted, and its tombstone collected. C has lost a file: the value is there again, and its
-    // floor is not.
+fn new_replicas_inherit_the_floor() {
+    // A value was deleted and its tombstone collected. C then lost a file, so the value reappeared there and its
+    // floor was reset.
     let mut cluster = cluster();
     let floor = Hlc::from_micros(1_000_000);
     cluster.set_mark(A, raised(floor));
@@ -88,8 +88,8 @@ fn new_owners_take_over_the_floor_before_they_are_complete() {
 }
 
 #[test]
-fn new_owners_take_over_the_floor_also_where_answers_take_long() {
-    // Two comparisons take as long as a source that was of no use is left alone.
+fn floor_is_inherited_despite_high_latency() {
+    // At this latency, two comparisons take as long as the backoff for an unusable source.
     let mut cluster = cluster();
     let floor = Hlc::from_micros(1_000_000);
     for id in [A, B, C] {
@@ -106,8 +106,8 @@ fn new_owners_take_over_the_floor_also_where_answers_take_long() {
 }
 
 #[test]
-fn a_floor_that_nobody_has_who_can_be_reached_does_not_hold_up_a_change() {
-    // Of three owners that have compared their copies for a raise only A has raised its floor, and is dead.
+fn unreachable_floor_does_not_block_transfer() {
+    // All three replicas finished the compare step of a raise. Only A raised its floor, and A is dead.
     let mut cluster = cluster();
     let floor = Hlc::from_micros(1_000_000);
     cluster.set_mark(A, raised(floor));
@@ -133,7 +133,7 @@ fn a_floor_that_nobody_has_who_can_be_reached_does_not_hold_up_a_change() {
 }
 
 #[test]
-fn new_owners_are_not_complete_before_they_know_the_closes() {
+fn transfer_waits_for_the_sources_closes() {
     let mut cluster = cluster();
     let floor = Hlc::from_micros(1_000_000);
     cluster.set_mark(A, raised(floor));
@@ -156,8 +156,8 @@ fn new_owners_are_not_complete_before_they_know_the_closes() {
 }
 
 #[test]
-fn a_node_that_begins_to_stand_in_asks_how_far_the_owners_have_closed() {
-    // The owners' clocks were ahead when they closed: its own says nothing about theirs.
+fn new_fallback_replica_inherits_the_close() {
+    // The replicas' clocks were ahead when they closed, so the fallback replica cannot infer the close from its clock.
     let mut cluster = cluster();
     cluster.rings(&[A, B, C, D, E], None);
     let (owners, stand_in) = cluster.placement(b"k");
@@ -177,8 +177,8 @@ fn a_node_that_begins_to_stand_in_asks_how_far_the_owners_have_closed() {
 }
 
 #[test]
-fn a_read_does_not_go_by_the_floor_of_an_answer_that_it_has_put_aside() {
-    // A has raised its floor past a value that lives; B and C have missed the end of the raise. D has nothing yet.
+fn read_ignores_floor_of_discarded_response() {
+    // A raised its floor past a live value; B and C missed the final step of the raise. D has no data yet.
     let mut cluster = cluster();
     let floor = Hlc::from_micros(1_000_000);
     cluster.set_mark(A, raised(floor));
@@ -195,7 +195,7 @@ fn a_read_does_not_go_by_the_floor_of_an_answer_that_it_has_put_aside() {
     let request = cluster.client(D, get(b"k"));
     cluster.settle();
     while cluster.answer_read(A) {}
-    // A's digest shows that copies differ; when it is asked for the value, its disk is slow.
+    // A's digest causes a mismatch, and the full read that follows is slow on A's disk.
     cluster.settle();
     cluster.release_commits(D);
     cluster.advance(SECOND);
@@ -204,7 +204,7 @@ fn a_read_does_not_go_by_the_floor_of_an_answer_that_it_has_put_aside() {
 }
 
 #[test]
-fn a_value_is_written_back_at_the_floor_at_which_it_was_judged() {
+fn read_repair_keeps_the_floor_it_merged_at() {
     let mut cluster = cluster();
     let floor = Hlc::from_micros(1_000_000);
     cluster.plant(A, b"k", record(2_000, b"v"));
@@ -214,7 +214,7 @@ fn a_value_is_written_back_at_the_floor_at_which_it_was_judged() {
     }
     let request = cluster.client(A, get(b"k"));
     cluster.settle();
-    // B is slow, and C is asked too. Then B has no such value, and C's answer comes while it is written back.
+    // B is slow, so the read hedges to C. B then reports no value, and C responds during the read repair.
     cluster.advance(600 * MS);
     cluster.hold_commits(&[B]);
     while cluster.answer_read(B) {}
@@ -237,8 +237,8 @@ fn a_value_is_written_back_at_the_floor_at_which_it_was_judged() {
 }
 
 #[test]
-fn a_list_leaves_out_what_was_collected_and_keeps_what_is_newer() {
-    // B and C have missed the end of a raise. What they have written since has not come to A.
+fn list_omits_collected_keys_but_not_newer() {
+    // B and C missed the final step of a raise. Their later write has not reached A.
     let mut cluster = cluster();
     let floor = Hlc::from_micros(1_000_000);
     cluster.set_mark(A, raised(floor));
@@ -264,7 +264,7 @@ fn a_list_leaves_out_what_was_collected_and_keeps_what_is_newer() {
 }
 
 #[test]
-fn a_close_from_before_a_restart_allows_no_raise() {
+fn raise_refuses_a_close_from_before_restart() {
     // The disk may have been rolled back to before the comparison, which brought records below the new floor.
     let mut cluster = cluster();
     let to = Hlc::from_micros(1_000_000);

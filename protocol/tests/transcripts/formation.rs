@@ -1,4 +1,4 @@
-//! Forming a cluster, told as transcripts, then in worlds that lose messages and crash nodes.
+//! Cluster formation: scripted transcripts, then random runs with message loss and crashes.
 
 use std::sync::Arc;
 
@@ -90,7 +90,7 @@ fn joins_that_arrive_together_become_one_change() {
 }
 
 #[test]
-fn a_join_through_any_member_or_joiner_works_and_is_quick() {
+fn joins_through_any_contact_are_quick() {
     let mut world = three(2);
     let before = world.now;
     world.add(Flags::Join(vec![4, 2]), 0);
@@ -109,8 +109,8 @@ fn a_join_through_any_member_or_joiner_works_and_is_quick() {
 }
 
 #[test]
-fn a_joiners_history_has_no_gap_whatever_part_of_a_batch_a_crash_leaves() {
-    // A disk may keep any beginning of a batch that was being written; found by simulated seed 1326.
+fn torn_batch_leaves_no_gap_in_config_history() {
+    // A crash may persist any prefix of the batch in flight. Found by simulator seed 1326.
     let mut left = 0;
     loop {
         let mut world = three(5);
@@ -129,11 +129,11 @@ fn a_joiners_history_has_no_gap_whatever_part_of_a_batch_a_crash_leaves() {
             }
             world.run(MS / 2);
         }
-        let (commit, older) = way.expect("it asks for the versions before its first one");
+        let (commit, older) = way.expect("the joiner fetches older versions");
         assert!(older > 3, "several versions at once: {older}");
         world.crash_within(late, commit, left);
         let kept = world.history(late);
-        let newest = *kept.last().expect("what it has joined with");
+        let newest = *kept.last().expect("the config that it joined with");
         let first = newest + 1 - kept.len() as u64;
         let gapless: Vec<u64> = (first..=newest).collect();
         assert_eq!(kept, gapless, "{left} of {older} writes are on its disk");
@@ -151,7 +151,7 @@ fn a_joiners_history_has_no_gap_whatever_part_of_a_batch_a_crash_leaves() {
 }
 
 #[test]
-fn a_taken_name_and_a_taken_address_are_refused() {
+fn join_with_a_taken_name_is_refused() {
     let mut world = three(4);
     let twin = world.add(Flags::Join(vec![0]), 0);
     world.nodes[twin].name = "node-1".into();
@@ -165,7 +165,7 @@ fn a_taken_name_and_a_taken_address_are_refused() {
 }
 
 #[test]
-fn a_joiner_that_nobody_reaches_is_told_so_and_goes_on_trying() {
+fn unreachable_joiner_is_refused_and_retries() {
     let mut world = three(5);
     let typo = world.add(Flags::Join(vec![0]), 0);
     world.nodes[typo].wrong_address = true;
@@ -193,7 +193,7 @@ fn a_joiner_that_nobody_reaches_is_told_so_and_goes_on_trying() {
 }
 
 #[test]
-fn two_clusters_do_not_mix_and_both_sides_say_so() {
+fn foreign_clusters_are_reported_by_both_sides() {
     let mut world = World::new(6, Weather::CALM);
     world.add(Flags::Bootstrap, 0);
     world.add(Flags::Bootstrap, 0);
@@ -232,7 +232,7 @@ fn a_cold_start_of_all_nodes_does_not_deadlock() {
 }
 
 #[test]
-fn a_restarted_node_serves_while_a_third_one_is_dead_but_not_alone() {
+fn restart_needs_one_live_peer_to_serve() {
     let mut world = three(8);
     world.crash(1);
     world.crash(2);
@@ -246,7 +246,7 @@ fn a_restarted_node_serves_while_a_third_one_is_dead_but_not_alone() {
     world.crash(2);
     world.start(2);
     world.run(30 * SECOND);
-    assert!(!world.nodes[2].serves, "nobody confirmed anything");
+    assert!(!world.nodes[2].serves, "no peer confirmed the start check");
     let waits = |event: &ClusterEvent| {
         matches!(
             event,
@@ -258,7 +258,7 @@ fn a_restarted_node_serves_while_a_third_one_is_dead_but_not_alone() {
     };
     assert!(
         world.nodes[2].events.iter().any(waits),
-        "it says what it waits for"
+        "a StartWaits event is emitted"
     );
     world.start(0);
     assert!(
@@ -286,7 +286,7 @@ fn an_old_disk_image_is_noticed_before_the_node_votes_or_serves() {
 }
 
 #[test]
-fn an_old_disk_image_is_noticed_also_by_members_that_restarted() {
+fn restarted_peer_detects_a_rolled_back_disk() {
     let mut world = three(10);
     world.run(10 * SECOND);
     let image = world.nodes[2].disk.clone();
@@ -303,10 +303,10 @@ fn an_old_disk_image_is_noticed_also_by_members_that_restarted() {
 }
 
 #[test]
-fn a_member_that_missed_versions_fetches_and_applies_each_of_them() {
+fn join_waits_for_a_dead_member_to_return() {
     let mut world = three(11);
     world.crash(2);
-    // A member that is not there cannot say that it is complete: nobody joins meanwhile.
+    // A dead member cannot report completion, so no join finishes meanwhile.
     let late = world.add(Flags::Join(vec![0]), 0);
     world.run(8 * SECOND);
     assert_eq!(world.members(), [0, 1, 2]);
@@ -319,7 +319,7 @@ fn a_member_that_missed_versions_fetches_and_applies_each_of_them() {
     assert!(world.members().contains(&late));
 }
 
-/// A proposer asks `index` alone to accept the next version, and is never heard of again.
+/// Simulates a proposer that sends Accept for the next version to node `index` only, then disappears.
 fn accept_from_a_dead_proposer(world: &mut World, index: usize) -> ConfigVersion {
     let latest = Arc::clone(world.latest().expect("formed"));
     let next = latest.with_members(latest.current.clone());
@@ -333,7 +333,7 @@ fn accept_from_a_dead_proposer(world: &mut World, index: usize) -> ConfigVersion
 }
 
 #[test]
-fn a_value_accepted_from_a_proposer_that_died_is_driven_on_by_its_acceptor() {
+fn acceptor_completes_a_dead_proposers_value() {
     let mut world = three(14);
     let version = accept_from_a_dead_proposer(&mut world, 1);
     assert!(
@@ -349,7 +349,7 @@ fn a_value_accepted_from_a_proposer_that_died_is_driven_on_by_its_acceptor() {
 }
 
 #[test]
-fn a_node_that_was_away_applies_every_version_that_it_missed() {
+fn returning_node_applies_all_missed_versions() {
     let mut world = three(15);
     world.crash(2);
     for _ in 0..20 {
@@ -357,7 +357,7 @@ fn a_node_that_was_away_applies_every_version_that_it_missed() {
         assert!(world.run_till(10 * SECOND, |w| w.decided.contains_key(&version)));
         world.run(2 * SECOND);
     }
-    // The world checks the order; a slow drain lets several decided versions wait for it.
+    // `World` checks the order. A slow drain makes several decided versions queue up.
     world.weather.delay = 200 * MS;
     world.start(2);
     assert!(
@@ -368,7 +368,7 @@ fn a_node_that_was_away_applies_every_version_that_it_missed() {
 }
 
 #[test]
-fn a_clock_far_from_the_others_is_not_trusted_until_it_is_back() {
+fn skewed_clock_is_distrusted_until_corrected() {
     let mut world = three(13);
     world.nodes[2].clock_ahead = 70_000_000;
     assert!(world.run_till(3 * SECOND, |w| !w.nodes[2].trusted));
@@ -380,8 +380,8 @@ fn a_clock_far_from_the_others_is_not_trusted_until_it_is_back() {
     assert!(world.nodes[2].events.iter().any(warned));
 }
 
-/// Formation of 1 to 5 nodes while messages are lost, doubled and late, commits fail, and nodes crash:
-/// [`World`] checks every step, and in the end everybody stands at one config.
+/// Forms clusters of 1 to 5 nodes under message loss, duplication and delay, failed commits and crashes.
+/// [`World`] checks its invariants at every step, and all nodes must end at the same config.
 #[test]
 fn formation_survives_storms_and_crashes() {
     let (first, seeds) = (setting("SEED", 0), setting("SEEDS", 2_000));

@@ -1,5 +1,5 @@
-//! Operations while the ring changes: each needs its quorum in the current ring and in the target ring.
-//! The rings are those that small moves hide nothing in: ABC→ADE, ABC→DEF, ABC→A.
+//! Operations during a ring change: each needs a quorum in both the current and the target ring.
+//! The moves are large (ABC→ADE, ABC→DEF, ABC→A), so that overlap between the rings cannot hide a quorum bug.
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
@@ -12,7 +12,7 @@ use crate::nodes::{A, B, C, Cluster, D, E, F, delete, get, put, put_with, stored
 
 const KEY: &[u8] = b"k";
 
-/// `current` is the ring, and it is changing to `target`.
+/// Builds six nodes in the joint phase of a change from `current` to `target`.
 fn moving(current: &[NodeId], target: &[NodeId]) -> Cluster {
     let mut cluster = Cluster::ring_of(6, current);
     cluster.rings(current, Some(target));
@@ -34,7 +34,7 @@ fn quorum(required: u8, received: u8, maybe_applied: bool) -> ClientReply {
 }
 
 #[test]
-fn owners_to_come_that_do_not_serve_yet_are_waited_for() {
+fn requests_wait_for_starting_target_replicas() {
     let mut cluster = moving(&[A, B, C], &[A, D, E]);
     cluster.write(A, KEY, b"v");
     for node in [D, E] {
@@ -57,11 +57,11 @@ fn owners_to_come_that_do_not_serve_yet_are_waited_for() {
     cluster.settle();
     cluster.advance(300 * MS);
     for request in asked {
-        assert_eq!(cluster.reply(request), None, "they may serve in time");
+        assert_eq!(cluster.reply(request), None, "waits for D and E");
     }
     cluster.configure(D);
     cluster.advance(300 * MS);
-    assert!(stored(cluster.reply(asked[0])).is_some(), "A and D are two");
+    assert!(stored(cluster.reply(asked[0])).is_some(), "A and D acked");
     assert!(cluster.found(asked[1]).is_some());
     assert!(matches!(
         cluster.reply(asked[2]),
@@ -72,7 +72,7 @@ fn owners_to_come_that_do_not_serve_yet_are_waited_for() {
 // ---- writes
 
 #[test]
-fn a_write_needs_a_majority_of_each_ring_and_not_of_both_together() {
+fn write_needs_a_majority_of_each_ring() {
     let mut cluster = moving(&[A, B, C], &[A, D, E]);
     cut_off(&mut cluster, &[D, E]);
     let write = cluster.client(A, put(KEY, b"v"));
@@ -80,7 +80,7 @@ fn a_write_needs_a_majority_of_each_ring_and_not_of_both_together() {
     assert_eq!(
         cluster.reply(write),
         None,
-        "three of five have it, one of the target ring"
+        "three of five replicas have it, but only one in the target ring"
     );
     cluster.advance(3 * SECOND);
     assert_eq!(cluster.reply(write), Some(quorum(2, 1, true)));
@@ -94,7 +94,7 @@ fn a_write_needs_a_majority_of_each_ring_and_not_of_both_together() {
 }
 
 #[test]
-fn a_write_that_only_the_target_ring_has_is_not_acknowledged() {
+fn target_quorum_alone_does_not_ack_a_write() {
     let mut cluster = moving(&[A, B, C], &[D, E, F]);
     cut_off(&mut cluster, &[A, B, C]);
     let write = cluster.client(D, put(KEY, b"v"));
@@ -103,7 +103,7 @@ fn a_write_that_only_the_target_ring_has_is_not_acknowledged() {
 }
 
 #[test]
-fn quorums_come_from_each_rings_own_number_of_owners() {
+fn quorum_size_is_computed_per_ring() {
     let mut cluster = moving(&[A, B, C], &[A]);
     cut_off(&mut cluster, &[C]);
     cluster.write(B, KEY, b"two of three, and one of one");
@@ -117,12 +117,12 @@ fn quorums_come_from_each_rings_own_number_of_owners() {
     assert_eq!(
         cluster.reply(write),
         Some(quorum(1, 0, true)),
-        "the only owner of the target is away"
+        "the only target replica is unreachable"
     );
 }
 
 #[test]
-fn nothing_is_sent_when_the_target_ring_has_too_few_alive() {
+fn fails_fast_without_a_live_target_quorum() {
     let mut cluster = moving(&[A, B, C], &[A, D, E]);
     cluster.believe_dead(B, &[D, E]);
     let write = cluster.client(B, put(KEY, b"v"));
@@ -136,7 +136,7 @@ fn nothing_is_sent_when_the_target_ring_has_too_few_alive() {
 }
 
 #[test]
-fn a_partition_that_stays_where_it_is_needs_one_quorum() {
+fn unmoved_partition_needs_one_quorum() {
     let mut cluster = moving(&[A, B, C], &[A, B, C]);
     cluster.believe_dead(A, &[C]);
     let before = cluster.sent;
@@ -147,7 +147,7 @@ fn a_partition_that_stays_where_it_is_needs_one_quorum() {
 // ---- reads
 
 #[test]
-fn a_read_sees_what_was_written_before_the_change() {
+fn read_sees_writes_from_before_the_change() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C]);
     cluster.cut(A, C);
     cluster.write(A, KEY, b"old");
@@ -161,7 +161,7 @@ fn a_read_sees_what_was_written_before_the_change() {
 }
 
 #[test]
-fn a_read_asks_those_that_stay_owners_and_not_those_that_have_nothing_yet() {
+fn read_prefers_retained_replicas() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C]);
     cluster.write(A, KEY, b"v");
     cluster.rings(&[A, B, C], Some(&[A, B, D]));
@@ -170,12 +170,12 @@ fn a_read_asks_those_that_stay_owners_and_not_those_that_have_nothing_yet() {
         cluster.settle();
         assert_eq!(cluster.found(read).as_deref(), Some(&b"v"[..]), "{node}");
     }
-    assert_eq!(cluster.value(D, KEY), None, "nothing was written back");
+    assert_eq!(cluster.value(D, KEY), None, "no read repair took place");
 }
 
 #[test]
-fn reads_do_not_wait_for_an_owner_that_has_just_died() {
-    // D stays, so it would be asked first, and nobody knows yet that it is dead.
+fn reads_avoid_a_newly_dead_replica() {
+    // D is in both rings, so reads prefer it, and it has not been marked dead yet.
     let mut cluster = Cluster::ring_of(4, &[A, B, D]);
     cluster.write(A, KEY, b"v");
     let view = cluster.next_rings(&[A, B, D], Some(&[B, C, D]));
@@ -195,12 +195,12 @@ fn reads_do_not_wait_for_an_owner_that_has_just_died() {
     }
     assert!(
         waited < 200,
-        "40 reads have waited {waited} ms for a dead owner"
+        "40 reads waited {waited} ms for a dead replica"
     );
 }
 
 #[test]
-fn a_read_writes_back_into_both_rings_before_it_answers() {
+fn blocking_read_repair_covers_both_rings() {
     let mut cluster = moving(&[A, B, C], &[D, E, F]);
     let newer = cluster.record(9, b"newer");
     cluster.plant(A, KEY, newer.clone());
@@ -212,11 +212,11 @@ fn a_read_writes_back_into_both_rings_before_it_answers() {
         nodes.iter().filter(count).count()
     };
     assert!(has(&[A, B, C]) >= 2, "so that a later read finds it");
-    assert!(has(&[D, E, F]) >= 2, "also if the change is made meanwhile");
+    assert!(has(&[D, E, F]) >= 2, "even after the switch");
 }
 
 #[test]
-fn a_write_back_that_the_target_ring_cannot_take_is_not_answered() {
+fn read_repair_waits_for_the_target_quorum() {
     let mut cluster = moving(&[A, B, C], &[A, D, E]);
     let newer = cluster.record(9, b"newer");
     cluster.plant(B, KEY, newer);
@@ -239,11 +239,11 @@ fn a_read_needs_a_majority_of_each_ring() {
 }
 
 #[test]
-fn one_owner_of_both_rings_that_refuses_is_replaced_by_one_of_each() {
+fn refusing_replica_is_replaced_in_each_ring() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C]);
     cluster.rings(&[A, B, C], Some(&[A, D, E]));
     cluster.write(D, KEY, b"v");
-    // A has not started its service: it refuses every question.
+    // A is not serving yet, so it refuses every request.
     cluster.restart_unconfigured(A);
     let view = cluster.view(A);
     cluster.apply_view(A, &view);
@@ -253,11 +253,11 @@ fn one_owner_of_both_rings_that_refuses_is_replaced_by_one_of_each() {
 }
 
 #[test]
-fn a_joiner_that_does_not_serve_yet_is_waited_for_and_fails_no_request() {
+fn starting_joiner_fails_no_request() {
     let mut cluster = Cluster::ring_of(2, &[A]);
     cluster.write(A, KEY, b"old");
     cluster.rings(&[A], Some(&[A, B]));
-    // B knows the joint ring already, and is still making sure that it has forgotten nothing.
+    // B already has the joint ring, but has not passed its start check.
     cluster.restart_unconfigured(B);
     let view = cluster.view(B);
     cluster.apply_view(B, &view);
@@ -271,7 +271,7 @@ fn a_joiner_that_does_not_serve_yet_is_waited_for_and_fails_no_request() {
     let requests = [put(KEY, b"new"), get(KEY), list].map(|op| cluster.client(A, op));
     cluster.advance(200 * MS);
     for request in requests {
-        assert_eq!(cluster.reply(request), None, "two of two must answer");
+        assert_eq!(cluster.reply(request), None, "both replicas must respond");
     }
     cluster.input(B, Input::Serve);
     cluster.advance(200 * MS);
@@ -284,7 +284,7 @@ fn a_joiner_that_does_not_serve_yet_is_waited_for_and_fails_no_request() {
 }
 
 #[test]
-fn a_list_is_made_of_a_majority_of_each_ring() {
+fn list_needs_a_majority_of_each_ring() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C]);
     cluster.write(A, KEY, b"v");
     cluster.rings(&[A, B, C], Some(&[D, E, F]));
@@ -310,7 +310,7 @@ fn a_list_is_made_of_a_majority_of_each_ring() {
 }
 
 #[test]
-fn a_watch_hears_of_a_write_through_either_ring() {
+fn watch_sees_a_write_through_either_ring() {
     let mut cluster = moving(&[A, B, C], &[D, E, F]);
     let watch = ClientOp::Watch {
         key: Bytes::from_static(KEY),
@@ -327,7 +327,7 @@ fn a_watch_hears_of_a_write_through_either_ring() {
 // ---- across versions
 
 #[test]
-fn a_write_that_the_joint_phase_overtakes_needs_both_rings() {
+fn pending_write_needs_both_rings_once_joint() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C]);
     cluster.cut(A, B);
     cluster.cut(A, C);
@@ -341,12 +341,12 @@ fn a_write_that_the_joint_phase_overtakes_needs_both_rings() {
     cluster.rings(&[A, B, C], None);
     assert!(
         stored(cluster.reply(write)).is_some(),
-        "the change was taken back, and the write starts again"
+        "the change was aborted, and the write restarts"
     );
 }
 
 #[test]
-fn a_read_that_the_switch_overtakes_starts_again_in_the_new_ring() {
+fn pending_read_restarts_after_the_switch() {
     let mut cluster = moving(&[A, B, C], &[D, E, F]);
     cluster.write(A, KEY, b"v");
     for node in [D, E, F] {
@@ -363,10 +363,10 @@ fn a_read_that_the_switch_overtakes_starts_again_in_the_new_ring() {
     assert_eq!(cluster.found(read).as_deref(), Some(&b"v"[..]));
 }
 
-// ---- hints and stand-ins
+// ---- hints and fallback replicas
 
 #[test]
-fn an_owner_of_the_target_that_misses_a_write_gets_a_hint() {
+fn dead_target_replica_gets_a_hint() {
     let mut cluster = moving(&[A, B, C], &[A, D, E]);
     cluster.believe_dead(A, &[E]);
     cut_off(&mut cluster, &[E]);
@@ -381,7 +381,7 @@ fn an_owner_of_the_target_that_misses_a_write_gets_a_hint() {
 }
 
 #[test]
-fn the_hints_of_a_target_owner_go_to_the_present_owners_when_the_change_is_taken_back() {
+fn abort_redirects_hints_to_current_replicas() {
     let mut cluster = moving(&[A, B, C], &[A, D, E]);
     cut_off(&mut cluster, &[E]);
     cluster.believe_dead(B, &[E]);
@@ -396,10 +396,10 @@ fn the_hints_of_a_target_owner_go_to_the_present_owners_when_the_change_is_taken
     assert_eq!(cluster.stored(E, KEY), None);
 }
 
-/// A hint that made a quorum, for an owner that leaves: its target owners have covered the partition
-/// already, and the write is nowhere else.
+/// A counted hint for a leaving replica may be the write's only record, and the target replicas may already have
+/// finished their transfer, so they must get the hint too.
 #[test]
-fn a_hint_delivered_while_the_partition_moves_reaches_its_target_owners_too() {
+fn hint_during_a_move_reaches_target_replicas() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C]);
     cluster.isolate(C);
     cluster.believe_dead(A, &[C]);
@@ -417,7 +417,7 @@ fn a_hint_delivered_while_the_partition_moves_reaches_its_target_owners_too() {
 }
 
 #[test]
-fn nobody_stands_in_while_a_partition_moves() {
+fn moving_partition_has_no_sloppy_quorum() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C, D]);
     let (owners, stand_in) = cluster.placement(KEY);
     let rest: Vec<NodeId> = [E, F].into_iter().chain([owners[0], owners[1]]).collect();
@@ -430,11 +430,11 @@ fn nobody_stands_in_while_a_partition_moves() {
     let coordinator = owners[0];
     cluster.believe_dead(coordinator, &dead);
     let write = cluster.client(coordinator, sloppy.clone());
-    // It asks the owners first how far they have closed.
+    // The fallback replica first fetches the replicas' closes.
     cluster.advance(SECOND / 2);
     assert!(
         stored(cluster.reply(write)).is_some(),
-        "{stand_in} stands in"
+        "{stand_in} is the fallback replica"
     );
     let mut target = rest;
     target.sort_unstable();
@@ -444,12 +444,12 @@ fn nobody_stands_in_while_a_partition_moves() {
     cluster.advance(3 * SECOND);
     assert!(
         matches!(cluster.reply(write), Some(ClientReply::Failed(_))),
-        "what a stand-in holds is not where the others look for it"
+        "a transfer would miss a write held by a fallback replica"
     );
 }
 
 #[test]
-fn a_partition_is_kept_by_the_owners_of_either_ring_and_by_nobody_else() {
+fn only_replicas_of_either_ring_keep_data() {
     let cluster = moving(&[A, B, C], &[A, D, E]);
     let view = cluster.view(A);
     let bucket = view.config.buckets[0].id;
@@ -459,11 +459,11 @@ fn a_partition_is_kept_by_the_owners_of_either_ring_and_by_nobody_else() {
         .collect();
     assert_eq!(keeps, [A, B, C, D, E]);
     let gone = torc_ring::BucketId(77);
-    assert!(!view.keeps(A, gone, PartitionId(0)), "a deleted bucket's");
+    assert!(!view.keeps(A, gone, PartitionId(0)), "deleted bucket");
 }
 
 #[test]
-fn a_deleted_value_stays_deleted_through_a_full_move() {
+fn delete_survives_a_full_move() {
     let mut cluster = moving(&[A, B, C], &[D, E, F]);
     let mut old: Option<Record> = None;
     cluster.write(A, KEY, b"v");
@@ -471,7 +471,7 @@ fn a_deleted_value_stays_deleted_through_a_full_move() {
     let delete = cluster.client(B, delete(KEY));
     cluster.advance(10 * MS);
     assert!(stored(cluster.reply(delete)).is_some());
-    // A copy of the old value comes late to one of the new owners.
+    // The old value reaches one of the new replicas late.
     cluster.plant(D, KEY, old.expect("written"));
     cluster.rings(&[D, E, F], None);
     let read = cluster.client(E, get(KEY));

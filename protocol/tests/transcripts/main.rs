@@ -1,5 +1,5 @@
-//! The core's machines, told as transcripts: whole nodes (`nodes`) or whole clusters (`world`) in memory,
-//! whose every message, commit and tick the test hands on by hand.
+//! Transcript tests of the core's state machines, on in-memory shards (`nodes`) or cluster machines (`world`).
+//! The test controls the delivery of every message, commit and tick.
 
 #![allow(
     clippy::unwrap_used,

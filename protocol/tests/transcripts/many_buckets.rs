@@ -23,7 +23,7 @@ fn cluster() -> Cluster {
 }
 
 #[test]
-fn a_join_asks_about_a_window_of_partitions_and_stores_nothing_for_empty_ones() {
+fn join_is_windowed_and_stores_no_empty_marks() {
     let mut cluster = cluster();
     cluster.write(A, b"key", b"value");
     let joint = cluster.next_rings(&[A, B, C], Some(&[B, C, D]));
@@ -44,7 +44,7 @@ fn a_join_asks_about_a_window_of_partitions_and_stores_nothing_for_empty_ones() 
 }
 
 #[test]
-fn a_write_does_not_wait_for_the_partitions_before_its_own() {
+fn write_does_not_wait_for_transfer_window() {
     let mut cluster = cluster();
     // The window moves on once per round trip, so it needs more than a second to reach the last bucket.
     cluster.delay = SECOND / 20;

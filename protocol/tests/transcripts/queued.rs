@@ -50,7 +50,7 @@ fn prepared(cluster: &mut Cluster, op: ClientOp) -> Record {
 }
 
 #[test]
-fn a_version_is_minted_without_storing_or_sending_anything() {
+fn prepare_stores_and_sends_nothing() {
     let mut cluster = Cluster::new(3);
     let record = prepared(&mut cluster, prepare(Some(b"v"), None, None));
     assert_eq!(record.version().node, A);
@@ -62,7 +62,7 @@ fn a_version_is_minted_without_storing_or_sending_anything() {
 }
 
 #[test]
-fn a_write_stored_later_by_another_node_keeps_the_version_of_its_acceptance() {
+fn stored_write_keeps_its_prepared_version() {
     let mut cluster = Cluster::new(3);
     let record = prepared(&mut cluster, prepare(Some(b"v"), None, None));
     cluster.advance(60 * SECOND);
@@ -75,7 +75,7 @@ fn a_write_stored_later_by_another_node_keeps_the_version_of_its_acceptance() {
 }
 
 #[test]
-fn a_redelivered_write_changes_nothing_whatever_was_written_since() {
+fn redelivered_write_keeps_the_newer_value() {
     let mut cluster = Cluster::new(3);
     let record = prepared(&mut cluster, prepare(Some(b"queued"), None, None));
     cluster.client(B, store(&record, Some(Quorum::All)));
@@ -93,7 +93,7 @@ fn a_redelivered_write_changes_nothing_whatever_was_written_since() {
                 ..
             })
         ),
-        "it is told that it is not what a reader sees"
+        "the redelivery is reported as superseded"
     );
     for node in [A, B, C] {
         let state = cluster.stored(node, KEY).expect("stored");
@@ -102,7 +102,7 @@ fn a_redelivered_write_changes_nothing_whatever_was_written_since() {
 }
 
 #[test]
-fn writes_of_one_key_end_in_the_order_of_acceptance_however_they_are_stored() {
+fn writes_are_ordered_by_acceptance() {
     let mut cluster = Cluster::new(3);
     let first = prepared(&mut cluster, prepare(Some(b"1"), None, None));
     let second = prepared(&mut cluster, prepare(None, None, None));
@@ -121,17 +121,17 @@ fn writes_of_one_key_end_in_the_order_of_acceptance_however_they_are_stored() {
 }
 
 #[test]
-fn a_node_that_stores_a_queued_write_orders_its_own_after_it() {
+fn storing_a_queued_write_advances_the_clock() {
     let mut cluster = Cluster::new(3);
     let ahead = Version {
         hlc: Hlc::from_micros(cluster.now.wall.0 + 30 * SECOND),
         node: NodeId(77),
     };
     let record = prepared(&mut cluster, prepare(Some(b"v"), None, Some(ahead)));
-    assert!(record.version() > ahead, "after what its author had seen");
+    assert!(record.version() > ahead, "ordered after the context");
     cluster.client(B, store(&record, Some(Quorum::All)));
     cluster.settle();
-    // The clock lies ahead of its durable bound now: the bound is raised first.
+    // The HLC is now ahead of its durable bound, which must be raised first.
     cluster.advance(SECOND);
     let own = cluster.client(B, put(KEY, b"own"));
     cluster.settle();
@@ -141,7 +141,7 @@ fn a_node_that_stores_a_queued_write_orders_its_own_after_it() {
 }
 
 #[test]
-fn a_time_to_live_counts_from_acceptance() {
+fn ttl_counts_from_acceptance() {
     let mut cluster = Cluster::new(3);
     let record = prepared(&mut cluster, prepare(Some(b"v"), Some(5_000), None));
     assert_eq!(
@@ -160,7 +160,7 @@ fn a_time_to_live_counts_from_acceptance() {
 }
 
 #[test]
-fn nothing_is_prepared_before_the_clocks_bound_is_durable() {
+fn prepare_waits_for_a_durable_clock_bound() {
     let mut cluster = Cluster::new(1);
     cluster.now.wall.0 += 2 * SECOND;
     cluster.restart_unconfigured(A);
@@ -189,7 +189,7 @@ fn nothing_is_prepared_before_the_clocks_bound_is_durable() {
 }
 
 #[test]
-fn a_node_whose_clock_is_off_prepares_nothing() {
+fn untrusted_clock_refuses_prepare() {
     let mut cluster = Cluster::new(3);
     cluster.input(A, Input::ClockTrusted(false));
     let request = cluster.client(A, prepare(None, None, None));

@@ -1,5 +1,5 @@
-//! A node that may have lost records which it had stored (a power cut without fsync): what it counts for, and
-//! what it covers before it counts again. Transcripts of whole nodes, then laws.
+//! Recovery of a node that may have lost records (power loss without fsync): which quorums it counts in, and
+//! which replicas it must merge from before it counts again. Transcripts first, then a property test.
 
 use crate::nodes::{A, B, C, Cluster, D, E, get, put, put_with, stored};
 use proptest::prelude::*;
@@ -26,7 +26,7 @@ fn record(hlc: u64, value: &[u8]) -> Record {
     })
 }
 
-/// Everybody applies a config of the same ring under a new ring version, in which these recover.
+/// Applies the same ring under a new ring version on every node, with `nodes` listed as recovering.
 fn recover(cluster: &mut Cluster, nodes: &[NodeId]) -> RingVersion {
     let mut config = cluster.view(A).config.reissued();
     config.recovering = nodes.to_vec();
@@ -53,7 +53,7 @@ fn get_with(r: Quorum) -> ClientOp {
 }
 
 #[test]
-fn an_owner_that_recovers_counts_for_no_read_and_is_not_asked() {
+fn reads_skip_a_recovering_replica() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"v");
     // A majority has it, and one of the two loses it.
@@ -88,7 +88,7 @@ fn an_owner_that_recovers_counts_for_no_read_and_is_not_asked() {
 }
 
 #[test]
-fn a_write_counts_at_an_owner_that_recovers_and_is_read_elsewhere() {
+fn recovering_replica_counts_for_writes() {
     let mut cluster = Cluster::new(3);
     recover(&mut cluster, &[B]);
     cluster.isolate(C);
@@ -98,15 +98,15 @@ fn a_write_counts_at_an_owner_that_recovers_and_is_read_elsewhere() {
     cluster.heal();
     let read = cluster.client(C, get(KEY));
     cluster.settle();
-    assert_eq!(cluster.found(read).as_deref(), Some(&b"v"[..]), "of A");
+    assert_eq!(cluster.found(read).as_deref(), Some(&b"v"[..]), "on A");
 }
 
 #[test]
-fn it_covers_half_of_the_others_before_it_says_so() {
+fn recovery_merges_from_half_of_the_replicas() {
     for holder in [A, C] {
         let mut cluster = Cluster::new(3);
         cluster.repairs = true;
-        // What A or C has, and B had: a majority acknowledged it.
+        // A majority (B and `holder`) acknowledged this write, and B has lost it.
         cluster.plant_behind_the_back(holder, KEY, record(9, b"v"));
         for other in [A, C] {
             cluster.cut(B, other);
@@ -115,7 +115,7 @@ fn it_covers_half_of_the_others_before_it_says_so() {
         cluster.heal();
         cluster.isolate(holder);
         cluster.advance(20 * SECOND);
-        assert!(!has_covered(&cluster, B, ring), "one of them is not enough");
+        assert!(!has_covered(&cluster, B, ring), "one source is not enough");
         assert_eq!(cluster.value(B, KEY), None);
         cluster.heal();
         cluster.advance(20 * SECOND);
@@ -123,13 +123,13 @@ fn it_covers_half_of_the_others_before_it_says_so() {
         assert_eq!(cluster.value(B, KEY).as_deref(), Some(&b"v"[..]));
         assert!(
             cluster.covered.iter().all(|(id, _)| *id == B),
-            "nobody else has to"
+            "only B reports completion"
         );
     }
 }
 
 #[test]
-fn of_five_owners_it_covers_three_that_do_not_recover_themselves_or_all() {
+fn five_replicas_need_three_healthy_sources() {
     let mut cluster = Cluster::build(5, 0, |_, settings| settings.antientropy_age_target = SECOND);
     let mut config = cluster.view(A).config.clone();
     config.buckets[0].n = 5;
@@ -140,7 +140,7 @@ fn of_five_owners_it_covers_three_that_do_not_recover_themselves_or_all() {
         cluster.apply_view(id, &view);
     }
     cluster.repair();
-    // D recovers, too: what only D has counts for nothing, what C has comes.
+    // D is recovering too, so it does not count as a source. E must fetch the record from C.
     cluster.plant_behind_the_back(C, KEY, record(9, b"v"));
     for other in [A, B, C, D] {
         cluster.cut(E, other);
@@ -149,13 +149,13 @@ fn of_five_owners_it_covers_three_that_do_not_recover_themselves_or_all() {
     cluster.heal();
     cluster.cut(E, C);
     cluster.advance(20 * SECOND);
-    assert!(!has_covered(&cluster, E, ring), "A and B are two of three");
+    assert!(!has_covered(&cluster, E, ring), "needs a third source");
     assert!(has_covered(&cluster, D, ring));
     cluster.heal();
     cluster.advance(20 * SECOND);
     assert!(has_covered(&cluster, E, ring));
     assert!(cluster.value(E, KEY).is_some());
-    // Where too few others are sound, all of them are covered.
+    // With too few healthy replicas, a node merges from all the others.
     for other in [A, B, C, D] {
         cluster.cut(E, other);
     }
@@ -170,7 +170,7 @@ fn of_five_owners_it_covers_three_that_do_not_recover_themselves_or_all() {
 }
 
 #[test]
-fn what_it_covered_under_an_older_ring_version_does_not_count() {
+fn new_ring_version_restarts_recovery() {
     let mut cluster = Cluster::new(3);
     cluster.repair();
     let first = recover(&mut cluster, &[B]);
@@ -186,10 +186,10 @@ fn what_it_covered_under_an_older_ring_version_does_not_count() {
 }
 
 #[test]
-fn it_is_no_source_of_a_ring_change_and_covers_the_others_as_a_current_owner_too() {
+fn recovering_replica_is_no_transfer_source() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C]);
     cluster.repair();
-    // By a majority, A and B; and B has lost it.
+    // A majority (A and B) acknowledged this write, and B has lost it.
     cluster.plant_behind_the_back(A, KEY, record(9, b"v"));
     let mut config = cluster
         .next_rings(&[A, B, C], Some(&[B, D, E]))
@@ -206,7 +206,7 @@ fn it_is_no_source_of_a_ring_change_and_covers_the_others_as_a_current_owner_too
     }
     cluster.advance(20 * SECOND);
     for id in [B, D, E] {
-        assert!(!has_covered(&cluster, id, ring), "{id}: B and C are no two");
+        assert!(!has_covered(&cluster, id, ring), "{id}: too few sources");
     }
     cluster.heal();
     cluster.advance(20 * SECOND);
@@ -217,7 +217,7 @@ fn it_is_no_source_of_a_ring_change_and_covers_the_others_as_a_current_owner_too
 }
 
 #[test]
-fn its_floor_falls_with_its_records_and_comes_back_from_an_owner_that_lost_none() {
+fn floor_is_reset_then_restored_from_a_peer() {
     let mut cluster = Cluster::build(3, 0, |id, settings| settings.lost = id == B);
     let at = Hlc::from_micros(1_700_000_000 * SECOND);
     let mark = Mark {
@@ -235,7 +235,7 @@ fn its_floor_falls_with_its_records_and_comes_back_from_an_owner_that_lost_none(
     assert_eq!(cluster.mark(B), fallen, "closes and promises stay");
     assert_eq!((cluster.mark(A), cluster.mark(C)), (mark, mark));
 
-    // A value below the floor that B has lost is no deletion; one that the others have collected is dead.
+    // A value below the floor that B lost must be restored. One that the others collected must stay deleted.
     cluster.plant(A, b"kept", record(9, b"v"));
     cluster.plant(C, b"kept", record(9, b"v"));
     cluster.plant(B, b"gone", record(9, b"old"));
@@ -243,12 +243,12 @@ fn its_floor_falls_with_its_records_and_comes_back_from_an_owner_that_lost_none(
     let ring = recover(&mut cluster, &[B]);
     cluster.advance(60 * SECOND);
     assert!(has_covered(&cluster, B, ring));
-    assert_eq!(cluster.mark(B).floor, at, "taken over from another owner");
+    assert_eq!(cluster.mark(B).floor, at, "adopted from another replica");
     assert_eq!(cluster.value(B, b"kept").as_deref(), Some(&b"v"[..]));
     assert_eq!(cluster.value(B, b"gone"), None);
     for id in [A, C] {
         assert!(cluster.value(id, b"kept").is_some());
-        assert_eq!(cluster.value(id, b"gone"), None, "not brought back");
+        assert_eq!(cluster.value(id, b"gone"), None, "not resurrected");
     }
 }
 
@@ -268,7 +268,7 @@ fn with_much_to_recover() -> Cluster {
     cluster
 }
 
-/// Clients write through every node for that many milliseconds, and wait ten of them for each answer.
+/// Runs client writes through every node for `ms` milliseconds, with a latency of 10 ms each.
 fn serve_slowly(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms / 10 {
         cluster.hold_commits(&[A, B, C]);
@@ -284,7 +284,7 @@ fn serve_slowly(cluster: &mut Cluster, ms: u64) {
 }
 
 #[test]
-fn what_it_lacks_comes_as_fast_as_in_a_ring_change() {
+fn recovery_runs_at_the_transfer_rate() {
     let mut cluster = with_much_to_recover();
     let ring = recover(&mut cluster, &[B]);
     cluster.advance(10 * SECOND);
@@ -293,7 +293,7 @@ fn what_it_lacks_comes_as_fast_as_in_a_ring_change() {
 }
 
 #[test]
-fn what_it_lacks_comes_more_slowly_while_clients_wait() {
+fn recovery_is_throttled_by_client_latency() {
     let mut cluster = with_much_to_recover();
     for id in [A, B, C].repeat(300) {
         cluster.write(id, KEY, b"nobody waits");
@@ -304,12 +304,12 @@ fn what_it_lacks_comes_more_slowly_while_clients_wait() {
     assert!((100..400).contains(&come), "{come} of 512 in four seconds");
     assert!(!has_covered(&cluster, B, ring));
     cluster.advance(10 * SECOND);
-    assert!(has_covered(&cluster, B, ring), "nobody waits any more");
+    assert!(has_covered(&cluster, B, ring), "the client load has ended");
 }
 
 #[test]
-fn of_two_owners_one_takes_its_floor_over_from_the_other_while_the_ring_changes() {
-    // A has nobody to cover: the only other owner recovers. And B needs a whole copy to rebuild its own from.
+fn floor_is_restored_from_sole_peer_while_joint() {
+    // A has no source, since the only other replica is recovering. B needs a complete replica to rebuild from.
     let mut cluster = Cluster::build(3, 0, |id, settings| settings.lost = id == B);
     cluster.rings(&[A, B], None);
     let at = Hlc::from_micros(1_000_000);
@@ -321,7 +321,7 @@ fn of_two_owners_one_takes_its_floor_over_from_the_other_while_the_ring_changes(
         };
         cluster.set_mark(id, mark);
     }
-    assert_eq!(cluster.mark(B).floor, Hlc(0), "it fell with the records");
+    assert_eq!(cluster.mark(B).floor, Hlc(0), "reset by the data loss");
     cluster.plant(A, KEY, record(9, b"v"));
     cluster.repair();
     let joint = cluster.next_rings(&[A, B], Some(&[A, B, C]));
@@ -339,7 +339,7 @@ fn of_two_owners_one_takes_its_floor_over_from_the_other_while_the_ring_changes(
 }
 
 #[test]
-fn a_read_that_waits_starts_again_without_the_answers_of_the_life_before() {
+fn pending_read_discards_pre_recovery_responses() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"v");
     cluster.lose(B, KEY);
@@ -358,10 +358,10 @@ fn a_read_that_waits_starts_again_without_the_answers_of_the_life_before() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whatever write quorum acknowledged a value, whichever of its owners lost it, and whichever others miss it:
-    /// every quorum reads it while it recovers, and it has it when it has covered.
+    /// For any write majority and any replica in it that loses the value: quorum reads return the value during
+    /// recovery (if n >= 3), and the replica has it again afterwards (if n > 1).
     #[test]
-    fn what_a_majority_acknowledged_is_read_and_comes_back(
+    fn acknowledged_write_survives_recovery(
         n in 1_u8..=5,
         holders in prop::collection::vec(any::<prop::sample::Index>(), 5),
         loser in any::<prop::sample::Index>(),
@@ -400,7 +400,7 @@ proptest! {
         cluster.advance(30 * SECOND);
         prop_assert!(has_covered(&cluster, loser, ring));
         prop_assert_eq!(cluster.value(loser, KEY).is_some(), n > 1);
-        let config = cluster.view(A).config.recovered(loser).expect("it recovers");
+        let config = cluster.view(A).config.recovered(loser).expect("listed as recovering");
         let view = View::new(config);
         for &id in &all {
             cluster.apply_view(id, &view);

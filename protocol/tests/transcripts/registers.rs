@@ -68,7 +68,7 @@ fn steps(cluster: &Cluster, node: NodeId, step: &'static str) -> usize {
 }
 
 #[test]
-fn a_read_of_an_agreed_register_takes_one_round_trip_and_writes_nothing() {
+fn agreed_read_takes_one_round_trip() {
     let (mut cluster, owners) = cluster();
     cluster.write(owners[0], b"k", b"v");
     for node in owners {
@@ -86,7 +86,7 @@ fn a_read_of_an_agreed_register_takes_one_round_trip_and_writes_nothing() {
 }
 
 #[test]
-fn waiting_updates_share_a_round_and_later_rounds_skip_the_prepare_phase() {
+fn updates_share_rounds_and_skip_prepare() {
     let (mut cluster, owners) = cluster();
     run(&mut cluster, owners[1], incr());
     for at in 0..30 {
@@ -105,7 +105,7 @@ fn waiting_updates_share_a_round_and_later_rounds_skip_the_prepare_phase() {
 }
 
 #[test]
-fn a_rival_finishes_a_half_accepted_update_and_reports_its_success() {
+fn rival_completes_a_half_accepted_update() {
     let (mut cluster, [first, second, third]) = cluster();
     run(&mut cluster, first, delete(b"k"));
     cluster.cut(first, second);
@@ -128,14 +128,14 @@ fn a_rival_finishes_a_half_accepted_update_and_reports_its_success() {
 }
 
 #[test]
-fn a_state_that_repair_copied_past_a_promise_is_not_read_as_chosen() {
+fn repaired_state_below_a_promise_is_not_chosen() {
     let (mut cluster, [first, second, third]) = cluster();
     cluster.write(first, b"k", b"old");
     cluster.isolate(first);
     cluster.client(first, put(b"k", b"lower"));
     cluster.advance(3 * SECOND);
 
-    // The second owner promises a higher ballot, and only the third accepts it.
+    // The second replica promises a higher ballot, and only the third accepts it.
     run(&mut cluster, third, put(b"other", b""));
     cluster.believe_dead(third, &[first]);
     cluster.hold_commits(&[second]);
@@ -160,7 +160,7 @@ fn a_state_that_repair_copied_past_a_promise_is_not_read_as_chosen() {
 }
 
 #[test]
-fn an_expired_value_stays_gone_when_the_clocks_go_back() {
+fn expired_value_stays_gone_if_clocks_go_back() {
     let (mut cluster, [first, second, third]) = cluster();
     run(
         &mut cluster,
@@ -176,7 +176,7 @@ fn an_expired_value_stays_gone_when_the_clocks_go_back() {
 }
 
 #[test]
-fn a_write_refused_by_full_disks_leaves_the_key_readable() {
+fn full_disks_leave_the_register_readable() {
     let (mut cluster, owners) = cluster();
     cluster.write(owners[0], b"k", b"v");
     for node in owners {
@@ -191,7 +191,7 @@ fn a_write_refused_by_full_disks_leaves_the_key_readable() {
 }
 
 #[test]
-fn idempotency_key_outlives_a_rise_of_the_clock_offset() {
+fn idempotency_key_survives_a_clock_offset_raise() {
     let (mut cluster, owners @ [first, ..]) = cluster();
     cluster.repair();
     let keyed = || update("k", Action::Increment(1), |it| it.idempotency_key = Some(7));

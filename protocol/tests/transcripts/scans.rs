@@ -170,7 +170,7 @@ fn expected(model: &BTreeMap<Bytes, Bytes>, op: &ScanOp) -> Vec<Item> {
 
 proptest! {
     #[test]
-    fn scans_agree_with_a_btree_map_although_replicas_missed_writes(
+    fn scans_match_a_model_despite_missed_writes(
         writes in prop::collection::vec((binary(1..5), any::<bool>(), 1..6_u64), 0..80),
         scans in prop::collection::vec((scan_ops(), 1..6_u64), 12),
         colocate in 0..2_u8,
@@ -198,7 +198,7 @@ proptest! {
 }
 
 #[test]
-fn a_page_asks_each_node_once_and_reads_nothing_else() {
+fn page_costs_at_most_one_request_per_node() {
     for (nodes, asked) in [(3, 2..=2), (6, 4..=6)] {
         let mut cluster = ordered(nodes, 0);
         for number in 0..50 {
@@ -236,7 +236,7 @@ fn a_colocated_prefix_touches_only_its_replicas() {
 }
 
 #[test]
-fn a_silent_node_is_replaced_and_a_lost_quorum_is_an_error() {
+fn scan_fails_over_until_quorum_is_lost() {
     let mut cluster = ordered(3, 0);
     cluster.write(A, b"k", b"v");
     cluster.isolate(B);
@@ -258,7 +258,7 @@ fn a_silent_node_is_replaced_and_a_lost_quorum_is_an_error() {
 }
 
 #[test]
-fn a_long_run_of_expired_keys_ends_the_page_with_a_position() {
+fn run_of_expired_keys_ends_page_with_cursor() {
     let mut cluster = ordered(1, 0);
     cluster.write(A, b"last", b"v");
     reconfigure(&mut cluster, |config| config.buckets[0].ttl_ms = Some(1));
@@ -272,7 +272,7 @@ fn a_long_run_of_expired_keys_ends_the_page_with_a_position() {
 }
 
 #[test]
-fn registers_need_consensus_only_where_replicas_disagree() {
+fn only_disputed_registers_need_consensus() {
     let mut cluster = ordered(3, 0);
     reconfigure(&mut cluster, |config| {
         config.buckets[0].conflict = ConflictMode::Linearizable;
@@ -300,7 +300,7 @@ fn registers_need_consensus_only_where_replicas_disagree() {
 }
 
 #[test]
-fn range_watches_do_not_count_against_other_requests() {
+fn range_watches_are_exempt_from_ops_max() {
     let mut cluster = Cluster::with(3, |_, settings| settings.ops_max = 4);
     reconfigure(&mut cluster, |config| {
         config.set_initial_layout(BUCKET, None, 0);
@@ -318,7 +318,7 @@ fn range_watches_do_not_count_against_other_requests() {
 }
 
 #[test]
-fn a_page_reads_no_more_large_values_than_it_can_hold() {
+fn page_reads_only_large_values_that_fit() {
     let mut cluster = ordered(3, 0);
     for key in [b"a", b"b", b"c", b"d", b"e", b"f"] {
         cluster.write(A, key, &vec![0; 200_000]);
@@ -334,7 +334,7 @@ fn a_page_reads_no_more_large_values_than_it_can_hold() {
 }
 
 #[test]
-fn a_range_watch_ends_with_a_write_in_its_range_on_any_node() {
+fn range_watch_fires_on_a_write_in_its_range() {
     let mut cluster = ordered(6, 0);
     let (owners, outsider) = cluster.placement(b"app/k");
     let watch = ClientOp::WatchRange(Box::new(RangeWatchOp {
@@ -353,7 +353,7 @@ fn a_range_watch_ends_with_a_write_in_its_range_on_any_node() {
 }
 
 #[test]
-fn an_added_index_is_built_online_and_resumes_after_a_crash() {
+fn online_index_build_resumes_after_a_crash() {
     const KEYS: usize = 3 * QUERY_KEYS_MAX;
     let mut cluster = Cluster::with(1, |_, settings| settings.transfer_rate = 100 << 10);
     for number in 0..KEYS {
@@ -387,7 +387,7 @@ fn an_added_index_is_built_online_and_resumes_after_a_crash() {
 }
 
 #[test]
-fn entries_of_dropped_partitions_are_ignored_and_swept() {
+fn dropped_partitions_are_swept_from_the_index() {
     let mut cluster = ordered(4, 0);
     cluster.rings(&[A, B, C], None);
     for number in 0..100 {

@@ -86,7 +86,7 @@ fn the_mode_needs_a_finalized_cluster() {
 }
 
 #[test]
-fn hints_merge_the_writes_of_both_sides_of_a_partition() {
+fn hints_merge_writes_across_a_partition() {
     let mut cluster = cluster(3);
     run(&mut cluster, A, blind("base"));
     let seen = read(&mut cluster).sibling_context();
@@ -103,7 +103,7 @@ fn hints_merge_the_writes_of_both_sides_of_a_partition() {
 }
 
 #[test]
-fn a_write_goes_to_another_owner_only_after_a_refusal() {
+fn write_fails_over_only_after_a_refusal() {
     let mut cluster = cluster(4);
     let (owners, outsider) = cluster.placement(b"k");
     for &owner in &owners[..2] {
@@ -127,7 +127,7 @@ fn a_write_goes_to_another_owner_only_after_a_refusal() {
 }
 
 #[test]
-fn a_full_set_takes_only_writes_that_do_not_grow_it() {
+fn full_set_refuses_writes_that_grow_it() {
     let mut cluster = cluster(3);
     let refused = Some(ClientReply::Failed(ClientError::TooManySiblings));
     for _ in 0..SIBLINGS_REFUSE {
@@ -149,7 +149,7 @@ fn a_full_set_takes_only_writes_that_do_not_grow_it() {
 }
 
 #[test]
-fn a_context_stays_short_and_covers_old_values_after_many_ring_changes() {
+fn context_stays_short_across_ring_changes() {
     let mut cluster = cluster(3);
     for _ in 0..150 {
         for node in [A, B, C] {
@@ -232,7 +232,7 @@ fn a_read_does_not_bring_back_a_collected_value() {
 #[test]
 fn anti_entropy_does_not_bring_back_a_collected_value() {
     let mut cluster = with_a_stale_value();
-    // Forgets the write before it leaves hints.
+    // The restart makes C forget the write before it stores hints.
     cluster.restart(C);
     cluster.heal();
     for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! What a ring change brings to the owners of its target ring before it may switch: transcripts.
+//! Transfer transcripts: the data that target replicas must receive before a ring change may switch.
 
 use crate::nodes::{A, B, C, Cluster, D, E, F, put_with, stored};
 use torc_protocol::client::ClientOp;
@@ -25,7 +25,7 @@ fn record(hlc: u64, value: &[u8]) -> Record {
     })
 }
 
-/// The target owners of a change that have said, at that version, that they have everything.
+/// Returns the nodes that have reported a complete transfer for this ring version.
 fn covered(cluster: &Cluster, ring: RingVersion) -> Vec<NodeId> {
     let said = cluster.covered.iter().filter(|(_, of)| *of == ring);
     let mut nodes: Vec<NodeId> = said.map(|(node, _)| *node).collect();
@@ -33,7 +33,7 @@ fn covered(cluster: &Cluster, ring: RingVersion) -> Vec<NodeId> {
     nodes
 }
 
-/// A ring of these nodes, six in all.
+/// Builds six nodes, of which `current` form the ring.
 fn ring(current: &[NodeId]) -> Cluster {
     let mut cluster = Cluster::ring_of(6, current);
     cluster.repair();
@@ -41,7 +41,7 @@ fn ring(current: &[NodeId]) -> Cluster {
 }
 
 #[test]
-fn a_write_that_any_majority_has_reaches_every_target_owner_new_or_retained() {
+fn majority_write_reaches_all_target_replicas() {
     for (holders, target) in [
         ([A, B], [A, D, E]),
         ([B, C], [A, D, E]),
@@ -62,7 +62,7 @@ fn a_write_that_any_majority_has_reaches_every_target_owner_new_or_retained() {
         assert_eq!(
             covered(&cluster, version),
             all,
-            "everybody says so once, those that gain nothing too"
+            "every node reports completion once, even if it gains nothing"
         );
         for id in target {
             let value = cluster.value(id, b"k");
@@ -76,9 +76,9 @@ fn a_write_that_any_majority_has_reaches_every_target_owner_new_or_retained() {
 }
 
 #[test]
-fn nobody_waits_for_owners_that_were_given_up() {
+fn transfer_skips_abandoned_replicas() {
     for (owners, dead, target) in [
-        // Half of the owners, a majority of them, and all.
+        // Abandon half of the replicas, a majority, and all of them.
         (&[A, B][..], &[B][..], &[A, C][..]),
         (&[A, B], &[B], &[C, D]),
         (&[A, B, C], &[B, C], &[A, D, E]),
@@ -109,7 +109,7 @@ fn nobody_waits_for_owners_that_were_given_up() {
 }
 
 #[test]
-fn many_keys_come_by_pages_from_one_source_and_the_rest_by_comparison() {
+fn bulk_data_is_streamed_from_one_source() {
     let mut cluster = ring(&[A, B, C]);
     for number in 0..2_000 {
         for id in [A, B, C] {
@@ -146,7 +146,7 @@ fn many_keys_come_by_pages_from_one_source_and_the_rest_by_comparison() {
         .sum();
     assert!(
         bytes as usize <= held * 5 / 4,
-        "{bytes} bytes came for {held} that are held"
+        "{bytes} bytes transferred for {held} stored"
     );
     let progress = cluster
         .events(D)
@@ -160,7 +160,7 @@ fn many_keys_come_by_pages_from_one_source_and_the_rest_by_comparison() {
 }
 
 #[test]
-fn a_copy_that_came_as_a_whole_is_not_read_again_to_be_compared() {
+fn streamed_partition_is_not_rescanned() {
     let mut cluster = ring(&[A, B, C]);
     for number in 0..500 {
         for id in [A, B, C] {
@@ -169,7 +169,7 @@ fn a_copy_that_came_as_a_whole_is_not_read_again_to_be_compared() {
     }
     cluster.rings(&[A, B, C], Some(&[A, B, D]));
     let version = cluster.ring(A);
-    // No longer than it takes: the slow scan for rotten bits reads everything, too.
+    // Stop as soon as the transfer completes, because the scrub also reads every key.
     for _ in 0..1_000 {
         if !covered(&cluster, version).contains(&D) {
             cluster.advance(SECOND / 100);
@@ -188,11 +188,11 @@ fn a_copy_that_came_as_a_whole_is_not_read_again_to_be_compared() {
                 }
         )
     });
-    assert_eq!(failed.count(), 0, "its sums are those of the other owners");
+    assert_eq!(failed.count(), 0, "the Merkle trees match");
 }
 
 #[test]
-fn nothing_counts_before_the_source_has_durably_applied_the_joint_version() {
+fn source_must_durably_apply_the_joint_version() {
     let mut cluster = ring(&[A, B, C]);
     cluster.plant(A, b"k", record(9, b"v"));
     cluster.repairs = false;
@@ -217,9 +217,9 @@ fn nothing_counts_before_the_source_has_durably_applied_the_joint_version() {
 }
 
 #[test]
-fn a_source_that_has_not_drained_is_asked_again() {
+fn undrained_source_is_retried() {
     let mut cluster = ring(&[A, B, C]);
-    // A write of the old version is on its way to B's and C's disks.
+    // B and C are still committing a write from the old ring version.
     cluster.hold_commits(&[B, C]);
     for id in [B, C] {
         cluster.plant_behind_the_back(id, b"k", record(9, b"v"));
@@ -240,7 +240,7 @@ fn a_source_that_has_not_drained_is_asked_again() {
 }
 
 #[test]
-fn what_is_received_is_fsynced_before_it_counts() {
+fn received_records_are_fsynced_first() {
     let mut cluster = ring(&[A, B, C]);
     for id in [A, B, C] {
         cluster.plant(id, b"k", record(9, b"v"));
@@ -274,7 +274,7 @@ fn what_is_received_is_fsynced_before_it_counts() {
 }
 
 #[test]
-fn what_a_comparison_found_equal_is_synced_before_it_counts() {
+fn records_found_equal_are_fsynced_first() {
     let mut cluster = ring(&[A, B, C]);
     for id in [A, B, C, D] {
         cluster.plant(id, b"k", record(9, b"v"));
@@ -285,7 +285,7 @@ fn what_a_comparison_found_equal_is_synced_before_it_counts() {
     let version = cluster.ring(A);
     assert!(
         !covered(&cluster, version).contains(&D),
-        "the write that brought it may not be synced yet"
+        "the write that stored the record may not be synced yet"
     );
     let mut last = None;
     while let Some(sync) = cluster.commit(D, Ok(())) {
@@ -297,12 +297,12 @@ fn what_a_comparison_found_equal_is_synced_before_it_counts() {
 }
 
 #[test]
-fn hints_that_counted_are_delivered_before_their_keeper_calls_itself_complete() {
+fn completion_waits_for_counted_hints() {
     counted_hint_while_the_ring_changes(false);
 }
 
 #[test]
-fn a_hint_that_counted_and_cannot_be_read_holds_nothing_up() {
+fn corrupt_counted_hint_does_not_block_transfer() {
     counted_hint_while_the_ring_changes(true);
 }
 
@@ -320,11 +320,11 @@ fn counted_hint_while_the_ring_changes(is_damaged: bool) {
         *sloppy = Some(true);
     }
     let request = cluster.client(coordinator, op);
-    // It asks the owners first how far they have closed.
+    // The fallback replica first fetches the replicas' closes.
     cluster.advance(SECOND / 2);
     assert!(stored(cluster.reply(request)).is_some());
     assert_eq!(cluster.hints_on_disk(stand_in), 1);
-    // It is known after a restart, too.
+    // The counted hint must be remembered across a restart.
     cluster.restart(stand_in);
     cluster.believe_dead(stand_in, &[dead]);
 
@@ -347,7 +347,7 @@ fn counted_hint_while_the_ring_changes(is_damaged: bool) {
 }
 
 #[test]
-fn a_bucket_that_goes_meanwhile_is_waited_for_no_more() {
+fn transfer_skips_a_deleted_bucket() {
     let mut cluster = ring(&[A, B, C]);
     for id in [A, B] {
         cluster.plant(id, b"k", record(9, b"v"));
@@ -369,7 +369,7 @@ fn a_bucket_that_goes_meanwhile_is_waited_for_no_more() {
 }
 
 #[test]
-fn a_transfer_goes_on_after_a_crash_of_either_side() {
+fn transfer_resumes_after_either_side_crashes() {
     let mut cluster = ring(&[A, B, C]);
     for number in 0..1_500 {
         for id in [A, B, C] {
@@ -390,8 +390,8 @@ fn a_transfer_goes_on_after_a_crash_of_either_side() {
 }
 
 #[test]
-fn what_a_new_owner_took_before_a_crash_is_not_taken_for_what_others_have() {
-    // Nothing is read again that comparisons find equal.
+fn write_only_on_crashed_new_replica_is_repaired() {
+    // Disable the scrub, so that leaves that compare equal are never reread.
     let mut cluster = Cluster::with(4, |_, settings| settings.scrub_rate = 0);
     cluster.rings(&[A, B, C], None);
     cluster.repair();
@@ -402,7 +402,7 @@ fn what_a_new_owner_took_before_a_crash_is_not_taken_for_what_others_have() {
     cluster.repairs = false;
     cluster.rings(&[A, B, C], Some(&[A, B, D]));
     let joint = cluster.view(D);
-    // Only D has a write of the joint ring when it crashes, and it has not stored yet that it has applied that ring.
+    // D crashes as the only holder of a joint-phase write, before it has persisted that it applied the joint ring.
     cluster.plant_behind_the_back(D, b"k", record(9, b"new"));
     cluster.restart_unconfigured(D);
     cluster.apply(D, &before);
@@ -446,7 +446,7 @@ fn completion_belongs_to_one_joint_version() {
 }
 
 #[test]
-fn shrinking_makes_those_that_stay_cover_too() {
+fn shrinking_transfers_to_retained_replicas() {
     let mut cluster = ring(&[A, B, C]);
     for id in [B, C] {
         cluster.plant(id, b"k", record(9, b"v"));
@@ -459,7 +459,7 @@ fn shrinking_makes_those_that_stay_cover_too() {
 }
 
 #[test]
-fn a_source_that_is_dead_is_passed_over_as_long_as_a_majority_lives() {
+fn transfer_skips_a_dead_minority_source() {
     let mut cluster = ring(&[A, B, C]);
     for id in [A, B] {
         cluster.plant(id, b"k", record(9, b"v"));
@@ -478,7 +478,7 @@ fn a_source_that_is_dead_is_passed_over_as_long_as_a_majority_lives() {
 }
 
 #[test]
-fn a_ring_that_grows_waits_for_no_owner_whose_disk_is_full() {
+fn transfer_does_not_wait_for_a_full_replica() {
     let mut cluster = ring(&[A, B, C]);
     for id in [A, B] {
         cluster.plant(id, b"k", record(9, b"v"));
@@ -492,7 +492,7 @@ fn a_ring_that_grows_waits_for_no_owner_whose_disk_is_full() {
     }
     assert_eq!(cluster.value(D, b"k").as_deref(), Some(&b"v"[..]));
 
-    // Alone, it would have to have everything.
+    // As the only target replica, C needs every record.
     cluster.rings(&[A, B, C], Some(&[C]));
     cluster.advance(20 * SECOND);
     let version = cluster.ring(A);

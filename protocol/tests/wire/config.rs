@@ -1,4 +1,4 @@
-//! Configurations on the wire and on disk: their two forms, and what is refused of what a peer or a disk says.
+//! Config encodings on the wire and on disk, and the rejection of invalid ones.
 
 use torc_protocol::wire::{self, WireError};
 use torc_ring::recovery::Recovery;
@@ -26,15 +26,15 @@ fn config_with_tables() -> Config {
 }
 
 #[test]
-fn a_config_without_tables_keeps_its_bytes_and_one_with_tables_has_its_own_form() {
+fn only_configs_with_tables_use_format_2() {
     let plain = wire::encode_config(&config()).expect("encodes");
-    assert_eq!(plain[0], 1, "what nodes without tables read and write");
+    assert_eq!(plain[0], 1, "the format of nodes without tables");
     let config = config_with_tables();
     assert_eq!((config.tables.len(), config.target_tables.len()), (1, 1));
     let bytes = wire::encode_config(&config).expect("encodes");
     assert_eq!(bytes[0], 2);
     assert_eq!(wire::decode_config(&bytes).expect("decodes"), config);
-    // Count of tables, n, length, two bits for each of 48 owners; then the same with three bits.
+    // Table count, n, length, two bits for each of 48 replicas; then the same with three bits.
     let expected = "0100000000000000030c00000000000000";
     let shown = hex(&bytes);
     let tables = shown.find(expected).map(|at| &shown[at..]);
@@ -42,11 +42,11 @@ fn a_config_without_tables_keeps_its_bytes_and_one_with_tables_has_its_own_form(
     let mut empty = plain.to_vec();
     empty[0] = 2;
     empty.extend([0; 16]);
-    assert!(wire::decode_config(&empty).is_err(), "no two forms of one");
+    assert!(wire::decode_config(&empty).is_err(), "not canonical");
 }
 
 #[test]
-fn a_config_in_which_members_recover_has_a_form_of_its_own_and_any_other_keeps_its_bytes() {
+fn only_recovering_configs_use_format_3() {
     for before in [config(), config_with_tables()] {
         let first = before.current[0].id;
         let config = before.with_recovering(first).expect("a member");
@@ -54,7 +54,7 @@ fn a_config_in_which_members_recover_has_a_form_of_its_own_and_any_other_keeps_i
         assert_eq!(bytes[0], 3);
         assert_eq!(wire::decode_config(&bytes).expect("decodes"), config);
         let list = format!("0100000000000000{:02x}00000000000000", first.0);
-        assert!(hex(&bytes).ends_with(&list), "one node, which stands last");
+        assert!(hex(&bytes).ends_with(&list), "ends with a one-node list");
         let mut stranger = config.clone();
         stranger.recovering = vec![NodeId(77)];
         let bytes = wire::encode_config(&stranger).expect("encodes");
@@ -66,14 +66,14 @@ fn a_config_in_which_members_recover_has_a_form_of_its_own_and_any_other_keeps_i
         let left_out = if nobody[0] == 1 { 24 } else { 8 };
         nobody[0] = 3;
         nobody.extend([0; 24].iter().take(left_out));
-        assert!(wire::decode_config(&nobody).is_err(), "no two forms of one");
+        assert!(wire::decode_config(&nobody).is_err(), "not canonical");
     }
 }
 
 const TABLES: &str = "0100000000000000030c0000000000000035e8f4d9c9cb26762c606e3401000000000000000312000000000000001096906c86616116132a42c289c2842a20e0";
 
 #[test]
-fn tables_that_a_peer_or_a_disk_made_up_are_refused() {
+fn invalid_replica_tables_are_refused() {
     let good = config_with_tables();
     let refused = |spoil: &dyn Fn(&mut Config)| {
         let mut config = good.clone();
@@ -127,7 +127,7 @@ pub(super) fn versioned_config() -> Config {
 }
 
 #[test]
-fn a_versioned_config_has_one_encoding_with_tagged_sections() {
+fn versioned_config_has_one_tagged_encoding() {
     let config = versioned_config();
     let bytes = wire::encode_config(&config).unwrap();
     assert_eq!(bytes[..5], [4, 2, 0, 0, 0]);

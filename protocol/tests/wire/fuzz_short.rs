@@ -1,5 +1,5 @@
-//! The short form of the fuzz targets of this crate (`make fuzz` runs the long one): the same checks, inputs
-//! made from valid ones.
+//! Short runs of this crate's fuzz targets (`make fuzz` does the long ones): the same checks, on mutations of
+//! valid inputs.
 // `pub` is for the fuzz targets, which share these files.
 #![allow(unreachable_pub)]
 
@@ -31,7 +31,7 @@ fn dot(hlc: u64) -> Dot {
     }
 }
 
-/// The golden frames without their version byte, which the target puts in front.
+/// The golden frames without their version byte, which the fuzz target prepends.
 fn frames() -> Vec<Vec<u8>> {
     let digits = include_str!("golden").lines().filter_map(|line| {
         let (_, digits) = line.rsplit_once(": ")?;
@@ -48,7 +48,7 @@ fn frames() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Run beside the other tests: see scripts/test.sh.
+/// These run in parallel with the other tests: see scripts/test.sh.
 mod aside {
     use super::*;
 
@@ -93,7 +93,7 @@ mod aside {
     }
 
     #[test]
-    fn any_record_is_sound_or_refused() {
+    fn any_record_is_valid_or_refused() {
         let seeds: Vec<_> = records()
             .iter()
             .map(|record| record.as_bytes().to_vec())
@@ -102,7 +102,7 @@ mod aside {
     }
 
     #[test]
-    fn any_header_is_a_context_or_tag_of_this_store_or_refused() {
+    fn any_context_or_etag_is_valid_or_refused() {
         let key = targets::context_key();
         let mut seen = Causal::new();
         for hlc in [5, 9] {

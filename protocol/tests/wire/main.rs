@@ -1,7 +1,7 @@
-//! The wire format: golden bytes of every kind of message, what is refused, and the laws of the codec.
+//! The wire format: golden bytes for every kind of message, rejection of invalid frames, and codec properties.
 //!
-//! `golden` holds a line per message: its name and its bytes in hexadecimal. A change of a line is a
-//! break: append variants under a new cluster version; `PRINT_GOLDEN=1 cargo test -p torc-protocol --test
+//! `golden` holds a line per message: its name and its bytes in hexadecimal. Changing a line breaks
+//! compatibility: append variants under a new cluster version. `PRINT_GOLDEN=1 cargo test -p torc-protocol --test
 //! wire -- --nocapture` prints what the lines would be.
 #![allow(missing_docs)]
 
@@ -42,7 +42,7 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 #[allow(clippy::disallowed_methods)] // a test's own setting
-fn the_bytes_of_every_message_are_these() {
+fn messages_match_their_golden_bytes() {
     let actual: Vec<String> = samples()
         .iter()
         .map(|(name, message)| format!("{name}: {}", hex(&encoded(message))))
@@ -58,7 +58,7 @@ fn the_bytes_of_every_message_are_these() {
 }
 
 #[test]
-fn every_message_comes_back_and_shares_the_frame() {
+fn messages_round_trip_without_copying() {
     for (name, message) in samples() {
         let frame = encoded(&message);
         assert_eq!(wire::decode(&frame).expect(name), message, "{name}");
@@ -78,7 +78,7 @@ fn every_message_comes_back_and_shares_the_frame() {
 }
 
 #[test]
-fn a_cut_or_longer_frame_is_refused() {
+fn truncated_or_padded_frame_is_refused() {
     for (name, message) in samples() {
         let frame = encoded(&message);
         for len in 0..frame.len() {
@@ -100,7 +100,7 @@ fn a_cut_or_longer_frame_is_refused() {
 }
 
 #[test]
-fn another_version_is_named_before_anything_is_read() {
+fn other_wire_version_is_reported_first() {
     let mut frame = encoded(&samples()[0].1).to_vec();
     frame[0] = WIRE_VERSION + 1;
     let refused = wire::decode(&frame.into());
@@ -109,12 +109,12 @@ fn another_version_is_named_before_anything_is_read() {
 }
 
 #[test]
-fn a_hostile_length_is_an_error_and_not_an_allocation() {
-    // The count of configs in `configs` stands 8 bytes before the first one.
+fn hostile_length_fails_without_allocating() {
+    // In the `configs` sample, the count occupies the 8 bytes before the first config.
     let (_, message) = samples()
         .into_iter()
         .find(|(name, _)| *name == "configs")
-        .expect("there");
+        .expect("a configs sample");
     let frame = encoded(&message);
     let at = 1 + 8 + 4 + 4 + 8 + 8;
     assert_eq!(frame[at..at + 8], 2_u64.to_le_bytes(), "the count");
@@ -133,7 +133,7 @@ fn a_damaged_record_or_key_is_refused() {
         .position(|window| window == b"key")
         .expect("the key");
     let mut damaged = frame.to_vec();
-    // Behind the record stand its purpose, whether to fsync, and a floor.
+    // The record is followed by its purpose, the fsync flag and a floor.
     let last = damaged.len() - 14;
     damaged[last] ^= 1;
     assert!(
@@ -222,18 +222,18 @@ fn any_body() -> impl Strategy<Value = PeerBody> {
 
 proptest! {
     #[test]
-    fn what_is_encoded_comes_back(hlc: u64, body in any_body()) {
+    fn arbitrary_messages_round_trip(hlc: u64, body in any_body()) {
         let message = PeerMessage { hlc: Hlc(hlc), body };
         let mut out = BytesMut::from(&b"before"[..]);
         let len = wire::encode(&message, &mut out).expect("within the limit");
-        prop_assert_eq!(len + 6, out.len(), "appended, and the length is told");
+        prop_assert_eq!(len + 6, out.len(), "encode appends and returns the length");
         let frame = out.freeze().slice(6..);
         prop_assert_eq!(wire::decode(&frame).expect("decodes"), message);
     }
 
-    /// What decodes encodes to the same bytes again: no two frames mean the same.
+    /// A frame that decodes re-encodes to the same bytes, so each message has only one encoding.
     #[test]
-    fn a_damaged_frame_is_refused_or_another_message(body in any_body(), at: prop::sample::Index, bit in 0..8_u8) {
+    fn damaged_frame_is_refused_or_canonical(body in any_body(), at: prop::sample::Index, bit in 0..8_u8) {
         let mut frame = encoded(&PeerMessage { hlc: Hlc(1), body }).to_vec();
         let at = at.index(frame.len());
         frame[at] ^= 1 << bit;

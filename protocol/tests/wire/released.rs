@@ -5,7 +5,7 @@ use torc_protocol::wire;
 use super::{encoded, hex, samples};
 
 #[test]
-fn released_frames_keep_their_meaning_and_their_bytes() {
+fn released_frames_are_unchanged() {
     assert_unchanged(include_str!("released-wire-3"), 90);
     assert_unchanged(include_str!("released-0.2.0"), 111);
 }

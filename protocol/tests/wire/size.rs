@@ -1,4 +1,4 @@
-//! A configuration of the greatest cluster still travels in one small message.
+//! The config of the largest cluster still fits in one small message.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use torc_ring::change::stage;
 use torc_ring::config::MEMBERS_MAX;
 use torc_ring::{ClusterId, Config, Member, NodeId, RingChange, Secret};
 
-/// What the configuration of the greatest cluster may be on the wire and on disk.
+/// Maximum encoded size of the largest cluster's config, on the wire and on disk.
 const CONFIG_BYTES_MAX: usize = 256 * 1024;
 
 fn members(host: impl Fn(usize) -> String) -> Vec<Member> {
@@ -28,19 +28,19 @@ fn config(members: Vec<Member>) -> Config {
 }
 
 #[test]
-fn a_config_of_a_thousand_members_with_long_host_names_is_at_most_256_kib() {
+fn largest_config_fits_in_256_kib() {
     let named = config(members(|index| {
         format!("torc-{index:03}.torc-peers.production.svc.cluster.local")
     }));
     let named = named.regrouped(named.current.clone());
-    assert_eq!(named.tables[0].as_bytes().len(), 3840, "ten bits an owner");
+    assert_eq!(named.tables[0].as_bytes().len(), 3840, "10 bits a replica");
     let bytes = wire::encode_config(&named).expect("within the limit of a message");
     assert!(bytes.len() <= CONFIG_BYTES_MAX, "{} bytes", bytes.len());
     assert_eq!(wire::decode_config(&bytes).expect("valid"), named);
 }
 
 #[test]
-fn a_joint_config_lists_its_thousand_members_twice_within_256_kib() {
+fn largest_joint_config_fits_in_256_kib() {
     let ring = config(members(|index| {
         format!("10.12.{}.{}", index / 250, index % 250)
     }));

@@ -1,4 +1,4 @@
-//! The disks of nodes in memory, and what tests do to them.
+//! In-memory disks of the test nodes, with fault injection.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ impl Cluster {
         self.node(id).hold_commits = false;
     }
 
-    /// Ends the oldest commit; answers how durable it had to be.
+    /// Completes the oldest pending commit with `result`, and returns its sync mode.
     pub fn commit(&mut self, id: NodeId, result: Result<(), StoreError>) -> Option<Sync> {
         let node = self.node(id);
         let (commit, batch) = node.commits.pop_front()?;
@@ -44,7 +44,7 @@ impl Cluster {
         Some(sync)
     }
 
-    /// From now on there is no room for values and hints, or there is again.
+    /// Sets whether the disk is full. A full disk refuses values and hints.
     pub fn fill_disk(&mut self, id: NodeId, full: bool) {
         self.node(id).full = full;
     }
@@ -53,7 +53,7 @@ impl Cluster {
         self.node(id).hold_reads = true;
     }
 
-    /// The disk has read, but its answers are still on their way.
+    /// Evaluates the pending reads now, without delivering their results.
     pub fn snapshot_reads(&mut self, id: NodeId) {
         let node = self.node(id);
         for at in 0..node.reads.len() {
@@ -66,7 +66,7 @@ impl Cluster {
         self.node(id).hold_reads = false;
     }
 
-    /// Answers the oldest question to that node's disk, though they are held; `false` when there is none.
+    /// Completes the node's oldest pending read, even if reads are held. Returns `false` if there is none.
     pub fn answer_read(&mut self, id: NodeId) -> bool {
         let node = self.node(id);
         let Some((read, query, found)) = node.reads.pop_front() else {
@@ -80,7 +80,7 @@ impl Cluster {
         true
     }
 
-    /// Comparisons of keys that wait for that node's disk.
+    /// Counts the node's pending digest scans.
     pub fn waiting_digests(&self, id: NodeId) -> usize {
         let reads = self.peek(id).reads.iter();
         reads
@@ -88,7 +88,7 @@ impl Cluster {
             .count()
     }
 
-    /// Questions for records that others lack which wait for that node's disk.
+    /// Counts the node's pending reads of records that other replicas lack.
     pub fn waiting_pulls(&self, id: NodeId) -> usize {
         let reads = self.peek(id).reads.iter();
         reads
@@ -112,7 +112,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Partitions, of all buckets, of which a node has stored a floor or a close.
+    /// Counts the partitions, across all buckets, for which the node has stored a floor or a close.
     pub fn marks(&self, id: NodeId) -> usize {
         let states = self.peek(id).tables.states.keys();
         states
@@ -134,7 +134,7 @@ impl Cluster {
             .apply(Write::merge(record_key(key), record));
     }
 
-    /// A write of the replica that is committed, as a hint delivers it; nobody else hears of it.
+    /// Commits a record on one replica only, by delivering it as a hint.
     pub fn plant_behind_the_back(&mut self, id: NodeId, key: &[u8], record: Record) {
         let kind = write_kind(key, record, WritePurpose::Hint);
         let message = request_message(OpId::new(0, 4_712), self.ring(id), kind);
@@ -143,7 +143,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// The disk loses a key, and nobody notices.
+    /// Silently drops a key from the node's disk.
     pub fn lose(&mut self, id: NodeId, key: &[u8]) {
         self.node(id).tables.records.remove(&record_key(key));
     }
@@ -171,7 +171,7 @@ impl Cluster {
         self.peek(id).tables.hints.len()
     }
 
-    /// The oldest hint on that node's disk is damaged.
+    /// Corrupts the oldest hint on the node's disk.
     pub fn damage_oldest_hint(&mut self, id: NodeId) {
         let node = self.node(id);
         let oldest = node.tables.hints.keys().min_by_key(|at| at.seq).copied();
@@ -182,7 +182,7 @@ impl Cluster {
         self.books(id).2
     }
 
-    /// Hints delivered, dropped, waiting, as the events tell.
+    /// Returns the numbers of delivered, dropped and pending hints, according to the node's events.
     pub fn books(&self, id: NodeId) -> (u64, u64, u64) {
         let (mut delivered, mut dropped) = (0, 0);
         let mut waiting = BTreeMap::new();
@@ -205,7 +205,7 @@ impl Cluster {
 }
 
 impl Node {
-    /// Whether the oldest batch on its way finds room.
+    /// Fails if the disk is full and the oldest pending batch holds a value or a hint.
     pub(super) fn room_for_next(&self) -> Result<(), StoreError> {
         let is_large = |write: &Write| match write {
             Write::Merge { record, .. } => !record.is_deletion(),

@@ -1,4 +1,4 @@
-//! Whole nodes in memory for transcripts: one shard each, nothing happens unless the test says so.
+//! In-memory nodes for transcripts. Each has one shard, and makes progress only when the test drives it.
 
 mod disk;
 mod network;
@@ -43,10 +43,10 @@ struct Node {
     hold_commits: bool,
     reads: VecDeque<(ReadId, Query, Option<Found>)>,
     hold_reads: bool,
-    /// There is no room for values.
+    /// Whether the disk is full and refuses values and hints.
     full: bool,
     events: Vec<Event>,
-    /// Keys that scans have looked at.
+    /// Number of keys read by digest scans.
     scanned: usize,
 }
 
@@ -59,7 +59,7 @@ pub struct Cluster {
     cuts: BTreeSet<(NodeId, NodeId)>,
     lost: Vec<(NodeId, NodeId, PeerMessage)>,
     inbox: VecDeque<(NodeId, NodeId, PeerMessage)>,
-    /// Messages take so long, in microseconds.
+    /// Message latency, in microseconds.
     pub delay: u64,
     on_the_way: VecDeque<(Mono, (NodeId, NodeId, PeerMessage))>,
     /// Messages between nodes, lost ones included.
@@ -70,13 +70,13 @@ pub struct Cluster {
     pub newer: BTreeSet<(NodeId, NodeId)>,
     pub drained: BTreeSet<(NodeId, RingVersion)>,
     pub covered: Vec<(NodeId, RingVersion)>,
-    /// Nodes that have drained a config make it durable at once, so that their copies are compared.
+    /// Whether nodes durably apply a config as soon as they drain it, which enables anti-entropy and transfers.
     pub repairs: bool,
-    /// Bytes of messages between owners that make their copies equal.
+    /// Bytes of anti-entropy and transfer messages.
     pub sync_bytes: usize,
     /// Bytes of the pages that nodes have sent for scans.
     pub scan_bytes: usize,
-    /// What nodes say about floors is lost.
+    /// Whether all floor messages are dropped.
     pub lose_floor_messages: bool,
 }
 
@@ -178,7 +178,7 @@ impl Cluster {
         request
     }
 
-    /// Writes and sees it acknowledged.
+    /// Writes a value and asserts that it is acknowledged.
     pub fn write(&mut self, id: NodeId, key: &[u8], value: &[u8]) {
         let request = self.client(id, put(key, value));
         self.settle();
@@ -189,7 +189,7 @@ impl Cluster {
         );
     }
 
-    /// Writes; the hint that the write leaves stays on its way to disk.
+    /// Writes a value, and leaves the commit of the resulting hint pending.
     pub fn write_holding_hint(&mut self, id: NodeId, key: &[u8], value: &[u8]) {
         self.node(id).hold_commits = true;
         let request = self.client(id, put(key, value));
@@ -213,14 +213,14 @@ impl Cluster {
         self.input(id, Input::Config(view));
     }
 
-    /// Nodes that a test's rings are made of; all of them are members at first.
+    /// Builds `count` nodes, all of them members at first, then shrinks the ring to `current`.
     pub fn ring_of(count: u64, current: &[NodeId]) -> Self {
         let mut cluster = Self::new(count);
         cluster.rings(current, None);
         cluster
     }
 
-    /// Everybody applies the next ring version, with these members and with this target.
+    /// Applies the next ring version, with these current and target members, on every node.
     pub fn rings(&mut self, current: &[NodeId], target: Option<&[NodeId]>) {
         let view = self.next_rings(current, target);
         for id in self.nodes.iter().map(|node| node.id).collect::<Vec<_>>() {
@@ -271,7 +271,7 @@ impl Cluster {
         }
     }
 
-    /// What a node has stored of the floor of the one partition.
+    /// Returns the node's persisted floor mark for partition 0.
     pub fn mark(&self, id: NodeId) -> Mark {
         let key = StateKey::Floor(BucketId(1), torc_ring::PartitionId(0));
         let stored = self.peek(id).tables.states.get(&key);
@@ -284,14 +284,14 @@ impl Cluster {
         self.peek(id).shard.floor_status()
     }
 
-    /// The node restarts, and finds that stored of the one partition.
+    /// Stores `mark` for partition 0 and restarts the node.
     pub fn set_mark(&mut self, id: NodeId, mark: Mark) {
         let key = StateKey::Floor(BucketId(1), torc_ring::PartitionId(0));
         self.node(id).tables.states.insert(key, mark.encode());
         self.restart(id);
     }
 
-    /// A file of that node is lost, and its floor falls with it.
+    /// Resets the node's persisted floor to 0, as the loss of a file does.
     pub fn lose_floor(&mut self, id: NodeId) {
         let mark = Mark {
             floor: Hlc(0),
@@ -330,7 +330,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers messages, commits and reads that nobody holds, until nothing is left.
+    /// Delivers all messages, commits and reads that are not held, until none is left.
     pub fn settle(&mut self) {
         loop {
             if let Some((from, to, message)) = self.inbox.pop_front() {
@@ -364,7 +364,7 @@ impl Cluster {
                 Output::Reply(request, reply) => {
                     assert!(
                         self.replies.insert(request, reply).is_none(),
-                        "answered twice"
+                        "a request got two replies"
                     );
                 }
                 Output::Send(to, message) => {
@@ -413,7 +413,7 @@ impl Cluster {
         }
     }
 
-    /// From now on copies are compared.
+    /// Enables anti-entropy and transfers on every node.
     pub fn repair(&mut self) {
         self.repairs = true;
         for id in self.ids() {
@@ -427,7 +427,7 @@ impl Cluster {
         self.nodes.iter().map(|node| node.id).collect()
     }
 
-    /// The next config: there is another bucket, and the ring stays as it is.
+    /// Returns the next config, with one more bucket and the same ring.
     pub fn with_bucket(&self, name: &str) -> Arc<View> {
         let config = &self.nodes[0].view.config;
         let mut buckets = config.buckets.clone();
@@ -435,7 +435,7 @@ impl Cluster {
         View::new(config.with_buckets(buckets, BucketId(config.next_bucket.0 + 1)))
     }
 
-    /// Gives a node that config; one that is new is made.
+    /// Applies `view` on a node, creating the node if it does not exist.
     pub fn apply(&mut self, id: NodeId, view: &Arc<View>) {
         if !self.nodes.iter().any(|node| node.id == id) {
             let node = Node::new(id, view.clone(), self.now, self.tune);
@@ -445,7 +445,7 @@ impl Cluster {
         self.configure(id);
     }
 
-    /// Everything that a node has stored.
+    /// Returns all records on the node's disk.
     pub fn records(&self, id: NodeId) -> &BTreeMap<RecordKey, Record> {
         &self.peek(id).tables.records
     }
@@ -454,13 +454,13 @@ impl Cluster {
         self.peek(id).scanned
     }
 
-    /// Stops a node in order and starts it again.
+    /// Shuts a node down gracefully and restarts it.
     pub fn restart_cleanly(&mut self, id: NodeId) {
         self.input(id, Input::Stop);
         self.settle();
         self.input(id, Input::Save);
         self.settle();
-        assert!(self.peek(id).shard.is_idle(), "everything is written down");
+        assert!(self.peek(id).shard.is_idle(), "all state is persisted");
         let node = self.node(id);
         let (trees, others) = std::mem::take(&mut node.tables.states)
             .into_iter()
@@ -488,7 +488,7 @@ impl Cluster {
             Some(ClientReply::Found { record, now_micros }) => record
                 .filter(|record| record.is_visible(now_micros))
                 .map(|record| record.value_bytes()),
-            other => panic!("the read is not answered with a state: {other:?}"),
+            other => panic!("the read did not return Found: {other:?}"),
         }
     }
 
@@ -500,7 +500,7 @@ impl Cluster {
         self.peek(id).shard.open_requests()
     }
 
-    /// When that node wakes up next if nothing happens before.
+    /// Returns the node's next timer deadline.
     pub fn wakes_at(&self, id: NodeId) -> Option<Mono> {
         self.peek(id).shard.next_deadline()
     }
@@ -513,7 +513,7 @@ impl Cluster {
         self.peek(id).view.config.ring_version
     }
 
-    /// Owners of a key and the first node that may stand in.
+    /// Returns the replicas of a key and its first fallback replica.
     pub fn placement(&self, key: &[u8]) -> (Vec<NodeId>, NodeId) {
         let view = &self.nodes[0].view;
         let partition = record_key(key).token.partition(view.config.partition_bits);

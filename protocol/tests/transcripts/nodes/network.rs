@@ -1,4 +1,4 @@
-//! The network between nodes in memory: cuts, and questions asked by hand.
+//! The in-memory network: partitions and injected requests.
 
 use torc_protocol::floor_message::{FloorAnswer, FloorAsk, FloorBody, FloorMessage};
 use torc_protocol::hlc::Hlc;
@@ -27,7 +27,7 @@ impl Cluster {
         self.cuts.clear();
     }
 
-    /// Requests of that node which a cut swallowed.
+    /// Returns the node's requests that a network partition dropped.
     pub fn lost_requests(&self, id: NodeId) -> Vec<(NodeId, Request)> {
         let of = |(from, to, message): &(NodeId, NodeId, PeerMessage)| match &message.body {
             PeerBody::Request(request) if *from == id => Some((*to, request.clone())),
@@ -36,7 +36,7 @@ impl Cluster {
         self.lost.iter().filter_map(of).collect()
     }
 
-    /// Asks an owner by hand for a step of a raise, as `from` would.
+    /// Injects a request from `from` for one step of a floor raise.
     pub fn ask_floor(&mut self, to: NodeId, from: NodeId, op: OpId, ask: FloorAsk) {
         let message = FloorMessage {
             op,
@@ -51,7 +51,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// Whether that node has said that it is done with a step, while what nodes say about floors is lost.
+    /// Returns whether the node reported step `op` as done. Needs `lose_floor_messages`, which captures the response.
     pub fn has_done_floor(&self, id: NodeId, op: OpId) -> bool {
         self.lost.iter().any(|(from, _, message)| {
             matches!(&message.body, PeerBody::Floor(message)
@@ -59,7 +59,7 @@ impl Cluster {
         })
     }
 
-    /// Asks a replica by hand and takes its answer from the wire.
+    /// Injects a write request into a replica and captures its response.
     pub fn ask_write(
         &mut self,
         to: NodeId,
@@ -87,7 +87,7 @@ impl Cluster {
         )
     }
 
-    /// Asks a node by hand to stand in for `target`.
+    /// Injects a request to act as the fallback replica for `target`.
     pub fn ask_stand_in(
         &mut self,
         to: NodeId,

@@ -1,4 +1,4 @@
-//! Clients' operations, short to write.
+//! Shorthand constructors for client operations.
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply, Value};

@@ -3,14 +3,14 @@
 use super::*;
 
 #[test]
-fn buckets_come_change_and_go_without_touching_the_ring_also_while_it_moves() {
+fn bucket_changes_leave_a_moving_ring_alone() {
     let mut world = formed(22, 3);
     world.nodes[1].covers = false;
     let change = leave(&world, 2);
     assert!(world.ask(0, commit(vec![change])).is_ok());
     let before = ring(&world);
     let bucket = |world: &World, name: &str| world.latest().and_then(|c| c.bucket(name).cloned());
-    let mut settings = BucketSettings::of(&bucket(&world, "default").expect("there"));
+    let mut settings = BucketSettings::of(&bucket(&world, "default").expect("the bucket exists"));
     settings.ttl_ms = Some(1_000);
     let name = String::from("photos");
     let put = |settings: &BucketSettings| {
@@ -21,12 +21,12 @@ fn buckets_come_change_and_go_without_touching_the_ring_also_while_it_moves() {
         })
     };
     assert!(world.ask(0, put(&settings)).is_ok());
-    let first = bucket(&world, "photos").expect("made");
+    let first = bucket(&world, "photos").expect("created");
     assert_eq!(first.ttl_ms, Some(1_000));
     settings.sloppy = true;
     assert!(world.ask(1, put(&settings)).is_ok());
-    assert!(bucket(&world, "photos").expect("there").sloppy);
-    assert!(world.ask(2, put(&settings)).is_ok(), "a script runs again");
+    assert!(bucket(&world, "photos").expect("the bucket exists").sloppy);
+    assert!(world.ask(2, put(&settings)).is_ok(), "put is idempotent");
     settings.n = 1;
     assert!(matches!(
         world.ask(1, put(&settings)),
@@ -35,22 +35,22 @@ fn buckets_come_change_and_go_without_touching_the_ring_also_while_it_moves() {
     let delete = AdminRequest::Bucket(BucketChange::Delete { name: name.clone() });
     assert!(world.ask(1, delete.clone()).is_ok());
     assert_eq!(world.ask(1, delete), Err(AdminError::NoBucket { name }));
-    assert_eq!(ring(&world), before, "the ring was left alone");
+    assert_eq!(ring(&world), before, "the ring version is unchanged");
     assert!(is_joint(&world));
     settings.n = 3;
     assert!(world.ask(1, put(&settings)).is_ok());
-    let second = bucket(&world, "photos").expect("made again");
-    assert!(second.id > first.id, "it sees nothing of the old one");
+    let second = bucket(&world, "photos").expect("recreated");
+    assert!(second.id > first.id, "a recreated bucket gets a new id");
 }
 
 #[test]
-fn a_quorum_that_will_not_fit_the_replicas_to_come_is_refused() {
+fn quorum_above_the_target_n_is_refused() {
     let mut world = formed(24, 3);
     for node in &mut world.nodes {
         node.covers = false;
     }
     let default = world.latest().and_then(|config| config.bucket("default"));
-    let before = BucketSettings::of(default.expect("there"));
+    let before = BucketSettings::of(default.expect("the bucket exists"));
     let put = |settings: &BucketSettings| {
         AdminRequest::Bucket(BucketChange::Put {
             name: "default".into(),
@@ -70,11 +70,11 @@ fn a_quorum_that_will_not_fit_the_replicas_to_come_is_refused() {
 }
 
 #[test]
-fn settings_that_were_read_before_another_change_do_not_take_it_back() {
+fn stale_bucket_update_is_refused() {
     let mut world = formed(26, 3);
     let read = world.latest().expect("formed").clone();
     let put = |ttl_ms: Option<u64>, sloppy: bool| {
-        let mut settings = BucketSettings::of(read.bucket("default").expect("there"));
+        let mut settings = BucketSettings::of(read.bucket("default").expect("the bucket exists"));
         (settings.ttl_ms, settings.sloppy) = (ttl_ms, sloppy);
         AdminRequest::Bucket(BucketChange::Put {
             name: "default".into(),
@@ -88,10 +88,10 @@ fn settings_that_were_read_before_another_change_do_not_take_it_back() {
 }
 
 #[test]
-fn a_bucket_that_is_as_wanted_uses_up_no_version_and_takes_a_majority_to_say_so() {
+fn no_op_put_keeps_version_but_needs_majority() {
     let mut world = formed(23, 3);
     let latest = world.latest().expect("formed").clone();
-    let settings = BucketSettings::of(latest.bucket("default").expect("there"));
+    let settings = BucketSettings::of(latest.bucket("default").expect("the bucket exists"));
     let name = String::from("default");
     let put = AdminRequest::Bucket(BucketChange::Put {
         name,

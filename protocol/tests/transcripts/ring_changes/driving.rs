@@ -1,9 +1,9 @@
-//! Cleaning up, driving a change to its end, taking it back.
+//! Cleanup, and driving a ring change to its switch or abort.
 
 use super::*;
 
 #[test]
-fn what_a_node_does_not_own_leaves_its_disk_before_the_config_counts_as_applied() {
+fn cleanup_precedes_applying_a_config() {
     let mut world = formed(29, 4);
     world.weather.full_disk = 5;
     world.nodes[1].leftovers = 3_000;
@@ -18,7 +18,7 @@ fn what_a_node_does_not_own_leaves_its_disk_before_the_config_counts_as_applied(
 }
 
 #[test]
-fn a_node_that_was_down_through_the_whole_change_cleans_up_for_each_version() {
+fn node_down_during_a_change_cleans_up() {
     let mut world = formed(30, 4);
     world.crash(1);
     let change = RingChange::Replicas {
@@ -39,7 +39,7 @@ fn a_node_that_was_down_through_the_whole_change_cleans_up_for_each_version() {
 }
 
 #[test]
-fn somebody_else_drives_when_the_leader_dies() {
+fn change_survives_a_crash_of_its_driver() {
     let mut world = formed(23, 5);
     world.cover_delay = 3 * SECOND;
     let change = leave(&world, 4);
@@ -52,18 +52,18 @@ fn somebody_else_drives_when_the_leader_dies() {
 }
 
 #[test]
-fn a_switch_waits_for_the_last_of_the_target_however_long_it_takes() {
+fn switch_waits_for_every_target_member() {
     let mut world = formed(24, 4);
     world.nodes[1].covers = false;
     let change = leave(&world, 3);
     assert!(world.ask(0, commit(vec![change])).is_ok());
     world.run(60 * SECOND);
-    assert!(is_joint(&world), "a retained owner is not complete");
+    assert!(is_joint(&world), "a retained replica has not completed");
     assert!(!world.nodes[3].removed);
 }
 
 #[test]
-fn the_completion_of_an_aborted_change_does_not_count_for_the_next_one() {
+fn aborted_changes_completion_does_not_count() {
     let mut world = formed(25, 4);
     let change = leave(&world, 3);
     assert!(world.ask(0, commit(vec![change.clone()])).is_ok());
@@ -79,7 +79,7 @@ fn the_completion_of_an_aborted_change_does_not_count_for_the_next_one() {
     assert!(world.ask(0, commit(vec![change])).is_ok());
     world.run(SECOND);
     for index in 0..4 {
-        // Late words of the first change.
+        // Late progress reports from the first change.
         let progress = torc_protocol::cluster_admin::Progress {
             covered: true,
             ..Default::default()
@@ -92,11 +92,11 @@ fn the_completion_of_an_aborted_change_does_not_count_for_the_next_one() {
         world.input(0, ClusterInput::Peer { from, hlc, message });
     }
     world.run(5 * SECOND);
-    assert!(is_joint(&world), "nobody is complete under this version");
+    assert!(is_joint(&world), "stale completions do not count");
 }
 
 #[test]
-fn an_abort_needs_the_current_members_alone() {
+fn abort_needs_only_the_current_members() {
     let mut world = formed(26, 3);
     let lost = slow_joiner(&mut world);
     world.run(SECOND);
@@ -111,20 +111,20 @@ fn an_abort_needs_the_current_members_alone() {
 }
 
 #[test]
-fn an_unreachable_target_is_given_up_after_a_while_and_a_reachable_one_is_not() {
+fn only_an_unreachable_target_aborts_a_change() {
     let mut world = formed(27, 1);
     let late = slow_joiner(&mut world);
     world.run(30 * SECOND);
-    assert!(is_joint(&world), "it is slow, not away");
+    assert!(is_joint(&world), "the joiner is slow but reachable");
     world.crash(late);
     let aborted = |w: &World| end(w) == Some(ChangeEnd::NoTargetQuorum);
     assert!(world.run_till(15 * SECOND, aborted), "{}", world.account());
     let said = |event: &ClusterEvent| matches!(event, ClusterEvent::TargetLost { .. });
-    assert!(world.nodes[0].events.iter().any(said), "it says why");
+    assert!(world.nodes[0].events.iter().any(said), "event emitted");
 }
 
 #[test]
-fn one_dead_owner_of_several_does_not_end_a_change() {
+fn one_dead_replica_does_not_abort_a_change() {
     let mut world = formed(28, 4);
     let late = world.add(Flags::Join(vec![0]), 0);
     assert!(world.run_till(5 * SECOND, is_joint));
@@ -139,12 +139,12 @@ fn one_dead_owner_of_several_does_not_end_a_change() {
     );
 }
 
-/// Taking the change back would bring nobody a quorum, and the joiner would ask again at once, for ever.
+/// Aborting would restore no quorum, and the joiner would retry immediately, in an endless loop.
 #[test]
-fn a_change_goes_on_when_what_it_cannot_reach_was_out_of_reach_before() {
+fn earlier_quorum_loss_does_not_abort_a_change() {
     let mut world = formed(42, 3);
     let default = world.latest().and_then(|config| config.bucket("default"));
-    let mut settings = BucketSettings::of(default.expect("there"));
+    let mut settings = BucketSettings::of(default.expect("the bucket exists"));
     settings.n = 2;
     let name = String::from("pairs");
     let put = AdminRequest::Bucket(BucketChange::Put {
@@ -165,10 +165,10 @@ fn a_change_goes_on_when_what_it_cannot_reach_was_out_of_reach_before() {
 }
 
 #[test]
-fn a_change_that_takes_away_what_one_owner_served_alone_is_given_up() {
+fn change_aborts_if_target_loses_quorum_of_one() {
     let mut world = formed(43, 3);
     let default = world.latest().and_then(|config| config.bucket("default"));
-    let mut settings = BucketSettings::of(default.expect("there"));
+    let mut settings = BucketSettings::of(default.expect("the bucket exists"));
     (settings.n, settings.r, settings.w) = (2, Quorum::One, Quorum::One);
     let put = AdminRequest::Bucket(BucketChange::Put {
         name: "pairs".into(),
@@ -179,7 +179,7 @@ fn a_change_that_takes_away_what_one_owner_served_alone_is_given_up() {
     world.crash(2);
     let late = slow_joiner(&mut world);
     world.run(30 * SECOND);
-    assert!(is_joint(&world), "the new owner serves");
+    assert!(is_joint(&world), "the new replica is available");
     world.crash(late);
     let aborted = |w: &World| end(w) == Some(ChangeEnd::NoTargetQuorum);
     assert!(world.run_till(15 * SECOND, aborted), "{}", world.account());

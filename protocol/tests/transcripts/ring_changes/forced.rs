@@ -37,7 +37,7 @@ fn assert_recovers(world: &mut World, kept: &[usize]) {
 }
 
 #[test]
-fn a_restarted_survivor_recovers_alone_and_ignores_the_excluded() {
+fn lone_survivor_recovers_and_ignores_excluded() {
     let mut world = upgrade::unfinalized(1);
     lose(&mut world, 0..3);
     world.start(0);
@@ -65,7 +65,7 @@ fn a_restarted_survivor_recovers_alone_and_ignores_the_excluded() {
 }
 
 #[test]
-fn the_kept_members_must_be_the_reachable_minority() {
+fn kept_members_must_be_the_reachable_minority() {
     let mut world = formed(2, 5);
     lose(&mut world, 3..5);
     assert_eq!(
@@ -92,7 +92,7 @@ fn the_kept_members_must_be_the_reachable_minority() {
 }
 
 #[test]
-fn concurrent_requests_yield_one_recovery_from_the_highest_config() {
+fn concurrent_requests_yield_one_recovery() {
     for seed in 0..10 {
         let mut world = formed(seed, 5);
         world.crash(0);
@@ -122,7 +122,7 @@ fn concurrent_requests_yield_one_recovery_from_the_highest_config() {
 }
 
 #[test]
-fn a_recovery_replaces_a_ring_change_and_can_be_repeated_but_not_aborted() {
+fn recovery_replaces_a_change_and_cannot_abort() {
     let mut world = formed(3, 7);
     slow_joiner(&mut world);
     world.run(SECOND);
@@ -153,7 +153,7 @@ fn planned_floor(world: &mut World, bump_revision: u64) -> Result<u64, AdminErro
 }
 
 #[test]
-fn revisions_jump_by_the_requested_bump_and_never_by_less_than_the_default() {
+fn revision_bump_is_at_least_the_default() {
     let mut world = formed(4, 3);
     lose(&mut world, 1..3);
     let mut plan = |bump| planned_floor(&mut world, bump);
@@ -169,7 +169,7 @@ fn revisions_jump_by_the_requested_bump_and_never_by_less_than_the_default() {
 }
 
 #[test]
-fn revisions_pass_the_time_that_the_lost_clocks_had_reached() {
+fn revisions_exceed_the_lost_nodes_clocks() {
     const DAY: u64 = 86_400 * SECOND;
     let [punctual, ahead] = [0, DAY].map(|ahead| {
         let mut world = formed(5, 3);

@@ -1,9 +1,9 @@
-//! Nodes come in.
+//! Joining nodes.
 
 use super::*;
 
 #[test]
-fn three_nodes_form_a_cluster_within_seconds_by_way_of_a_joint_phase() {
+fn three_nodes_form_through_a_joint_phase() {
     let mut world = World::new(1, Weather::CALM);
     world.add(Flags::Bootstrap, 0);
     world.add(Flags::Join(vec![0]), 0);
@@ -14,14 +14,14 @@ fn three_nodes_form_a_cluster_within_seconds_by_way_of_a_joint_phase() {
 }
 
 #[test]
-fn a_node_that_joins_late_keeps_what_was_decided_before_it_came() {
+fn late_joiner_stores_the_config_history() {
     let mut world = formed(40, 4);
     world.run(10 * SECOND);
     for node in &world.nodes {
         let first = StateKey::Decided(ConfigVersion(1));
         assert!(node.disk.contains_key(&first), "{}", world.account());
     }
-    // What is on its disk can be read again, and it is where it was.
+    // After a restart, the node reads its persisted state and resumes at the same config.
     world.crash(3);
     world.start(3);
     let there = |w: &World| w.is_formed() && w.members() == [0, 1, 2, 3];
@@ -29,11 +29,11 @@ fn a_node_that_joins_late_keeps_what_was_decided_before_it_came() {
 }
 
 #[test]
-fn a_member_returns_however_many_buckets_were_changed_while_it_was_away() {
+fn member_catches_up_after_many_configs() {
     let mut world = formed(44, 3);
     world.crash(2);
     let default = world.latest().and_then(|config| config.bucket("default"));
-    let mut settings = BucketSettings::of(default.expect("there"));
+    let mut settings = BucketSettings::of(default.expect("the bucket exists"));
     for change in 1..=1_200 {
         settings.ttl_ms = Some(change);
         let put = BucketChange::Put {
@@ -49,7 +49,7 @@ fn a_member_returns_however_many_buckets_were_changed_while_it_was_away() {
 }
 
 #[test]
-fn joins_that_arrive_together_are_one_change_and_a_late_one_waits() {
+fn joins_are_batched_and_a_late_one_waits() {
     let mut world = formed(3, 3);
     let before = ring(&world);
     world.cover_delay = 2 * SECOND;
@@ -63,7 +63,7 @@ fn joins_that_arrive_together_are_one_change_and_a_late_one_waits() {
 }
 
 #[test]
-fn a_joiner_that_nobody_reaches_is_not_proposed() {
+fn unreachable_joiner_is_not_proposed() {
     let mut world = formed(4, 3);
     let before = ring(&world);
     let typo = world.add(Flags::Join(vec![0]), 0);
@@ -77,11 +77,11 @@ fn a_joiner_that_nobody_reaches_is_not_proposed() {
 }
 
 #[test]
-fn a_joiner_whose_change_was_taken_back_asks_again_and_comes_in() {
+fn joiner_retries_after_an_automatic_abort() {
     let mut world = formed(5, 1);
     let late = slow_joiner(&mut world);
     world.run(500 * MS);
-    // The only other owner of the target is gone: nothing can be written any more.
+    // The only other target replica dies, so no write can reach a quorum.
     world.crash(late);
     let aborted = |w: &World| end(w) == Some(ChangeEnd::NoTargetQuorum);
     assert!(world.run_till(20 * SECOND, aborted), "{}", world.account());
@@ -92,7 +92,7 @@ fn a_joiner_whose_change_was_taken_back_asks_again_and_comes_in() {
 }
 
 #[test]
-fn the_only_member_starts_again_although_its_joiner_is_gone() {
+fn sole_member_restarts_without_its_joiner() {
     let mut world = formed(41, 1);
     let late = slow_joiner(&mut world);
     world.crash(late);
@@ -105,7 +105,7 @@ fn the_only_member_starts_again_although_its_joiner_is_gone() {
 }
 
 #[test]
-fn a_joiner_whose_change_an_operator_takes_back_stops() {
+fn joiner_stops_after_an_operator_abort() {
     let mut world = formed(6, 3);
     let late = slow_joiner(&mut world);
     let reply = world.ask(1, AdminRequest::Abort);

@@ -1,9 +1,9 @@
-//! Nodes leave, are removed and replaced, and get other shares.
+//! Decommissioning, removing and replacing nodes, and changing their weights and zones.
 
 use super::*;
 
 #[test]
-fn a_node_leaves_and_stops_by_itself_when_a_majority_of_the_others_knows() {
+fn leaver_exits_once_a_majority_has_the_config() {
     let mut world = formed(14, 4);
     let change = leave(&world, 3);
     assert!(world.ask(3, commit(vec![change])).is_ok());
@@ -25,11 +25,11 @@ fn a_node_leaves_and_stops_by_itself_when_a_majority_of_the_others_knows() {
 }
 
 #[test]
-fn a_leaver_waits_for_those_that_stay_to_learn_of_it() {
+fn leaver_waits_for_the_remaining_members() {
     let mut world = formed(15, 4);
     let change = leave(&world, 3);
     assert!(world.ask(3, commit(vec![change])).is_ok());
-    // The others hear of the decision from nobody but the leaver, and not at first.
+    // Isolate the leaver as soon as the switch is decided: the others can learn of it only from the leaver.
     let decided =
         |w: &World| !is_joint(w) && end(w) == Some(ChangeEnd::Switched) && w.members() == [0, 1, 2];
     while !decided(&world) {
@@ -72,7 +72,7 @@ fn a_leaver_waits_for_those_that_stay_to_learn_of_it() {
 }
 
 #[test]
-fn two_of_three_leave_at_once_and_one_node_is_left() {
+fn two_of_three_nodes_leave_at_once() {
     let mut world = formed(16, 3);
     let changes = vec![leave(&world, 1), leave(&world, 2)];
     assert!(world.ask(1, commit(changes)).is_ok());
@@ -82,7 +82,7 @@ fn two_of_three_leave_at_once_and_one_node_is_left() {
 }
 
 #[test]
-fn a_dead_node_is_removed_by_force_and_is_told_so_when_it_comes_back() {
+fn removed_node_learns_of_removal_on_return() {
     let mut world = formed(17, 3);
     world.crash(2);
     world.run(6 * SECOND);
@@ -101,11 +101,11 @@ fn a_dead_node_is_removed_by_force_and_is_told_so_when_it_comes_back() {
         world.account()
     );
     assert_eq!(world.nodes[2].graceful, Some(false));
-    assert_eq!(world.members(), [0, 1], "it gets nothing in");
+    assert_eq!(world.members(), [0, 1], "the removed node does not rejoin");
 }
 
 #[test]
-fn a_node_takes_the_place_of_a_dead_one_and_its_name() {
+fn replacement_reuses_the_dead_nodes_name() {
     let mut world = formed(18, 3);
     world.crash(2);
     world.run(6 * SECOND);
@@ -131,7 +131,7 @@ fn two_nodes_are_replaced_at_once() {
 }
 
 #[test]
-fn a_member_that_is_alive_is_not_replaced() {
+fn live_member_is_not_replaced() {
     let mut world = formed(20, 3);
     let heir = world.add(Flags::Join(vec![0]), 0);
     world.nodes[heir].replaces = Some("node-2".into());
@@ -142,7 +142,7 @@ fn a_member_that_is_alive_is_not_replaced() {
 }
 
 #[test]
-fn weights_zones_and_replicas_change_by_way_of_a_joint_phase() {
+fn weight_zone_and_n_change_together() {
     let mut world = formed(21, 4);
     let (heavy, far) = (id(&world, 1), id(&world, 2));
     let changes = vec![

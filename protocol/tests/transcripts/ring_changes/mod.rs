@@ -1,6 +1,6 @@
-//! Changes of the ring, told as transcripts of cluster machines: how they begin, go on and end, and what
-//! must not happen when somebody dies, is cut off, or wants something else at the same time. The shards are
-//! played by the world: they drain, clean up, and say when they have what they gain.
+//! Ring changes, as transcripts of cluster machines: start, progress and completion, and safety under crashes,
+//! partitions and concurrent requests. `World` stands in for the shards: it drains, cleans up and reports
+//! completed transfers.
 
 mod buckets;
 mod driving;
@@ -70,7 +70,7 @@ fn is_joint(world: &World) -> bool {
     world.latest().is_some_and(|config| config.target.is_some())
 }
 
-/// A node whose join has begun, and does not end before it says that it has its share.
+/// Adds a joiner that never completes its transfer, so the ring stays in the joint phase.
 fn slow_joiner(world: &mut World) -> usize {
     let late = world.add(Flags::Join(vec![0]), 0);
     world.nodes[late].covers = false;

@@ -1,9 +1,9 @@
-//! Plans and commits, and what operators are told.
+//! Plans, commits, and the status and errors that operators see.
 
 use super::*;
 
 #[test]
-fn a_plan_changes_nothing_and_a_commit_of_an_old_plan_is_refused() {
+fn plan_is_read_only_and_stale_commit_fails() {
     let mut world = formed(7, 3);
     let before = world.latest().expect("formed").version;
     let changes = vec![leave(&world, 2)];
@@ -22,7 +22,7 @@ fn a_plan_changes_nothing_and_a_commit_of_an_old_plan_is_refused() {
 }
 
 #[test]
-fn a_commit_is_answered_when_a_majority_has_stored_the_decision() {
+fn commit_replies_once_a_majority_stored_it() {
     let mut world = formed(8, 5);
     let change = leave(&world, 4);
     let answer = world.ask(0, commit(vec![change]));
@@ -39,7 +39,7 @@ fn a_commit_is_answered_when_a_majority_has_stored_the_decision() {
 }
 
 #[test]
-fn a_commit_that_no_majority_answers_is_unknown() {
+fn commit_without_majority_has_unknown_outcome() {
     let mut world = formed(9, 3);
     let change = leave(&world, 2);
     world.crash(1);
@@ -54,13 +54,13 @@ fn a_commit_that_no_majority_answers_is_unknown() {
     let left = |w: &World| w.members() == [0, 1] && w.is_formed();
     assert!(
         world.run_till(40 * SECOND, left),
-        "it came through later: {}",
+        "the commit takes effect later: {}",
         world.account()
     );
 }
 
 #[test]
-fn one_change_at_a_time_and_the_second_is_told_how_far_the_first_is() {
+fn second_change_is_refused_with_the_status() {
     let mut world = formed(10, 4);
     world.nodes[1].covers = false;
     let (first, second) = (leave(&world, 3), leave(&world, 2));
@@ -80,7 +80,7 @@ fn one_change_at_a_time_and_the_second_is_told_how_far_the_first_is() {
 }
 
 #[test]
-fn two_commits_at_the_same_time_are_one_change() {
+fn only_one_of_two_concurrent_commits_wins() {
     let mut world = formed(11, 4);
     let (one, two) = (leave(&world, 3), leave(&world, 2));
     let (first, second) = (
@@ -98,7 +98,7 @@ fn two_commits_at_the_same_time_are_one_change() {
 }
 
 #[test]
-fn any_node_tells_the_status_with_everybodys_progress() {
+fn any_node_reports_progress_of_all_nodes() {
     let mut world = formed(12, 3);
     world.nodes[1].covers = false;
     let late = world.add(Flags::Join(vec![0]), 0);
@@ -117,7 +117,7 @@ fn any_node_tells_the_status_with_everybodys_progress() {
 }
 
 #[test]
-fn the_status_names_nodes_that_wait_and_forgets_them_when_they_are_in_or_gone() {
+fn status_lists_only_joiners_that_still_wait() {
     let mut world = formed(42, 3);
     world.cover_delay = 2 * SECOND;
     let late = world.add(Flags::Join(vec![0]), 0);
@@ -127,15 +127,15 @@ fn the_status_names_nodes_that_wait_and_forgets_them_when_they_are_in_or_gone() 
         waiting.iter().filter_map(|m| index(m.id)).collect()
     };
     assert!(world.run_till(5 * SECOND, is_joint));
-    assert_eq!(waiting(&mut world), [0; 0], "it is in the ring to come");
+    assert_eq!(waiting(&mut world), [0; 0], "already in the target ring");
     let later = world.add(Flags::Join(vec![0]), 0);
     world.run(500 * MS);
     assert_eq!(waiting(&mut world), [later]);
     let there = |w: &World| w.is_formed() && w.members().contains(&later);
     assert!(world.run_till(30 * SECOND, there), "{}", world.account());
-    assert_eq!(waiting(&mut world), [0; 0], "{late} and {later} are in");
+    assert_eq!(waiting(&mut world), [0; 0], "{late} and {later} joined");
 
-    // One that is refused and goes away is forgotten after a while.
+    // A joiner that is refused and then dies drops off the list after a timeout.
     let gone = world.add(Flags::Join(vec![0]), 0);
     world.nodes[gone].wrong_address = true;
     world.run(2 * SECOND);
@@ -146,7 +146,7 @@ fn the_status_names_nodes_that_wait_and_forgets_them_when_they_are_in_or_gone() 
 }
 
 #[test]
-fn what_cannot_be_done_says_why() {
+fn invalid_requests_return_specific_errors() {
     let mut world = formed(13, 3);
     assert_eq!(
         world.ask(0, AdminRequest::Abort),

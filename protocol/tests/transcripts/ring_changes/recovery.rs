@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What each decided config from that version on says of who recovers.
+/// Returns the `recovering` list of each decided config, starting at version `from`.
 fn recovering(world: &World, from: ConfigVersion) -> Vec<Vec<NodeId>> {
     let configs = world.decided.range(from..);
     configs
@@ -11,8 +11,7 @@ fn recovering(world: &World, from: ConfigVersion) -> Vec<Vec<NodeId>> {
 }
 
 #[test]
-fn a_member_that_lost_records_serves_only_when_a_config_says_so_and_is_taken_off_when_it_has_covered()
- {
+fn member_is_listed_as_recovering_until_done() {
     let mut world = formed(41, 3);
     let before = ring(&world);
     world.cut_power(1);
@@ -30,7 +29,7 @@ fn a_member_that_lost_records_serves_only_when_a_config_says_so_and_is_taken_off
     assert_eq!(world.nodes[1].served.last(), Some(&named.ring_version));
     world.run(20 * SECOND);
     assert_eq!(world.latest().expect("formed").version, named.version);
-    assert!(world.nodes[1].lost, "it has not covered anything");
+    assert!(world.nodes[1].lost, "it has not merged from any replica");
 
     world.input(1, ClusterInput::Covered(named.ring_version));
     assert!(
@@ -42,12 +41,12 @@ fn a_member_that_lost_records_serves_only_when_a_config_says_so_and_is_taken_off
     assert_eq!(
         recovering(&world, named.version),
         [vec![lost], Vec::new()],
-        "once on the list, once off it"
+        "listed by one config and unlisted by the next"
     );
 }
 
 #[test]
-fn each_life_that_lost_records_asks_for_a_ring_version_of_its_own() {
+fn each_power_loss_gets_a_new_ring_version() {
     let mut world = formed(42, 3);
     world.cut_power(2);
     world.nodes[2].covers = false;
@@ -71,7 +70,7 @@ fn each_life_that_lost_records_asks_for_a_ring_version_of_its_own() {
 }
 
 #[test]
-fn all_members_may_lose_records_at_once_and_none_of_them_waits_for_ever() {
+fn all_members_recover_at_once() {
     let mut world = formed(43, 3);
     (0..3).for_each(|index| world.cut_power(index));
     (0..3).for_each(|index| world.start(index));
@@ -84,7 +83,7 @@ fn all_members_may_lose_records_at_once_and_none_of_them_waits_for_ever() {
 }
 
 #[test]
-fn the_only_member_says_so_too() {
+fn sole_member_recovers_under_new_ring_version() {
     let mut world = alone(44);
     let before = ring(&world);
     world.cut_power(0);
@@ -94,7 +93,7 @@ fn the_only_member_says_so_too() {
 }
 
 #[test]
-fn members_and_joiners_may_lose_records_while_the_ring_changes() {
+fn nodes_recover_during_a_ring_change() {
     let mut world = formed(45, 3);
     let late = slow_joiner(&mut world);
     let joint = ring(&world);
@@ -108,7 +107,7 @@ fn members_and_joiners_may_lose_records_while_the_ring_changes() {
         latest.recovers(joiner) && latest.target.is_some()
     };
     assert!(world.run_till(10 * SECOND, named), "{}", world.account());
-    assert!(ring(&world) > joint, "what was complete has to be so again");
+    assert!(ring(&world) > joint, "earlier completions are voided");
     world.nodes[late].covers = true;
     world.cut_power(late);
     world.start(late);
@@ -123,7 +122,7 @@ fn members_and_joiners_may_lose_records_while_the_ring_changes() {
 }
 
 #[test]
-fn a_late_copy_of_the_question_puts_a_sound_member_on_the_list_and_it_gets_off_it() {
+fn late_lost_message_causes_harmless_recovery() {
     let mut world = formed(46, 3);
     let (sound, above) = (id(&world, 1), ring(&world));
     let message = ClusterMessage::Lost { above };
@@ -139,7 +138,7 @@ fn a_late_copy_of_the_question_puts_a_sound_member_on_the_list_and_it_gets_off_i
 }
 
 #[test]
-fn a_member_whose_clock_is_off_has_another_one_propose_that_it_recovers() {
+fn peer_proposes_recovery_for_untrusted_clock() {
     let mut world = formed(47, 3);
     world.cut_power(1);
     world.nodes[1].clock_ahead = 70_000_000;

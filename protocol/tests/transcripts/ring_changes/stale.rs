@@ -109,7 +109,7 @@ fn with_a_member_far_behind() -> World {
 }
 
 #[test]
-fn a_restarted_member_applies_the_configs_of_its_peers_before_it_serves() {
+fn restarted_member_catches_up_before_serving() {
     let mut world = with_a_member_far_behind();
     world.start(2);
     assert!(world.run_till(10 * SECOND, |world| world.nodes[2].serves));
@@ -117,7 +117,7 @@ fn a_restarted_member_applies_the_configs_of_its_peers_before_it_serves() {
 }
 
 #[test]
-fn a_restarted_member_does_not_wait_for_configs_that_only_dead_peers_have() {
+fn catch_up_does_not_wait_for_dead_peers() {
     let mut world = with_a_member_far_behind();
     let restarted = world.now;
     let known = world.history(2).len();

@@ -1,10 +1,10 @@
-//! Random changes in every weather.
+//! Random ring changes under fault injection.
 
 use super::*;
 
-/// Changes of all kinds while messages are lost, doubled and late, commits fail, and nodes crash. The world
-/// checks every step: one config per version, none skipped, cleaned before applied, no switch before
-/// everybody is complete. In the end all members stand at one config and no change is left hanging.
+/// Runs all kinds of changes under message loss, duplication and delay, failed commits and crashes. `World` checks
+/// at every step: one config per version, none skipped, cleanup before apply, and no switch before all transfers
+/// complete. At the end, all members must be at the same config with no change in progress.
 #[test]
 fn ring_changes_survive_storms_and_crashes() {
     let (first, seeds) = (setting("SEED", 0), setting("SEEDS", 300));
@@ -74,7 +74,7 @@ fn act(world: &mut World) {
     let member = members[world.rng().between(0, members.len() as u64) as usize];
     match world.rng().between(0, 9) {
         0 if count < 8 => {
-            // It knows them all: some may be gone when it asks.
+            // Use all nodes as contacts, since some may be gone by the time it joins.
             world.add(Flags::Join((0..count as usize).collect()), 0);
         }
         1 if members.len() > 1 => {

@@ -39,7 +39,7 @@ fn a_new_cluster_starts_at_the_newest_version() {
 }
 
 #[test]
-fn finalizing_needs_every_member_upgraded_and_reachable() {
+fn finalize_needs_all_members_upgraded_and_up() {
     let mut world = unfinalized(2);
     let refusal = |world: &mut World, versions: &[ClusterVersion]| {
         finalize(world, versions).unwrap_err().to_string()
@@ -73,7 +73,7 @@ fn finalizing_waits_for_a_ring_change() {
 }
 
 #[test]
-fn a_section_changes_only_after_finalizing_and_by_its_own_rules() {
+fn section_changes_need_finalize_and_validation() {
     let mut world = unfinalized(4);
     let stale = world.latest().unwrap().version;
     let mut changed = Extensions::default();
@@ -108,7 +108,7 @@ fn a_section_changes_only_after_finalizing_and_by_its_own_rules() {
 }
 
 #[test]
-fn the_clock_offset_waits_for_finalizing_and_is_raised_once() {
+fn clock_offset_is_raised_once_after_finalize() {
     const YEAR: u64 = 365 * 86_400 * SECOND;
     let offset = |world: &World| world.latest().unwrap().extensions.clock.offset();
     let mut world = unfinalized(9);
@@ -118,7 +118,7 @@ fn the_clock_offset_waits_for_finalizing_and_is_raised_once() {
         }
         world.run(15 * SECOND);
     }
-    // Its ballots now start at its bound, a year ahead.
+    // After the restart, node 0's ballots start at its clock bound, a year ahead.
     world.crash(0);
     world.start(0);
     world.run(5 * SECOND);

@@ -71,7 +71,7 @@ fn head(cluster: &mut Cluster, node: NodeId) -> (String, usize, usize) {
 }
 
 #[test]
-fn the_first_page_costs_the_same_after_20_000_deletes() {
+fn first_page_cost_is_independent_of_deletes() {
     const DELETES: usize = 20_000;
     for mode in MODES {
         let mut cluster = bucket(mode);
@@ -91,7 +91,7 @@ fn the_first_page_costs_the_same_after_20_000_deletes() {
 }
 
 #[test]
-fn a_replica_that_missed_a_delete_or_a_put_misleads_no_scan() {
+fn stale_replica_does_not_mislead_a_scan() {
     for mode in MODES {
         for (node, excluded) in [(C, A), (C, B), (A, B), (B, A)] {
             let mut cluster = bucket(mode);
@@ -111,7 +111,7 @@ fn a_replica_that_missed_a_delete_or_a_put_misleads_no_scan() {
 }
 
 #[test]
-fn a_scan_removes_the_entries_of_deleted_keys_that_an_index_build_added() {
+fn scan_removes_index_entries_of_deleted_keys() {
     for mode in MODES {
         let mut cluster = Cluster::new(3);
         reconfigure(&mut cluster, |config| config.buckets[0].conflict = mode);
@@ -128,7 +128,7 @@ fn a_scan_removes_the_entries_of_deleted_keys_that_an_index_build_added() {
         assert_eq!(head(&mut cluster, A).0, job(100));
         assert_eq!(cluster.index_len(A), 1, "{mode:?}");
 
-        // The third replica may still have the entries that the others have lost.
+        // The third replica may still have the entries that the others have removed.
         for node in [B, C] {
             assert_eq!(head(&mut cluster, node).0, job(100));
             assert_eq!(cluster.index_len(node), 1, "{mode:?}");
@@ -137,7 +137,7 @@ fn a_scan_removes_the_entries_of_deleted_keys_that_an_index_build_added() {
 }
 
 #[test]
-fn a_replica_that_gets_a_deleted_register_by_repair_learns_that_it_is_chosen() {
+fn scan_marks_a_repaired_deletion_as_chosen() {
     let mut cluster = bucket(ConflictMode::Linearizable);
     add(&mut cluster, &job(0), None);
     add(&mut cluster, &job(1), None);
@@ -153,7 +153,7 @@ fn a_replica_that_gets_a_deleted_register_by_repair_learns_that_it_is_chosen() {
 }
 
 #[test]
-fn deleted_registers_keep_their_entries_until_the_upgrade_is_finalized() {
+fn deleted_registers_stay_indexed_until_finalize() {
     let mut cluster = bucket(ConflictMode::Linearizable);
     reconfigure(&mut cluster, |config| {
         config.cluster_version = ClusterVersion(Feature::ChosenDeletions.version().0 - 1);
@@ -181,7 +181,7 @@ fn expired_values_are_not_sent() {
 }
 
 #[test]
-fn expired_registers_are_deleted_by_consensus_in_few_round_trips() {
+fn expired_registers_are_deleted_in_batches() {
     const EXPIRED: usize = 10_000;
     let mut cluster = bucket(ConflictMode::Linearizable);
     add(&mut cluster, &job(EXPIRED), None);

@@ -1,4 +1,4 @@
-//! A scan of a `linearizable` bucket shows only what was decided.
+//! A scan of a `linearizable` bucket returns only chosen values.
 
 use torc_protocol::record::Record;
 use torc_protocol::register::{Action, Tags, Update};
@@ -19,7 +19,7 @@ fn registers(tune: Tune) -> (Cluster, [NodeId; 3]) {
     (cluster, owners.expect("three owners"))
 }
 
-/// Has only `node`, the last proposer, accept a write. Returns its register.
+/// Makes only `node`, the last proposer, accept a write. Returns its register.
 fn half_accept(cluster: &mut Cluster, node: NodeId, op: ClientOp) -> Record {
     let before = cluster.stored(node, b"k");
     cluster.isolate(node);
@@ -54,7 +54,7 @@ fn a_copy_that_overtakes_a_promise_is_not_undone() {
         cluster.write(lone, b"k", b"old");
         let undecided = half_accept(&mut cluster, lone, op);
 
-        // The slow replica loads "old" for a prepare while the copy is on its way to disk.
+        // The slow replica loads "old" for a prepare while the commit of the repaired register is pending.
         cluster.hold_commits(&[slow]);
         cluster.plant_behind_the_back(slow, b"k", undecided.clone());
         let mut update = Box::new(Update::new(Action::Delete));
@@ -63,7 +63,7 @@ fn a_copy_that_overtakes_a_promise_is_not_undone() {
         cluster.client(rival, ClientOp::Update { key, update });
         cluster.settle();
         while cluster.stored(slow, b"k").as_ref() != Some(&undecided) {
-            cluster.commit(slow, Ok(())).expect("the copy");
+            cluster.commit(slow, Ok(())).expect("the repair commit");
         }
         assert_eq!(cluster.waiting_commits(slow), 1, "the promise");
 

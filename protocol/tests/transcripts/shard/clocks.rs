@@ -1,4 +1,4 @@
-//! Bounds of clocks: nothing is minted twice, also after a restart.
+//! Durable clock bounds: no timestamp is minted twice, even across restarts.
 
 use torc_protocol::client::{ClientError, ClientReply};
 use torc_protocol::hlc::Hlc;
@@ -15,7 +15,7 @@ use super::KEY;
 use crate::nodes::{A, B, Cluster, delete, get, put, stored};
 
 #[test]
-fn nothing_is_minted_before_the_clocks_bound_is_durable() {
+fn minting_waits_for_a_durable_clock_bound() {
     let mut cluster = Cluster::new(1);
     cluster.now.wall.0 += 2 * SECOND;
     cluster.restart_unconfigured(A);
@@ -26,7 +26,7 @@ fn nothing_is_minted_before_the_clocks_bound_is_durable() {
     assert_eq!(
         cluster.waiting_writes(A).len(),
         1,
-        "only the bound is on its way to disk"
+        "only the bound is being committed"
     );
     assert!(matches!(
         cluster.waiting_writes(A)[0],
@@ -42,7 +42,7 @@ fn nothing_is_minted_before_the_clocks_bound_is_durable() {
 }
 
 #[test]
-fn a_request_that_waited_for_the_bound_in_vain_is_answered() {
+fn write_times_out_waiting_for_the_bound() {
     let mut cluster = Cluster::new(1);
     cluster.restart_unconfigured(A);
     cluster.hold_commits(&[A]);
@@ -57,9 +57,9 @@ fn a_request_that_waited_for_the_bound_in_vain_is_answered() {
 }
 
 #[test]
-fn a_bound_that_a_slow_disk_has_let_pass_serves_the_writes_that_waited_for_it() {
+fn expired_bound_still_serves_waiting_writes() {
     let mut cluster = Cluster::new(3);
-    // Nobody has written for long: the bound has passed, and the disk takes longer than it reaches.
+    // After a long idle period the bound has expired, and the next one expires before its commit completes.
     cluster.advance(60 * SECOND);
     cluster.hold_commits(&[A]);
     let begun = cluster.now.wall;
@@ -70,13 +70,13 @@ fn a_bound_that_a_slow_disk_has_let_pass_serves_the_writes_that_waited_for_it() 
     let version = stored(cluster.reply(write)).expect("stored").version;
     assert!(
         version.hlc.micros() >= begun.0,
-        "after all that was acknowledged before"
+        "ordered after all writes acknowledged earlier"
     );
     assert!(version.hlc < cluster.durable_bound(A));
 }
 
 #[test]
-fn writes_go_on_though_each_commit_takes_longer_than_a_bound_reaches() {
+fn writes_proceed_when_commits_outlast_the_bound() {
     let mut cluster = Cluster::new(3);
     cluster.advance(60 * SECOND);
     cluster.hold_commits(&[A]);
@@ -85,14 +85,14 @@ fn writes_go_on_though_each_commit_takes_longer_than_a_bound_reaches() {
         cluster.settle();
         let begun = cluster.waiting_commits(A);
         cluster.advance(1_100 * MS);
-        // Others go on, and A hears of later times than its own bound.
+        // Other nodes keep writing, so A sees timestamps beyond its own bound.
         cluster.write(B, b"other", b"v");
         for _ in 0..begun {
             cluster.commit(A, Ok(()));
         }
         cluster.settle();
         let reply = cluster.reply(write);
-        // What was never slow before is a surprise once.
+        // The first round may fail, because the node has not yet seen a slow commit.
         assert!(
             stored(reply.clone()).is_some() || round == 0,
             "{round}: {reply:?}"
@@ -101,14 +101,14 @@ fn writes_go_on_though_each_commit_takes_longer_than_a_bound_reaches() {
 }
 
 #[test]
-fn a_restarted_node_mints_above_its_earlier_life_though_its_clock_went_back() {
+fn versions_rise_across_restart_with_clock_back() {
     let mut cluster = Cluster::new(1);
     let write = cluster.client(A, put(KEY, b"1"));
     cluster.settle();
     let before = stored(cluster.reply(write)).map(|digest| digest.version);
     cluster.now.wall.0 -= 60 * SECOND;
     cluster.restart(A);
-    // The node waits for its clock to pass the earlier life, but not for ever.
+    // The node waits, for a limited time, for its clock to pass the bound from before the restart.
     cluster.advance(4 * SECOND);
     let write = cluster.client(A, put(KEY, b"2"));
     cluster.settle();
@@ -116,7 +116,7 @@ fn a_restarted_node_mints_above_its_earlier_life_though_its_clock_went_back() {
 }
 
 #[test]
-fn a_node_that_is_restarted_at_once_writes_when_the_clock_has_passed_its_earlier_life() {
+fn quick_restart_waits_out_the_old_bound() {
     let mut cluster = Cluster::new(2);
     cluster.restart(A);
     let write = cluster.client(A, put(KEY, b"1"));
@@ -131,7 +131,7 @@ fn a_node_that_is_restarted_at_once_writes_when_the_clock_has_passed_its_earlier
 }
 
 #[test]
-fn a_node_whose_clock_is_off_writes_nothing_and_its_bound_stays() {
+fn untrusted_clock_blocks_writes_and_bound() {
     let mut cluster = Cluster::new(1);
     cluster.input(A, Input::ClockTrusted(false));
     cluster.now.wall.0 += 365 * 86_400 * SECOND;
@@ -145,12 +145,12 @@ fn a_node_whose_clock_is_off_writes_nothing_and_its_bound_stays() {
     assert_eq!(
         cluster.durable_bound(A),
         bound,
-        "no bound from a clock that is off"
+        "an untrusted clock must not raise the bound"
     );
 }
 
 #[test]
-fn a_replica_refuses_fresh_writes_from_beyond_the_drift_and_takes_old_ones() {
+fn drift_limit_applies_to_writes_not_repairs() {
     let mut cluster = Cluster::new(2);
     let version = Version {
         hlc: Hlc::from_micros(cluster.now.wall.0 + 61 * SECOND),
@@ -164,7 +164,7 @@ fn a_replica_refuses_fresh_writes_from_beyond_the_drift_and_takes_old_ones() {
 }
 
 #[test]
-fn a_clock_near_the_end_of_timestamps_never_reaches_a_bound() {
+fn clock_near_hlc_overflow_raises_no_bound() {
     let mut cluster = Cluster::new(1);
     let bound = cluster.durable_bound(A);
     cluster.now.wall.0 += 60 * 365 * 86_400 * SECOND;
@@ -179,7 +179,7 @@ fn a_clock_near_the_end_of_timestamps_never_reaches_a_bound() {
 }
 
 #[test]
-fn a_change_noted_by_a_clock_that_was_ahead_does_not_block_the_feed() {
+fn change_from_a_fast_clock_does_not_block_feed() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"v");
     let (key, record) = cluster.records(A).first_key_value().expect("stored");
@@ -215,7 +215,7 @@ fn receive_version_from(cluster: &mut Cluster, ahead: u64) -> Version {
 }
 
 #[test]
-fn future_version_blocks_its_key_until_the_offset_is_raised() {
+fn future_version_blocks_key_until_offset_raise() {
     let mut cluster = Cluster::new(1);
     let future = receive_version_from(&mut cluster, YEAR);
     cluster.restart(A);
@@ -239,7 +239,7 @@ fn future_version_blocks_its_key_until_the_offset_is_raised() {
 }
 
 #[test]
-fn drift_and_impossible_versions_do_not_raise_the_offset() {
+fn drift_and_impossible_versions_raise_no_offset() {
     for ahead in [119 * SECOND, 70 * YEAR] {
         let mut cluster = Cluster::new(1);
         receive_version_from(&mut cluster, ahead);
@@ -248,7 +248,7 @@ fn drift_and_impossible_versions_do_not_raise_the_offset() {
 }
 
 #[test]
-fn unconfirmed_clock_orders_writes_and_expires_nothing() {
+fn unconfirmed_clock_writes_but_expires_nothing() {
     let mut cluster = Cluster::new(1);
     let (right, bound) = (cluster.now, cluster.durable_bound(A));
     cluster.now.wall.0 += YEAR;

@@ -1,4 +1,4 @@
-//! Hints, and the stand-ins of sloppy quorums.
+//! Hinted handoff, and the fallback replicas of sloppy quorums.
 
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
 use torc_protocol::shard_io::{Event, Input};
@@ -10,7 +10,7 @@ use super::KEY;
 use crate::nodes::{A, B, C, Cluster, D, put, put_with, stored};
 
 #[test]
-fn a_dead_owner_gets_its_hint_when_it_is_alive_and_the_hint_goes_after_the_ack() {
+fn hint_is_delivered_and_deleted_after_ack() {
     let mut cluster = Cluster::new(3);
     for node in [A, B] {
         cluster.believe_dead(node, &[C]);
@@ -19,7 +19,7 @@ fn a_dead_owner_gets_its_hint_when_it_is_alive_and_the_hint_goes_after_the_ack()
     cluster.write(A, KEY, b"v");
     assert_eq!(cluster.hints_on_disk(A), 1);
     cluster.advance(3 * SECOND);
-    assert_eq!(cluster.hints_on_disk(A), 1, "it is dead: nothing is tried");
+    assert_eq!(cluster.hints_on_disk(A), 1, "no delivery to a dead target");
 
     cluster.heal();
     cluster.hold_commits(&[C]);
@@ -36,7 +36,7 @@ fn a_dead_owner_gets_its_hint_when_it_is_alive_and_the_hint_goes_after_the_ack()
 }
 
 #[test]
-fn many_hints_go_as_fast_as_their_rate_allows() {
+fn hints_are_delivered_at_the_full_rate() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
     cluster.isolate(C);
@@ -52,7 +52,7 @@ fn many_hints_go_as_fast_as_their_rate_allows() {
 }
 
 #[test]
-fn a_hint_whose_removal_fails_is_delivered_again_and_counted_once() {
+fn failed_hint_deletion_is_counted_once() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
     cluster.write(A, KEY, b"v");
@@ -69,7 +69,7 @@ fn a_hint_whose_removal_fails_is_delivered_again_and_counted_once() {
 }
 
 #[test]
-fn a_hint_that_is_committed_while_the_disk_is_being_read_is_not_forgotten() {
+fn hint_committed_during_a_read_is_delivered() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
     cluster.cut(A, C);
@@ -81,7 +81,7 @@ fn a_hint_that_is_committed_while_the_disk_is_being_read_is_not_forgotten() {
     cluster.advance(SECOND);
     assert_eq!(cluster.hints_on_disk(A), 0);
 
-    // A second hint is on its way to disk when the target comes back: the disk answers from before it.
+    // The target returns while a second hint is being committed, so the read of the slot misses that hint.
     cluster.believe_dead(A, &[C]);
     cluster.write_holding_hint(A, KEY, b"2");
     cluster.hold_reads(A);
@@ -123,10 +123,10 @@ fn hints_beyond_their_bound_are_dropped_and_counted() {
 }
 
 #[test]
-fn a_corrupt_hint_is_dropped_and_counted_and_does_not_hold_up_those_behind_it() {
+fn corrupt_hint_is_dropped_without_blocking() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
-    // Of one key, so that all lie in one slot.
+    // Use one key, so that all hints share a slot.
     for value in [&b"1"[..], b"2", b"3"] {
         cluster.write(A, KEY, value);
     }
@@ -147,11 +147,11 @@ fn a_corrupt_hint_is_dropped_and_counted_and_does_not_hold_up_those_behind_it() 
             }
         )
     });
-    assert!(named, "the log and a counter say so");
+    assert!(named, "a HintsDropped event is emitted");
 }
 
 #[test]
-fn hints_that_are_too_old_are_dropped_and_counted() {
+fn expired_hints_are_dropped_and_counted() {
     let mut cluster = Cluster::with(3, |_, settings| settings.hint_age_max = 10 * SECOND);
     cluster.believe_dead(A, &[C]);
     cluster.write(A, KEY, b"v");
@@ -163,7 +163,7 @@ fn hints_that_are_too_old_are_dropped_and_counted() {
 }
 
 #[test]
-fn many_hints_that_are_too_old_are_dropped_as_fast_as_the_disk_takes_it() {
+fn dropping_expired_hints_is_not_throttled() {
     let mut cluster = Cluster::with(3, |_, settings| settings.hint_age_max = 10 * SECOND);
     cluster.believe_dead(A, &[C]);
     for number in 0..5_000_u32 {
@@ -187,19 +187,19 @@ fn hints_survive_a_restart() {
 }
 
 #[test]
-fn an_owner_that_is_slow_gets_a_hint() {
+fn slow_replica_gets_a_hint() {
     let mut cluster = Cluster::new(3);
     cluster.cut(A, C);
     let write = cluster.client(A, put(KEY, b"v"));
     cluster.settle();
     assert!(stored(cluster.reply(write)).is_some());
-    assert_eq!(cluster.hints_waiting(A), 0, "it may still answer");
+    assert_eq!(cluster.hints_waiting(A), 0, "C may still respond");
     cluster.advance(1_100 * MS);
     assert_eq!(cluster.hints_waiting(A), 1);
 }
 
 #[test]
-fn without_a_config_no_hint_is_judged() {
+fn hints_are_kept_while_there_is_no_config() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
     cluster.write(A, KEY, b"v");
@@ -217,7 +217,7 @@ fn sloppy(key: &[u8], value: &'static [u8], w: Quorum) -> ClientOp {
     op
 }
 
-/// Four nodes, of which one owner is cut off and believed dead; who coordinates, who is dead, who stands in.
+/// Builds four nodes, with one replica isolated and marked dead. Returns `[coordinator, dead, fallback]`.
 fn without_an_owner() -> (Cluster, [NodeId; 3]) {
     let mut cluster = Cluster::new(4);
     let (owners, stand_in) = cluster.placement(KEY);
@@ -230,13 +230,13 @@ fn without_an_owner() -> (Cluster, [NodeId; 3]) {
 }
 
 #[test]
-fn a_stand_in_counts_once_its_hint_is_durable_and_hands_it_over() {
+fn fallback_acks_a_durable_hint_and_delivers_it() {
     let (mut cluster, [coordinator, dead, stand_in]) = without_an_owner();
     cluster.hold_commits(&[stand_in]);
     let write = cluster.client(coordinator, sloppy(KEY, b"v", Quorum::All));
     cluster.settle();
     assert_eq!(cluster.hints_on_disk(stand_in), 0);
-    // It asks first how far the replicas have closed. They never have, so it has nothing to persist.
+    // The fallback replica first fetches the replicas' closes. There are none, so it has nothing to persist.
     cluster.advance(50 * MS);
     assert_eq!(cluster.reply(write), None);
     assert_eq!(cluster.commit(stand_in, Ok(())), Some(Sync::Fsync));
@@ -253,7 +253,7 @@ fn a_stand_in_counts_once_its_hint_is_durable_and_hands_it_over() {
 }
 
 #[test]
-fn a_stand_in_without_room_says_so_and_the_write_fails_at_once() {
+fn full_fallback_replica_fails_the_write_fast() {
     let (mut cluster, [coordinator, _, stand_in]) = without_an_owner();
     cluster.fill_disk(stand_in, true);
     let write = cluster.client(coordinator, sloppy(KEY, b"v", Quorum::All));
@@ -267,7 +267,7 @@ fn a_stand_in_without_room_says_so_and_the_write_fails_at_once() {
 }
 
 #[test]
-fn a_stand_in_with_an_older_ring_is_asked_again_as_a_stand_in() {
+fn fallback_with_older_ring_is_retried() {
     let mut cluster = Cluster::new(4);
     let (owners, stand_in) = cluster.placement(KEY);
     let (coordinator, dead) = (owners[0], owners[2]);
@@ -286,7 +286,7 @@ fn a_stand_in_with_an_older_ring_is_asked_again_as_a_stand_in() {
 }
 
 #[test]
-fn a_stand_in_that_started_with_its_clock_ahead_stands_in_once_it_is_right() {
+fn fallback_works_after_its_clock_is_corrected() {
     let mut cluster = Cluster::new(4);
     let (owners, stand_in) = cluster.placement(KEY);
     let (coordinator, dead) = (owners[0], owners[2]);

@@ -1,4 +1,4 @@
-//! Transcripts of the shard machine: whole nodes in memory, every message and every commit by hand.
+//! Transcripts of the shard machine on in-memory nodes. The test controls every message and commit.
 
 mod clocks;
 mod hints;

@@ -1,4 +1,4 @@
-//! Reads, and what owners that differ are sent.
+//! Reads and read repair.
 
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
 use torc_protocol::record::Kind;
@@ -11,7 +11,7 @@ use super::KEY;
 use crate::nodes::{A, B, C, Cluster, delete, get, put};
 
 #[test]
-fn a_read_asks_for_one_value_and_otherwise_digests() {
+fn read_requests_one_value_and_digests() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"v");
     let before = cluster.sent;
@@ -21,7 +21,7 @@ fn a_read_asks_for_one_value_and_otherwise_digests() {
     assert_eq!(
         cluster.sent - before,
         2,
-        "one question to one peer, one answer; its own replica costs nothing"
+        "one request to a peer and one response; the local replica needs no message"
     );
     let replica = cluster
         .events(B)
@@ -37,11 +37,11 @@ fn a_read_asks_for_one_value_and_otherwise_digests() {
                 }
             )
         });
-    assert!(replica, "the second owner was asked for its digest only");
+    assert!(replica, "the second replica was asked only for its digest");
 }
 
 #[test]
-fn owners_that_differ_are_mended_before_the_answer() {
+fn blocking_read_repair_precedes_the_reply() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"old");
     cluster.advance(MS);
@@ -54,7 +54,7 @@ fn owners_that_differ_are_mended_before_the_answer() {
     assert_eq!(
         cluster.reply(read),
         None,
-        "only one owner has the new value: it is written back first"
+        "only one replica has the new value, so it is written back first"
     );
     cluster.commit(A, Ok(()));
     cluster.settle();
@@ -72,7 +72,7 @@ fn owners_that_differ_are_mended_before_the_answer() {
 }
 
 #[test]
-fn a_read_of_nothing_is_found_empty() {
+fn missing_key_reads_as_none() {
     let mut cluster = Cluster::new(3);
     let read = cluster.client(B, get(KEY));
     cluster.settle();
@@ -95,17 +95,17 @@ fn a_deleted_key_is_found_as_a_tombstone() {
         now_micros,
     }) = cluster.reply(read)
     else {
-        panic!("a tombstone is a state")
+        panic!("expected a tombstone")
     };
     assert_eq!(record.kind(), Kind::Tombstone);
     assert!(!record.is_visible(now_micros));
 }
 
 #[test]
-fn a_slow_replica_is_overtaken_by_the_next_one() {
+fn read_hedges_past_a_slow_replica() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"v");
-    // Whoever is asked first besides A does not answer.
+    // B, the first remote replica that A asks, does not respond.
     cluster.cut(A, B);
     let read = cluster.client(A, get(KEY));
     cluster.settle();
@@ -115,7 +115,7 @@ fn a_slow_replica_is_overtaken_by_the_next_one() {
     let hedged = cluster.events(A).contains(&Event::Hedged);
     assert_eq!(
         waited, hedged,
-        "one replica more was asked exactly when the first was slow"
+        "the read hedges if and only if the first replica is slow"
     );
     assert!(waited, "B is asked before C: equal latency, lower id");
 }
@@ -137,7 +137,7 @@ fn a_read_without_answers_fails_at_its_deadline_with_numbers() {
 }
 
 #[test]
-fn a_value_is_invisible_once_its_time_to_live_is_over() {
+fn value_is_invisible_after_its_ttl() {
     let mut cluster = Cluster::new(3);
     let mut op = put(KEY, b"v");
     if let ClientOp::Put {
@@ -159,7 +159,7 @@ fn a_value_is_invisible_once_its_time_to_live_is_over() {
 }
 
 #[test]
-fn a_write_that_found_no_room_hides_nothing_that_was_there() {
+fn disk_full_write_keeps_old_value_readable() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"old");
     for id in [B, C] {
@@ -182,7 +182,7 @@ fn a_write_that_found_no_room_hides_nothing_that_was_there() {
         cluster.advance(600 * MS);
         assert_eq!(cluster.found(read).as_deref(), Some(&b"old"[..]), "{id}");
     }
-    // Two owners alone cannot tell what the third one has.
+    // Two replicas alone cannot tell which value the third one has.
     cluster.isolate(C);
     let read = cluster.client(A, get(KEY));
     cluster.settle();
@@ -200,7 +200,7 @@ fn a_write_that_found_no_room_hides_nothing_that_was_there() {
 }
 
 #[test]
-fn a_refusal_that_comes_late_says_nothing_of_what_an_owner_has() {
+fn late_refusal_does_not_imply_a_missing_value() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"old");
     cluster.advance(MS);
@@ -211,7 +211,7 @@ fn a_refusal_that_comes_late_says_nothing_of_what_an_owner_has() {
     let read = cluster.client(A, get(KEY));
     cluster.settle();
     cluster.advance(600 * MS);
-    assert!(cluster.waiting_commits(B) >= 2, "it was asked again");
+    assert!(cluster.waiting_commits(B) >= 2, "read repair resent");
     cluster.hold_reads(B);
     while cluster.waiting_commits(B) > 0 {
         cluster.commit(B, Err(StoreError::Full));
@@ -224,12 +224,12 @@ fn a_refusal_that_comes_late_says_nothing_of_what_an_owner_has() {
 }
 
 #[test]
-fn a_read_that_was_answered_wakes_nobody_up_later() {
+fn completed_read_leaves_no_timer() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"v");
     let before = cluster.wakes_at(A);
     let read = cluster.client(A, get(KEY));
-    assert!(cluster.wakes_at(A) < before, "it looks after slow owners");
+    assert!(cluster.wakes_at(A) < before, "the hedge timer is set");
     cluster.settle();
     assert_eq!(cluster.found(read).as_deref(), Some(&b"v"[..]));
     assert_eq!(cluster.wakes_at(A), before);

@@ -1,4 +1,4 @@
-//! What a shard does when the ring changes under it.
+//! Shard behaviour when the ring version changes.
 
 use torc_protocol::client::{ClientError, ClientReply};
 use torc_protocol::message::{Refusal, ReplyKind};
@@ -11,7 +11,7 @@ use super::KEY;
 use crate::nodes::{A, B, C, Cluster, get, put, put_with, stored};
 
 #[test]
-fn a_write_starts_again_under_a_newer_ring_with_the_same_version_and_no_acks() {
+fn write_restarts_with_same_version_and_no_acks() {
     let mut cluster = Cluster::new(3);
     cluster.hold_commits(&[A, B, C]);
     let write = cluster.client(A, put(KEY, b"v"));
@@ -23,7 +23,7 @@ fn a_write_starts_again_under_a_newer_ring_with_the_same_version_and_no_acks() {
         cluster.raise_ring(node);
     }
     cluster.settle();
-    // B's ack speaks of the old ring; it would be the second of two.
+    // B's ack is for the old ring version. If it counted, it would complete the quorum.
     cluster.commit(B, Ok(()));
     cluster.settle();
     assert_eq!(cluster.reply(write), None);
@@ -58,7 +58,7 @@ fn a_write_that_was_sent_under_an_earlier_ring_never_claims_to_have_no_effect() 
 }
 
 #[test]
-fn replicas_at_an_older_ring_version_answer_as_soon_as_they_have_the_newer_one() {
+fn lagging_replicas_respond_after_catching_up() {
     let mut cluster = Cluster::new(3);
     cluster.raise_ring(A);
     let write = cluster.client(A, put(KEY, b"v"));
@@ -74,7 +74,7 @@ fn replicas_at_an_older_ring_version_answer_as_soon_as_they_have_the_newer_one()
 }
 
 #[test]
-fn a_replica_that_stays_at_an_older_ring_version_holds_up_nobody_for_long() {
+fn lagging_replica_delays_requests_only_briefly() {
     let mut cluster = Cluster::new(3);
     cluster.raise_ring(A);
     let write = cluster.client(A, put(KEY, b"v"));
@@ -88,7 +88,7 @@ fn a_replica_that_stays_at_an_older_ring_version_holds_up_nobody_for_long() {
 }
 
 #[test]
-fn what_comes_early_is_forgotten_when_nobody_waits_for_it_any_more() {
+fn request_for_a_future_ring_expires() {
     let next = RingVersion(Cluster::new(2).ring(A).0 + 1);
     for (wait, is_stored) in [(3 * SECOND, false), (SECOND / 2, true)] {
         let mut cluster = Cluster::new(2);
@@ -102,8 +102,8 @@ fn what_comes_early_is_forgotten_when_nobody_waits_for_it_any_more() {
 }
 
 #[test]
-fn a_write_is_soon_repeated_to_a_node_that_has_never_answered() {
-    // A node that joins drops what comes from members that it does not know yet.
+fn write_is_resent_sooner_to_an_unheard_node() {
+    // A joining node drops messages from members that it does not know yet.
     for (heard, wait) in [(false, 25 * MS), (true, 250 * MS)] {
         let mut cluster = Cluster::new(3);
         if heard {
@@ -121,12 +121,12 @@ fn a_write_is_soon_repeated_to_a_node_that_has_never_answered() {
 }
 
 #[test]
-fn a_coordinator_behind_is_told_of_the_newer_config() {
+fn stale_coordinator_learns_of_newer_config() {
     let mut cluster = Cluster::new(3);
     cluster.raise_ring(B);
     let write = cluster.client(A, put_with(KEY, b"v", Quorum::All));
     cluster.settle();
-    assert!(cluster.newer.contains(&(A, B)), "A shall fetch from B");
+    assert!(cluster.newer.contains(&(A, B)), "A must fetch from B");
     assert_eq!(cluster.reply(write), None);
     cluster.raise_ring(A);
     cluster.raise_ring(C);
@@ -135,7 +135,7 @@ fn a_coordinator_behind_is_told_of_the_newer_config() {
 }
 
 #[test]
-fn a_shard_says_when_the_writes_of_older_rings_are_over() {
+fn shard_drains_after_old_ring_writes_commit() {
     let mut cluster = Cluster::new(3);
     cluster.hold_commits(&[B]);
     cluster.client(A, put(KEY, b"v"));
@@ -149,7 +149,7 @@ fn a_shard_says_when_the_writes_of_older_rings_are_over() {
 }
 
 #[test]
-fn an_old_config_that_comes_late_does_not_take_the_ring_back() {
+fn late_old_config_does_not_revert_the_ring() {
     let mut cluster = Cluster::new(3);
     let old = cluster.view(A);
     cluster.raise_ring(A);
@@ -165,7 +165,7 @@ fn an_old_config_that_comes_late_does_not_take_the_ring_back() {
 }
 
 #[test]
-fn a_hint_acknowledged_under_an_older_ring_is_delivered_again() {
+fn hint_acked_under_old_ring_is_redelivered() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
     cluster.write(A, KEY, b"v");
@@ -184,7 +184,7 @@ fn a_hint_acknowledged_under_an_older_ring_is_delivered_again() {
 }
 
 #[test]
-fn a_node_that_stops_writes_down_what_slow_owners_lack() {
+fn shutdown_stores_hints_for_slow_replicas() {
     let mut cluster = Cluster::new(3);
     cluster.hold_commits(&[C]);
     let write = cluster.client(A, put(KEY, b"v"));
@@ -193,14 +193,14 @@ fn a_node_that_stops_writes_down_what_slow_owners_lack() {
         stored(cluster.reply(write)).is_some(),
         "two of three have it"
     );
-    assert_eq!(cluster.hints_on_disk(A), 0, "the third may still answer");
+    assert_eq!(cluster.hints_on_disk(A), 0, "the third may still respond");
     cluster.input(A, Input::Stop);
     cluster.settle();
     assert_eq!(cluster.hints_on_disk(A), 1);
 }
 
 #[test]
-fn what_is_answered_while_a_node_stops_leaves_hints_at_once() {
+fn write_acked_during_shutdown_hints_at_once() {
     let mut cluster = Cluster::new(3);
     cluster.hold_commits(&[B, C]);
     let write = cluster.client(A, put(KEY, b"v"));
@@ -210,7 +210,7 @@ fn what_is_answered_while_a_node_stops_leaves_hints_at_once() {
     cluster.commit(B, Ok(()));
     cluster.settle();
     assert!(stored(cluster.reply(write)).is_some());
-    assert_eq!(cluster.hints_on_disk(A), 1, "C may never have it otherwise");
+    assert_eq!(cluster.hints_on_disk(A), 1, "a hint for C is stored");
 }
 
 #[test]
@@ -229,11 +229,11 @@ fn requests_of_other_ring_versions_are_not_served() {
 }
 
 #[test]
-fn the_first_requests_to_a_new_bucket_wait_until_its_owners_know_it() {
+fn requests_wait_for_replicas_to_learn_a_bucket() {
     for op in [put(KEY, b"v"), get(KEY)] {
         let mut cluster = Cluster::new(3);
         let view = cluster.with_bucket("new");
-        let bucket = view.config.bucket("new").expect("made").id;
+        let bucket = view.config.bucket("new").expect("created").id;
         cluster.apply_view(A, &view);
         let request = cluster.client_of(bucket, A, op);
         cluster.advance(100 * MS);

@@ -1,4 +1,4 @@
-//! Watches and lists, and the bound on what is open at once.
+//! Watches, lists, and the limit on requests in flight.
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RequestId};
@@ -20,7 +20,7 @@ fn watch(known: Option<torc_protocol::version::Digest>) -> ClientOp {
 }
 
 #[test]
-fn a_watch_answers_when_the_key_changes() {
+fn watch_returns_when_the_key_changes() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"1");
     let known = cluster.stored(A, KEY).map(|record| record.digest());
@@ -35,7 +35,7 @@ fn a_watch_answers_when_the_key_changes() {
 }
 
 #[test]
-fn who_waits_for_a_key_to_come_does_not_hear_that_it_was_deleted() {
+fn watch_for_creation_ignores_a_tombstone() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"1");
     let deletion = cluster.client(A, delete(KEY));
@@ -48,11 +48,11 @@ fn who_waits_for_a_key_to_come_does_not_hear_that_it_was_deleted() {
     assert_eq!(cluster.found(waiting).as_deref(), Some(&b"2"[..]));
     let in_vain = cluster.client(B, watch(None));
     cluster.settle();
-    assert!(cluster.reply(in_vain).is_some(), "it is there");
+    assert!(cluster.reply(in_vain).is_some(), "the key exists");
 }
 
 #[test]
-fn watchers_of_a_key_share_their_checks_and_do_not_reread_an_unchanged_value() {
+fn watchers_of_a_key_share_their_reads() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, &vec![1; 100_000]);
     let known = cluster.stored(A, KEY).map(|record| record.digest());
@@ -76,10 +76,10 @@ fn watchers_of_a_key_share_their_checks_and_do_not_reread_an_unchanged_value() {
     assert_eq!(
         served(&cluster, "read"),
         2,
-        "for the first, and for those that came meanwhile"
+        "one read for the first watcher, one for those that arrived meanwhile"
     );
 
-    // No owner reports this change; the next digest check finds it.
+    // No replica reports this change; the next digest check finds it.
     let changed = cluster.record(1, b"2");
     for node in [A, B, C] {
         cluster.plant(node, KEY, changed.clone());
@@ -92,7 +92,7 @@ fn watchers_of_a_key_share_their_checks_and_do_not_reread_an_unchanged_value() {
 }
 
 #[test]
-fn a_watch_whose_client_has_gone_is_forgotten() {
+fn cancelled_watch_is_dropped() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"1");
     let known = cluster.stored(A, KEY).map(|record| record.digest());
@@ -106,12 +106,12 @@ fn a_watch_whose_client_has_gone_is_forgotten() {
     assert_eq!(
         cluster.reply(waiting),
         None,
-        "nobody is there to be answered"
+        "a cancelled request gets no reply"
     );
 }
 
 #[test]
-fn a_node_that_stops_answers_its_watches_at_once() {
+fn shutdown_completes_watches_at_once() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"1");
     let known = cluster.stored(A, KEY).map(|record| record.digest());
@@ -123,7 +123,7 @@ fn a_node_that_stops_answers_its_watches_at_once() {
 }
 
 #[test]
-fn a_watch_of_a_key_that_does_not_change_answers_before_its_deadline() {
+fn idle_watch_returns_before_its_deadline() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, KEY, b"1");
     let known = cluster.stored(A, KEY).map(|record| record.digest());
@@ -135,7 +135,7 @@ fn a_watch_of_a_key_that_does_not_change_answers_before_its_deadline() {
 }
 
 #[test]
-fn a_list_merges_its_owners_and_goes_on_where_a_page_ended() {
+fn list_merges_replicas_and_paginates() {
     let mut cluster = Cluster::with_bits(3, 0);
     for at in 0..10_u8 {
         cluster.write(A, &[b'k', at], b"v");
@@ -169,7 +169,7 @@ fn a_list_merges_its_owners_and_goes_on_where_a_page_ended() {
 }
 
 #[test]
-fn a_refusal_that_comes_twice_does_not_end_a_list() {
+fn duplicate_refusal_does_not_fail_a_list() {
     let mut cluster = Cluster::with_bits(3, 0);
     cluster.write(A, KEY, b"v");
     cluster.cut(A, B);
@@ -202,7 +202,7 @@ fn a_refusal_that_comes_twice_does_not_end_a_list() {
     assert_eq!(
         cluster.reply(list),
         None,
-        "two of three owners may still answer"
+        "two of three replicas may still respond"
     );
     cluster.heal();
     cluster.advance(600 * MS);
@@ -213,7 +213,7 @@ fn a_refusal_that_comes_twice_does_not_end_a_list() {
 }
 
 #[test]
-fn requests_beyond_the_bound_are_refused_at_once() {
+fn requests_over_ops_max_are_refused_at_once() {
     let mut cluster = Cluster::with(3, |_, settings| settings.ops_max = 2);
     cluster.isolate(A);
     let ids = [

@@ -13,12 +13,12 @@ use super::KEY;
 use crate::nodes::{A, B, C, Cluster, put, put_with, stored};
 
 #[test]
-fn a_write_is_acknowledged_only_after_enough_commits() {
+fn write_is_acked_only_after_w_commits() {
     let mut cluster = Cluster::new(3);
     cluster.hold_commits(&[A, B, C]);
     let write = cluster.client(A, put(KEY, b"v"));
     cluster.settle();
-    assert_eq!(cluster.reply(write), None, "nobody has committed");
+    assert_eq!(cluster.reply(write), None, "no replica has committed");
     cluster.commit(A, Ok(()));
     cluster.settle();
     assert_eq!(
@@ -39,11 +39,11 @@ fn a_write_is_acknowledged_only_after_enough_commits() {
     cluster.commit(B, Ok(()));
     cluster.settle();
     assert_eq!(cluster.value(B, KEY).as_deref(), Some(&b"v"[..]));
-    assert_eq!(cluster.hints_waiting(A), 0, "nobody missed it");
+    assert_eq!(cluster.hints_waiting(A), 0, "no replica missed the write");
 }
 
 #[test]
-fn a_slow_replica_commits_a_retransmitted_write_once() {
+fn retransmitted_write_is_committed_once() {
     let mut cluster = Cluster::new(3);
     cluster.hold_commits(&[B, C]);
     let write = cluster.client(A, put(KEY, b"v"));
@@ -58,7 +58,7 @@ fn a_slow_replica_commits_a_retransmitted_write_once() {
 }
 
 #[test]
-fn nothing_is_sent_when_too_few_owners_are_alive() {
+fn fails_fast_with_too_few_live_replicas() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
     let write = cluster.client(A, put_with(KEY, b"v", Quorum::All));
@@ -81,7 +81,7 @@ fn nothing_is_sent_when_too_few_owners_are_alive() {
 }
 
 #[test]
-fn a_write_that_misses_its_quorum_says_how_many_came_and_that_it_may_take_effect() {
+fn write_timeout_reports_acks_and_maybe_applied() {
     let mut cluster = Cluster::new(3);
     cluster.cut(A, B);
     cluster.cut(A, C);
@@ -99,12 +99,12 @@ fn a_write_that_misses_its_quorum_says_how_many_came_and_that_it_may_take_effect
     assert_eq!(
         cluster.hints_waiting(A),
         2,
-        "one owner has it, so the others shall get it"
+        "one replica has the write, so the others get hints"
     );
 }
 
 #[test]
-fn a_write_that_every_owner_refuses_says_that_it_has_no_effect() {
+fn write_refused_by_all_reports_not_applied() {
     let mut cluster = Cluster::new(3);
     cluster.hold_commits(&[A, B, C]);
     let write = cluster.client(A, put_with(KEY, b"v", Quorum::One));
@@ -123,7 +123,7 @@ fn a_write_that_every_owner_refuses_says_that_it_has_no_effect() {
 }
 
 #[test]
-fn a_disk_that_fails_in_the_middle_of_a_write_leaves_its_outcome_open() {
+fn disk_failure_reports_maybe_applied() {
     let mut cluster = Cluster::new(1);
     cluster.hold_commits(&[A]);
     let write = cluster.client(A, put(KEY, b"v"));
@@ -139,7 +139,7 @@ fn a_disk_that_fails_in_the_middle_of_a_write_leaves_its_outcome_open() {
 }
 
 #[test]
-fn a_write_that_lost_to_a_newer_one_is_told_so() {
+fn losing_write_is_reported_as_superseded() {
     let mut cluster = Cluster::new(3);
     let far = Version {
         hlc: Hlc::from_micros(cluster.now.wall.0 + 30 * SECOND),
@@ -167,7 +167,7 @@ fn a_write_that_lost_to_a_newer_one_is_told_so() {
 }
 
 #[test]
-fn a_superseded_write_that_asks_for_an_fsync_is_not_acknowledged_from_memory() {
+fn superseded_write_still_waits_for_fsync() {
     let mut cluster = Cluster::new(1);
     let far = Version {
         hlc: Hlc::from_micros(cluster.now.wall.0 + 30 * SECOND),
@@ -221,7 +221,7 @@ fn a_write_with_a_context_orders_after_what_its_author_saw() {
 }
 
 #[test]
-fn a_duplicated_ack_is_one_ack() {
+fn duplicate_ack_counts_once() {
     let mut cluster = Cluster::new(3);
     cluster.cut(A, C);
     cluster.hold_commits(&[A]);
@@ -236,7 +236,7 @@ fn a_duplicated_ack_is_one_ack() {
 }
 
 #[test]
-fn a_write_that_got_lost_is_sent_again_before_its_client_gives_up() {
+fn lost_write_is_resent_before_the_deadline() {
     let mut cluster = Cluster::new(3);
     cluster.write(A, b"another", b"v");
     cluster.cut(A, B);
@@ -246,7 +246,7 @@ fn a_write_that_got_lost_is_sent_again_before_its_client_gives_up() {
     assert_eq!(cluster.lost_requests(A).len(), 2);
     cluster.heal();
     cluster.advance(200 * MS);
-    assert_eq!(cluster.reply(write), None, "nobody is hurried");
+    assert_eq!(cluster.reply(write), None, "not resent yet");
     cluster.advance(100 * MS);
     let version = stored(cluster.reply(write)).map(|digest| digest.version);
     for node in [A, B, C] {

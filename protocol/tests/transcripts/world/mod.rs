@@ -1,8 +1,8 @@
-//! A small deterministic world of cluster machines: virtual time, a network that loses, doubles and
-//! reorders, disks that forget what was not committed when their node crashes. One seed, one run.
+//! A small deterministic simulator for cluster machines: virtual time, a network that drops, duplicates and
+//! reorders messages, and disks that lose uncommitted writes in a crash. The seed determines the run.
 //!
-//! It watches, at every step, what must never break: one config per version, none skipped, no ballot of
-//! two lives, no vote before it is on disk, no switch before all are complete.
+//! It checks these invariants at every step: one config per version, none skipped, no ballot reused across
+//! restarts, no vote sent before it is on disk, and no switch before all transfers are complete.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
@@ -27,16 +27,16 @@ use torc_ring::{BucketId, ClusterId, Config, ConfigVersion, Member, NodeId, Ring
 
 const EPOCH: u64 = 1_700_000_000 * SECOND;
 
-/// What the world does to its nodes.
+/// Fault injection settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Weather {
-    /// One of so many messages is lost; 0 for none.
+    /// One in this many messages is dropped; 0 for none.
     pub(crate) loss: u64,
-    /// One of so many messages comes twice; 0 for none.
+    /// One in this many messages is duplicated; 0 for none.
     pub(crate) double: u64,
-    /// Greatest delay of a message, in microseconds.
+    /// Maximum message delay, in microseconds.
     pub(crate) delay: u64,
-    /// One of so many commits fails; 0 for none.
+    /// One in this many commits fails; 0 for none.
     pub(crate) full_disk: u64,
 }
 
@@ -89,7 +89,7 @@ enum Answer {
     Contacts,
 }
 
-/// How a node was started.
+/// A node's startup mode.
 #[derive(Clone, Debug)]
 pub(crate) enum Flags {
     Bootstrap,
@@ -105,34 +105,34 @@ pub(crate) struct Node {
     life: u64,
     commits: VecDeque<(CommitId, Batch)>,
     wake: Option<Mono>,
-    /// The shards' state in this life.
+    /// The shards' ring version. Reset by a crash.
     ring: Option<RingVersion>,
     pub(crate) serves: bool,
-    /// Handed out last in this life.
+    /// The last config version passed to the shards. Reset by a crash.
     applied: Option<ConfigVersion>,
     pub(crate) clock_ahead: i64,
     pub(crate) trusted: bool,
     pub(crate) confirmed: bool,
-    /// The last time that its shards were given to judge expiry by.
+    /// The last time given to its shards for expiry checks.
     pub(crate) expiry_time: Option<Wall>,
     pub(crate) refused: Option<JoinRefusal>,
     pub(crate) amnesia: bool,
     pub(crate) removed: bool,
-    /// Whether it left of its own will.
+    /// Whether it left gracefully, once it has been removed.
     pub(crate) graceful: Option<bool>,
-    /// Its shards get what they gain.
+    /// Whether its shards complete their transfers and recoveries.
     pub(crate) covers: bool,
-    /// The config by which its disk was cleaned last.
+    /// The config version of its last cleanup.
     cleaned: ConfigVersion,
     /// Ranges on its disk that it does not own.
     pub(crate) leftovers: usize,
     pub(crate) replaces: Option<String>,
-    /// Its power was cut without fsync, and it has not got everything back.
+    /// Whether it lost power without fsync and has not recovered yet.
     pub(crate) lost: bool,
-    /// Ring versions under which it told its shards to serve, one for each life that came so far.
+    /// The ring version at which its shards began to serve, for each start so far.
     pub(crate) served: Vec<RingVersion>,
     pub(crate) events: Vec<ClusterEvent>,
-    /// Nobody reaches it at the address that it gives.
+    /// Whether its advertised address is unreachable.
     pub(crate) wrong_address: bool,
 }
 
@@ -146,11 +146,11 @@ pub(crate) struct World {
     queue: BTreeMap<(u64, u64), Happening>,
     next: u64,
     ballots: BTreeMap<Ballot, (usize, u64)>,
-    /// Who has everything that it gains, and under which joint ring version.
+    /// Completed transfers and recoveries, by node and ring version.
     pub(crate) covered: BTreeSet<(NodeId, RingVersion)>,
     pub(crate) replies: BTreeMap<AdminId, Result<AdminReply, AdminError>>,
     next_admin: u64,
-    /// How long it takes to cover what a node gains, at most, in microseconds.
+    /// Maximum duration of a transfer or recovery, in microseconds.
     pub(crate) cover_delay: u64,
     pub(crate) bootstrap_version: torc_ring::ClusterVersion,
     #[cfg(feature = "mutants")]
@@ -190,7 +190,7 @@ impl World {
         }
     }
 
-    /// An operator asks that node.
+    /// Sends an admin request to a node.
     pub(crate) fn admin(&mut self, index: usize, request: AdminRequest) -> AdminId {
         self.next_admin += 1;
         let id = AdminId(self.next_admin);
@@ -198,7 +198,7 @@ impl World {
         id
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends an admin request and waits for the reply.
     pub(crate) fn ask(
         &mut self,
         index: usize,
@@ -206,7 +206,7 @@ impl World {
     ) -> Result<AdminReply, AdminError> {
         let id = self.admin(index, request);
         self.run_till(15 * SECOND, |world| world.replies.contains_key(&id));
-        self.replies.remove(&id).expect("an operator is answered")
+        self.replies.remove(&id).expect("an admin reply")
     }
 
     pub(crate) fn status(&mut self, index: usize) -> Status {
@@ -216,7 +216,7 @@ impl World {
         }
     }
 
-    /// Adds a node that starts after `delay` microseconds; answers its index.
+    /// Adds a node that starts after `delay` microseconds, and returns its index.
     pub(crate) fn add(&mut self, flags: Flags, delay: u64) -> usize {
         let index = self.nodes.len();
         let own = member(index);
@@ -335,7 +335,7 @@ impl World {
         self.drain(index);
     }
 
-    /// The node dies at once: of the commits under way a prefix is on disk.
+    /// Crashes the node. A random prefix of its pending commits reaches the disk.
     pub(crate) fn crash(&mut self, index: usize) {
         let kept = self
             .rng
@@ -355,8 +355,8 @@ impl World {
         node.life += 1;
     }
 
-    /// Of the commits under way, the one that brings config versions from before the oldest one on disk; with
-    /// how many there are in it.
+    /// Finds the pending commit that stores config versions older than the oldest one on disk. Returns its
+    /// position and the number of those versions.
     pub(crate) fn older_on_its_way(&self, index: usize) -> Option<(usize, usize)> {
         let node = &self.nodes[index];
         let decided = |key: &StateKey| match key {
@@ -375,7 +375,7 @@ impl World {
         })
     }
 
-    /// The node dies while a commit is being written: all before it are on disk, and so many writes of it.
+    /// Crashes the node during a commit. All earlier commits, and `writes` writes of this one, reach the disk.
     pub(crate) fn crash_within(&mut self, index: usize, commit: usize, writes: usize) {
         let commits = std::mem::take(&mut self.nodes[index].commits);
         for (at, (_, mut batch)) in commits.into_iter().take(commit + 1).enumerate() {
@@ -409,7 +409,7 @@ impl World {
         }
     }
 
-    /// Lets time pass until nothing is due before `until`.
+    /// Runs all events that are due up to `until`.
     pub(crate) fn run_until(&mut self, until: u64) {
         while let Some((&(at, number), _)) = self.queue.iter().next() {
             if at > until {
@@ -427,7 +427,7 @@ impl World {
         self.run_until(self.now + us);
     }
 
-    /// Lets time pass until `condition` holds, at most `us` microseconds; answers whether it does.
+    /// Runs until `condition` holds, for at most `us` microseconds. Returns whether it holds.
     pub(crate) fn run_till(&mut self, us: u64, condition: impl Fn(&Self) -> bool) -> bool {
         let until = self.now + us;
         while self.now < until {
@@ -488,9 +488,9 @@ impl World {
                         self.check_decided(version, &value);
                     }
                     if key == StateKey::Applied {
-                        let version = u64::from_be_bytes(value[..].try_into().expect("eight"));
+                        let version = u64::from_be_bytes(value[..].try_into().expect("8 bytes"));
                         let cleaned = self.nodes[index].cleaned.0;
-                        assert!(cleaned >= version, "cleaned before it counts as applied");
+                        assert!(cleaned >= version, "cleanup must precede apply");
                     }
                     self.nodes[index].disk.insert(key, value);
                 }
@@ -525,20 +525,20 @@ impl World {
         self.decided.insert(version, config);
     }
 
-    /// The ring is another one only after everybody who had to be complete was, under this very version.
+    /// Asserts that the ring switches only after all required nodes have completed under this exact ring version.
     fn check_switch(&self, before: &Config, config: &Config) {
         if before.current == config.current {
             return;
         }
-        let target = before.target.as_ref().expect("by way of a joint phase");
-        assert_eq!(*target, config.current, "the target is the ring");
+        let target = before.target.as_ref().expect("a joint phase first");
+        assert_eq!(*target, config.current, "switched to the target");
         let leaves = |member: &&Member| {
             !target.iter().any(|m| m.id == member.id) && !before.abandoned.contains(&member.id)
         };
         for member in target.iter().chain(before.current.iter().filter(leaves)) {
             assert!(
                 self.covered.contains(&(member.id, before.ring_version)),
-                "a switch, and {} is not complete",
+                "switched before {} completed its transfer",
                 member.name
             );
         }
@@ -556,7 +556,7 @@ impl World {
         if let Answer::Covered(ring) = answer
             && self.applied_ring(to).is_none_or(|applied| applied < ring)
         {
-            // Shards cover others only under a config that is durably applied.
+            // Shards transfer data only under a durably applied config.
             let life = self.nodes[to].life;
             self.after(20 * MS, Happening::Answer { to, life, answer });
             return;
@@ -596,7 +596,7 @@ impl World {
         self.input(to, input);
     }
 
-    /// Does what the machine wants, and sees to it that it is woken in time.
+    /// Executes the machine's outputs and schedules its next timer.
     fn drain(&mut self, index: usize) {
         while let Some(output) = self.nodes[index]
             .machine
@@ -648,7 +648,7 @@ impl World {
             }
             ClusterOutput::AdminReply(id, reply) => {
                 let before = self.replies.insert(id, reply);
-                assert!(before.is_none(), "an operator is answered twice");
+                assert!(before.is_none(), "an admin request got two replies");
             }
             ClusterOutput::Dial(member) => {
                 let delay = self.rng.between(MS, 20 * MS);
@@ -663,7 +663,7 @@ impl World {
                 );
             }
             ClusterOutput::Serve => {
-                assert!(!node.serves && node.ring.is_some(), "once, and with a ring");
+                assert!(!node.serves && node.ring.is_some(), "once, after a config");
                 node.serves = true;
                 node.served.extend(node.ring);
             }
@@ -698,12 +698,12 @@ impl World {
         let node = &mut self.nodes[index];
         assert!(
             node.disk.contains_key(&StateKey::Decided(config.version)),
-            "decided first"
+            "a config is persisted before it is applied"
         );
         let stored = node.disk.get(&StateKey::Applied).map_or(0, |bytes| {
             u64::from_be_bytes(bytes[..].try_into().expect("eight bytes"))
         });
-        // The first one of a life is the one applied last, or a node's very first; then none is skipped.
+        // A restart reapplies the last applied config; a new node may start at any. After that, none is skipped.
         let expected = node.applied.map_or(stored, |last| last.0 + 1);
         let is_next = config.version.0 == expected || (node.applied.is_none() && stored == 0);
         assert!(
@@ -742,7 +742,7 @@ impl World {
     fn carry(&mut self, from: usize, to: NodeId, message: &PeerMessage) {
         self.check_votes(from, message);
         let sender = self.nodes[from].id;
-        assert_ne!(sender, to, "never to itself");
+        assert_ne!(sender, to, "a node must not send to itself");
         let mut frame = BytesMut::new();
         wire::encode(message, &mut frame).expect("within the limit");
         let frame = frame.freeze();
@@ -776,7 +776,7 @@ impl World {
                 let life = (from, self.nodes[from].life);
                 let known = *self.ballots.entry(*ballot).or_insert(life);
                 assert_eq!(known, life, "a ballot is used twice");
-                assert!(self.takes_part(from), "proposes before it may");
+                assert!(self.takes_part(from), "proposed before start check");
                 return;
             }
             ClusterMessage::Promise {
@@ -786,7 +786,7 @@ impl World {
             _ => return,
         };
         let node = &self.nodes[from];
-        assert!(self.takes_part(from), "votes before it may");
+        assert!(self.takes_part(from), "voted before start check");
         if node.disk.contains_key(&StateKey::Decided(version)) {
             return;
         }
@@ -816,7 +816,7 @@ impl World {
         node.serves || node.machine.as_ref().is_some_and(votes)
     }
 
-    /// The power of that node is cut: its records may be gone, what is fsynced is not.
+    /// Simulates a power loss: records may be lost, but fsynced state survives.
     pub(crate) fn cut_power(&mut self, index: usize) {
         self.crash(index);
         self.nodes[index].lost = true;
@@ -831,7 +831,7 @@ impl World {
         latest.filter_map(|member| self.index(member.id)).collect()
     }
 
-    /// Everybody who is no refused joiner serves at the newest config, and nobody recovers.
+    /// Returns whether all nodes, except removed and refused ones, serve the newest config and none is recovering.
     pub(crate) fn is_formed(&self) -> bool {
         self.all_but(None)
     }
@@ -857,7 +857,7 @@ impl World {
             })
     }
 
-    /// The same, whatever has become of that node.
+    /// Like `is_formed`, but ignores node `absent`.
     pub(crate) fn is_formed_without(&self, absent: usize) -> bool {
         self.all_but(Some(absent))
     }
@@ -872,7 +872,7 @@ impl World {
             .collect()
     }
 
-    /// A readable account of where everybody stands, for failures.
+    /// Describes the state of every node, for failure messages.
     pub(crate) fn account(&self) -> String {
         let newest = self
             .latest()

@@ -10,7 +10,7 @@ from pathlib import Path
 # "self" stands for the items and re-exports of the parent module.
 LAYERS = {
     "node/src": (
-        "quiet room zones logs config pki status metrics transport error"
+        "log_rate_limiter memory_budget zones logs config pki status metrics transport error"
         " runtime side service http node self"
     ),
     "protocol/src": "mutant types conflict paxos wire io shard cluster self fixture",

@@ -7,12 +7,12 @@
 pub mod config;
 mod error;
 pub mod http;
+mod log_rate_limiter;
 pub mod logs;
+mod memory_budget;
 pub mod metrics;
 pub mod node;
 pub mod pki;
-mod quiet;
-mod room;
 mod runtime;
 mod service;
 pub mod side;

@@ -9,7 +9,7 @@ use crate::io::client::RequestId;
 use crate::io::shard::{Event, Output, View};
 use crate::shard::ShardSettings;
 use crate::shard::coordinator::{Caller, Latencies, OpCx};
-use crate::shard::effects::{Ask, Cx, Effects};
+use crate::shard::effects::{Cx, Effects, RequestHeader};
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::Floors;
 use crate::shard::local::newest::Newest;
@@ -135,8 +135,8 @@ pub(crate) fn events(fx: &mut Effects) -> Vec<Event> {
 }
 
 /// Returns a client operation on node 2 with a two-second deadline.
-pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> (Ask, Caller) {
-    let ask = Ask {
+pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> (RequestHeader, Caller) {
+    let ask = RequestHeader {
         op: cx.fx.new_op(),
         ring: cx.topo.ring_version(),
         deadline: cx.now.mono.plus(2 * SECOND),

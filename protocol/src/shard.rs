@@ -15,7 +15,7 @@ use crate::mutant::Mutant;
 use crate::shard::clock::ClockGuard;
 use crate::shard::coordinator::{Coordinator, Latencies, Proposer};
 use crate::shard::effects::{Effects, Notice, Owner, Timer};
-use crate::shard::gc::Keeper;
+use crate::shard::gc::TombstoneGc;
 use crate::shard::handoff::Hints;
 use crate::shard::indexer::Indexer;
 use crate::shard::local::floors::{Floors, Mark};
@@ -23,7 +23,7 @@ use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
 use crate::shard::repair::Repair;
 use crate::shard::replica::Replica;
-use crate::shard::replica::early::Early;
+use crate::shard::replica::early::EarlyRequests;
 use crate::shard::topology::Topology;
 use crate::types::time::{MS, Mono, Now};
 
@@ -99,10 +99,10 @@ pub struct Shard {
     // Components.
     clock: ClockGuard,
     replica: Replica,
-    early: Early,
+    early: EarlyRequests,
     hints: Hints,
     repair: Repair,
-    gc: Keeper,
+    gc: TombstoneGc,
     indexer: Indexer,
     coordinator: Coordinator,
     proposer: Proposer,
@@ -127,10 +127,10 @@ impl Shard {
             latency: Latencies::default(),
             clock: ClockGuard::new(now, settings.drift_max),
             replica: Replica::new(),
-            early: Early::default(),
+            early: EarlyRequests::default(),
             hints: Hints::new(settings, totals),
             repair: Repair::new(settings, now),
-            gc: Keeper::new(settings, now),
+            gc: TombstoneGc::new(settings, now),
             indexer: Indexer::new(settings),
             coordinator: Coordinator::new(settings.lingering_max),
             proposer: Proposer::new(settings),

@@ -20,7 +20,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(2);
 /// How often the compaction backlog is checked.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-pub(crate) struct Keeper {
+pub(crate) struct MaintenanceThread {
     stop: Arc<Stop>,
     thread: JoinHandle<()>,
 }
@@ -31,7 +31,7 @@ struct Stop {
     wake: Condvar,
 }
 
-impl Keeper {
+impl MaintenanceThread {
     pub(crate) fn start(inner: &Arc<Inner>) -> std::io::Result<Self> {
         let stop = Arc::new(Stop::default());
         let (of_thread, inner) = (stop.clone(), Arc::downgrade(inner));
@@ -71,7 +71,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
             }
         }
         let Some(inner) = inner.upgrade() else { return };
-        let pending = inner.pending.begin(Source::Keeper);
+        let pending = inner.pending.begin(Source::MaintenanceThread);
         if let (Some(due), Some(every)) = (log_due, interval)
             && Instant::now() >= due
         {

@@ -16,7 +16,7 @@ use crate::options::Options;
 use crate::read;
 use crate::rocks::{ChangeTotal, Opened};
 use crate::schema::States;
-use crate::space::{self, Room};
+use crate::space::{self, WritesAllowed};
 use crate::syncer::SyncLog;
 
 /// An in-memory store for testing code that needs a store. Clones share the data, which lasts as long as any of
@@ -35,7 +35,7 @@ struct Shared {
 
 struct Data {
     tables: Tables,
-    room: Room,
+    room: WritesAllowed,
     fails: bool,
     held: bool,
 }
@@ -44,7 +44,7 @@ impl Default for Data {
     fn default() -> Self {
         Self {
             tables: Tables::default(),
-            room: Room::All,
+            room: WritesAllowed::All,
             fails: false,
             held: false,
         }
@@ -97,7 +97,11 @@ impl MemStore {
 
     /// Sets whether commits behave as on a full disk.
     pub fn set_full(&self, full: bool) {
-        self.shared.data.lock().room = if full { Room::Deletes } else { Room::All };
+        self.shared.data.lock().room = if full {
+            WritesAllowed::Deletes
+        } else {
+            WritesAllowed::All
+        };
     }
 
     /// Sets whether every commit fails.

@@ -13,7 +13,7 @@ pub(crate) enum Source {
     /// The thread that syncs the WAL on request.
     Syncer,
     /// The keeper's periodic fsyncs.
-    Keeper,
+    MaintenanceThread,
 }
 
 const IDLE: u64 = u64::MAX;

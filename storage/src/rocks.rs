@@ -21,7 +21,7 @@ use crate::backlog;
 use crate::commit::{self, Committer, Deliver, Limits, Observe};
 use crate::error::{Fatal, FatalStep, StorageError};
 use crate::index::Gaps;
-use crate::keeper::Keeper;
+use crate::keeper::MaintenanceThread;
 use crate::manifest;
 use crate::mark::{self, Mark, Progress};
 use crate::options::{Durability, Options};
@@ -32,7 +32,7 @@ use crate::properties::Properties;
 use crate::recent::Recent;
 use crate::reclaim::{Compaction, Reclaimer};
 use crate::schema::{self, FAMILIES, HINTS, RECORDS, States};
-use crate::space::{Room, Space};
+use crate::space::{Space, WritesAllowed};
 use crate::stall::Stall;
 use crate::tune::{self, TABLES_SLOW};
 use crate::usage::Usage;
@@ -96,7 +96,7 @@ pub(crate) struct Inner {
 #[derive(Default)]
 struct Threads {
     committer: Mutex<Option<Running>>,
-    keeper: Mutex<Option<Keeper>>,
+    keeper: Mutex<Option<MaintenanceThread>>,
     reclaimer: Mutex<Option<(Weak<Inner>, JoinHandle<()>)>>,
 }
 
@@ -181,7 +181,7 @@ impl Store {
             corrupt: AtomicBool::new(false),
             place,
         });
-        let keeper = Keeper::start(&inner)
+        let keeper = MaintenanceThread::start(&inner)
             .map_err(StorageError::io("start a thread for", inner.place.path()))?;
         let threads = Arc::new(Threads::default());
         *threads.keeper.lock() = Some(keeper);
@@ -562,9 +562,9 @@ impl Inner {
 
     /// Returns which writes the free space allows. `None` if RocksDB would block writes until a compaction
     /// finishes, which on a full disk it cannot.
-    pub(crate) fn room(&self) -> Option<Room> {
+    pub(crate) fn room(&self) -> Option<WritesAllowed> {
         let room = self.space.room();
-        if room == Room::All {
+        if room == WritesAllowed::All {
             return Some(room);
         }
         let stopped = self

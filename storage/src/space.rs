@@ -15,7 +15,7 @@ const FRESH: Duration = Duration::from_millis(100);
 
 /// The kinds of writes that the free space allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Room {
+pub(crate) enum WritesAllowed {
     /// Only node state, which the protocol must not lose, and removals, which free space.
     State,
     /// Tombstones too.
@@ -25,16 +25,16 @@ pub(crate) enum Room {
 }
 
 /// Returns the lowest level that allows every write of a batch. A batch is refused as a whole.
-pub(crate) fn needs(batch: &Batch) -> Room {
+pub(crate) fn needs(batch: &Batch) -> WritesAllowed {
     let has_record = batch
         .writes
         .iter()
         .any(|write| matches!(write, Write::Merge { .. }));
     let each = |write: &Write| match write {
-        Write::Merge { record, .. } if record.is_deletion() => Room::Deletes,
+        Write::Merge { record, .. } if record.is_deletion() => WritesAllowed::Deletes,
         // A tombstone needs its index entry, but an index build must not use up the reserve.
-        Write::IndexPut { .. } if has_record => Room::Deletes,
-        Write::Merge { .. } | Write::HintPut { .. } | Write::IndexPut { .. } => Room::All,
+        Write::IndexPut { .. } if has_record => WritesAllowed::Deletes,
+        Write::Merge { .. } | Write::HintPut { .. } | Write::IndexPut { .. } => WritesAllowed::All,
         Write::Drop(_)
         | Write::IndexDelete { .. }
         | Write::IndexSweep { .. }
@@ -43,9 +43,14 @@ pub(crate) fn needs(batch: &Batch) -> Room {
         | Write::Remove { .. }
         | Write::HintDelete { .. }
         | Write::StatePut { .. }
-        | Write::StateDelete { .. } => Room::State,
+        | Write::StateDelete { .. } => WritesAllowed::State,
     };
-    batch.writes.iter().map(each).max().unwrap_or(Room::State)
+    batch
+        .writes
+        .iter()
+        .map(each)
+        .max()
+        .unwrap_or(WritesAllowed::State)
 }
 
 /// Watches the free bytes of one file system.
@@ -88,7 +93,7 @@ impl Space {
     }
 
     /// Returns the kinds of writes that are allowed now.
-    pub(crate) fn room(&self) -> Room {
+    pub(crate) fn room(&self) -> WritesAllowed {
         let mut sample = self.sample.lock();
         if sample.at.elapsed() >= FRESH {
             self.refresh(&mut sample);
@@ -101,10 +106,10 @@ impl Space {
             self.reserve
         };
         let room = match free {
-            _ if sample.stuck => Room::State,
-            _ if free >= needed => Room::All,
-            _ if free >= self.reserve / 4 => Room::Deletes,
-            _ => Room::State,
+            _ if sample.stuck => WritesAllowed::State,
+            _ if free >= needed => WritesAllowed::All,
+            _ if free >= self.reserve / 4 => WritesAllowed::Deletes,
+            _ => WritesAllowed::State,
         };
         self.log(&mut sample, free, room);
         room
@@ -128,7 +133,7 @@ impl Space {
         sample.refused = true;
         self.refresh(&mut sample);
         let free = sample.free;
-        self.log(&mut sample, free, Room::State);
+        self.log(&mut sample, free, WritesAllowed::State);
     }
 
     /// Records whether compactions are stuck for lack of space.
@@ -140,7 +145,7 @@ impl Space {
     pub(crate) fn free_and_full(&self) -> (u64, bool) {
         let room = self.room();
         let sample = self.sample.lock();
-        (sample.free, sample.refused || room != Room::All)
+        (sample.free, sample.refused || room != WritesAllowed::All)
     }
 
     fn refresh(&self, sample: &mut Sample) {
@@ -163,8 +168,8 @@ impl Space {
         }
     }
 
-    fn log(&self, sample: &mut Sample, free: u64, room: Room) {
-        let full = sample.refused || room != Room::All;
+    fn log(&self, sample: &mut Sample, free: u64, room: WritesAllowed) {
+        let full = sample.refused || room != WritesAllowed::All;
         if full == sample.full {
             return;
         }

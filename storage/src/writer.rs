@@ -13,7 +13,7 @@ use crate::options::Durability;
 use crate::pending::Source;
 use crate::rocks::Inner;
 use crate::schema::{self, HINTS, INDEX, RECORDS};
-use crate::space::{self, Room};
+use crate::space::{self, WritesAllowed};
 use crate::syncer::SyncLog;
 
 /// Writes the committer's groups.
@@ -161,7 +161,7 @@ impl Backend for Writer {
             outcomes.extend(group.iter().map(|_| Err(StoreError::Full)));
             return;
         }
-        if room != Some(Room::All) {
+        if room != Some(WritesAllowed::All) {
             for waiting in group {
                 inner.delete_dropped_files(&waiting.batch, &self.synced);
             }
@@ -218,7 +218,7 @@ impl Backend for Writer {
     ) -> bool {
         let inner = &self.inner;
         let _pending = inner.pending.begin(Source::Commit);
-        if inner.space.room() != Room::All || inner.memtables_are_full() {
+        if inner.space.room() != WritesAllowed::All || inner.memtables_are_full() {
             return false;
         }
         let batch = self.batch(group, |_| true);

@@ -34,7 +34,7 @@ use super::problem::{Access, Problem, Refused};
 use super::query::KeyQuery;
 use super::siblings::{self, Contexts};
 use super::{Call, keys, submit, tags};
-use crate::room::{self, Room};
+use crate::memory_budget::{self, MemoryBudget};
 use crate::service::Handle;
 
 mod line;
@@ -42,7 +42,7 @@ mod line;
 const NDJSON: &str = "application/x-ndjson";
 const LINES_MAX: usize = 1_000;
 /// Batch size limit in bytes. It is raised if necessary to fit a value of the maximum size.
-pub(super) const BYTES_MAX: usize = room::BATCH_BYTES_MAX;
+pub(super) const BYTES_MAX: usize = memory_budget::BATCH_BYTES_MAX;
 /// Maximum operations in flight per batch.
 const IN_FLIGHT: usize = 32;
 /// Expected size of the values that one batch has read and not yet sent, in bytes.
@@ -162,7 +162,7 @@ struct Worker {
     contexts: Option<Contexts>,
     has_registers: bool,
     handle: Handle,
-    room: Room,
+    room: MemoryBudget,
     trace: Bytes,
     bucket: BucketId,
     /// Timeout per operation.
@@ -284,7 +284,7 @@ fn render(worker: &Worker, completed: Completed) -> Bytes {
         }
     };
     let line = text(&answer);
-    if line.len() <= room::SMALL {
+    if line.len() <= memory_budget::SMALL {
         return line;
     }
     if let Some(share) = worker.room.take(line.len()) {

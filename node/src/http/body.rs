@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use super::Guard;
 use super::conn::{PIECE, Taking};
 use super::problem::{Problem, Refused};
-use crate::room::{self, Room};
+use crate::memory_budget::{self, MemoryBudget};
 
 /// A response body. On HTTP/2 it is sent in chunks, to distinguish a stalled peer from a slow one. It holds the
 /// request's guard until hyper has consumed its last byte.
@@ -90,7 +90,7 @@ impl Body {
         let Content::Full(bytes) = self.content else {
             return Ok(self);
         };
-        let small = bytes.len() <= room::SMALL;
+        let small = bytes.len() <= memory_budget::SMALL;
         if (small && !guard.conn.is_http2())
             || (!small && guard.facade.handle.values().holds(&bytes))
         {
@@ -201,11 +201,11 @@ async fn read_all(
 ) -> Result<Bytes, Refused> {
     // Maximum bytes reserved up front on the basis of `Content-Length` alone.
     const RESERVE_MAX: usize = 1 << 20;
-    let room: &Room = &guard.facade.room;
+    let room: &MemoryBudget = &guard.facade.room;
     let uncounted = if guard.conn.is_http2() {
         0
     } else {
-        room::SMALL
+        memory_budget::SMALL
     };
     let mut share = None;
     let mut first = Bytes::new();

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use super::Guard;
 use super::problem::{Problem, Refused};
-use crate::room::{self, Share};
+use crate::memory_budget::{self, Share};
 
 /// Maximum memory for the arrays and objects of an admin body. It admits over 1,000 objects, one for each bucket.
 const TREE_BYTES_MAX: usize = 1 << 20;
@@ -43,7 +43,7 @@ pub(super) fn parse<T: DeserializeOwned>(guard: &Guard, text: Bytes) -> Result<T
     // Small bodies are not counted, so that a node whose buffers are full can still be administered.
     let bytes = tree_bytes + text.len();
     let take = || guard.facade.room.take(bytes).ok_or_else(|| guard.no_room());
-    let share = (bytes > room::SMALL).then(take).transpose()?;
+    let share = (bytes > memory_budget::SMALL).then(take).transpose()?;
     let document = guard.document.get_or_init(|| Document {
         text,
         _share: share,

@@ -62,9 +62,9 @@ use self::conn::Conn;
 use self::problem::{Problem, Refused};
 use self::request::{Heads, Ids};
 use self::route::RouteTable;
+use crate::log_rate_limiter::LogRateLimiter;
+use crate::memory_budget::MemoryBudget;
 use crate::metrics::Shed;
-use crate::quiet::Quiet;
-use crate::room::Room;
 use crate::runtime::tokens::limiter;
 use crate::service::Handle;
 use crate::service::auth::Caller;
@@ -89,11 +89,11 @@ struct Facade {
     in_flight: AtomicUsize,
     watches: AtomicUsize,
     /// Memory budget for bodies.
-    room: Room,
+    room: MemoryBudget,
     /// Limits per-request warnings.
-    quiet: Quiet,
+    quiet: LogRateLimiter,
     /// Limits audit lines about denials.
-    denials: Quiet,
+    denials: LogRateLimiter,
     /// Enforces `limits.rate`.
     limiter: Option<governor::DefaultDirectRateLimiter>,
     contexts: OnceLock<ContextKey>,
@@ -104,14 +104,14 @@ impl Facade {
     fn new(handle: Handle) -> Self {
         Self {
             room: handle.values().room().clone(),
-            denials: Quiet::of(audit::DENIALS_PER_SECOND),
+            denials: LogRateLimiter::of(audit::DENIALS_PER_SECOND),
             limiter: limiter(handle.settings().security.rate),
             routes: RouteTable::new(&routes::ROUTES, handle.metrics()),
             handle,
             ids: Ids::new(),
             in_flight: AtomicUsize::new(0),
             watches: AtomicUsize::new(0),
-            quiet: Quiet::of(WARNINGS_A_SECOND),
+            quiet: LogRateLimiter::of(WARNINGS_A_SECOND),
             contexts: OnceLock::new(),
             queue_keys: OnceLock::new(),
         }

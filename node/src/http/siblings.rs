@@ -18,7 +18,7 @@ use super::problem::{Problem, Refused};
 use super::request::accepts;
 use super::response::Reply;
 use super::{Call, tags};
-use crate::room;
+use crate::memory_budget;
 
 const JSON: &str = "application/json";
 
@@ -94,7 +94,7 @@ pub(super) fn multiple_choices(
 
 /// Counts bytes copied out of a set against the memory for bodies, until they are dropped.
 pub(super) fn reserve(call: &Call<'_>, bytes: Bytes) -> Result<Bytes, Refused> {
-    if bytes.len() <= room::SMALL {
+    if bytes.len() <= memory_budget::SMALL {
         return Ok(bytes);
     }
     let share = call

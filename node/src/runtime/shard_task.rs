@@ -24,7 +24,7 @@ use torc_ring::{ConfigVersion, NodeId, RingVersion};
 use torc_storage::{Committer, Outcome, Store};
 use tracing::{debug, error, warn};
 
-use crate::quiet::Quiet;
+use crate::log_rate_limiter::LogRateLimiter;
 use crate::runtime::{RuntimeHandle, Submission};
 use crate::transport::Transport;
 
@@ -107,8 +107,8 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
         drains: Vec::new(),
         looked: Mono(0),
         commits: Commits::default(),
-        quiet: Quiet::of(1),
-        sibling_warnings: Quiet::of(1),
+        quiet: LogRateLimiter::of(1),
+        sibling_warnings: LogRateLimiter::of(1),
     };
     let mut submissions = Vec::with_capacity(BATCH_MAX);
     let mut peers = Vec::with_capacity(BATCH_MAX);
@@ -224,8 +224,8 @@ struct Task {
     looked: Mono,
     commits: Commits,
     /// Limits warnings about dropped hints: with a full disk there is one for each write.
-    quiet: Quiet,
-    sibling_warnings: Quiet,
+    quiet: LogRateLimiter,
+    sibling_warnings: LogRateLimiter,
 }
 
 /// This shard's batches in flight at the committer.

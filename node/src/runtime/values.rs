@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use torc_protocol::record::Record;
 use torc_protocol::version::Digest;
 
-use crate::room::{BATCH_BYTES_MAX, Room, SMALL, Share};
+use crate::memory_budget::{BATCH_BYTES_MAX, MemoryBudget, SMALL, Share};
 
 #[derive(Debug)]
 pub(crate) struct Values {
-    room: Room,
+    room: MemoryBudget,
     index: Arc<Mutex<Index>>,
 }
 
@@ -52,13 +52,13 @@ impl Values {
         // An idle node has room for any one request: a batch, or a value with its JSON, each byte escaped.
         let least = (2 * BATCH_BYTES_MAX).max(value_bytes.saturating_mul(8));
         Self {
-            room: Room::new(budget.max(least)),
+            room: MemoryBudget::new(budget.max(least)),
             index: Arc::default(),
         }
     }
 
     /// Returns the budget, which request and response bodies use too.
-    pub(crate) fn room(&self) -> &Room {
+    pub(crate) fn room(&self) -> &MemoryBudget {
         &self.room
     }
 
@@ -130,7 +130,7 @@ mod tests {
             })
         };
         let values = Values {
-            room: Room::new(100 << 10),
+            room: MemoryBudget::new(100 << 10),
             index: Arc::default(),
         };
         let (mut first, mut second, mut other) = (record(1), record(1), record(2));

@@ -13,7 +13,7 @@ use torc_ring::layout::IndexOrigin;
 use torc_ring::{BucketId, Config, Quorum};
 
 use super::Handle;
-use crate::room::{SMALL, Share};
+use crate::memory_budget::{SMALL, Share};
 
 /// The memory that an item takes besides its key and value, in bytes.
 const ITEM_BYTES: usize = 256;

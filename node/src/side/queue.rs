@@ -17,7 +17,7 @@ use tracing::{info, warn};
 use super::SideError;
 use super::broker::{self, Brokers, Line, WRITES};
 use crate::config;
-use crate::room::Room;
+use crate::memory_budget::MemoryBudget;
 use crate::status::Condition;
 pub use crate::status::QueueState;
 
@@ -53,7 +53,7 @@ struct Link {
     // Dropping the last reference closes the connection.
     connection: Arc<Line>,
     /// Memory budget for unconfirmed messages.
-    room: Room,
+    room: MemoryBudget,
     /// Size of the largest message that this broker is known to accept.
     accepted_size: Arc<AtomicUsize>,
 }
@@ -289,7 +289,7 @@ impl Queue {
                             channel,
                             broker: brokers.last().to_owned(),
                             connection: Arc::new(connection),
-                            room: Room::new(UNCONFIRMED_MAX),
+                            room: MemoryBudget::new(UNCONFIRMED_MAX),
                             accepted_size: Arc::new(AtomicUsize::new(ALWAYS_ACCEPTED)),
                         };
                         info!(broker = link.broker, "queue connected");

@@ -104,7 +104,7 @@ pub(crate) enum Step {
 
 /// The header fields shared by all requests of one operation.
 #[derive(Clone, Debug)]
-pub(crate) struct Ask {
+pub(crate) struct RequestHeader {
     pub(crate) op: OpId,
     pub(crate) ring: RingVersion,
     pub(crate) deadline: Mono,
@@ -173,7 +173,7 @@ impl Effects {
     }
 
     /// Sends a request to a replica, with the time remaining until the deadline.
-    pub(crate) fn request(&mut self, now: Now, to: NodeId, ask: &Ask, kind: RequestKind) {
+    pub(crate) fn request(&mut self, now: Now, to: NodeId, ask: &RequestHeader, kind: RequestKind) {
         let remaining = ask.deadline.since(now.mono).min(u64::from(u32::MAX));
         let request = Request {
             op: ask.op,

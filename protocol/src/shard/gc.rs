@@ -16,7 +16,7 @@ mod raise;
 mod rebuild;
 mod status;
 
-pub(crate) use self::keeper::Keeper;
+pub(crate) use self::keeper::TombstoneGc;
 pub use crate::io::gc::{FloorHeld, FloorStatus, HELD_MAX};
 pub use crate::shard::local::floors::Mark;
 

@@ -5,7 +5,7 @@ use torc_ring::NodeId;
 use super::Shard;
 use crate::io::shard::Output;
 use crate::mutant::Mutant;
-use crate::shard::effects::Ask;
+use crate::shard::effects::RequestHeader;
 use crate::shard::handoff;
 use crate::shard::handoff::StandIn;
 use crate::shard::replica::{self};
@@ -120,7 +120,7 @@ impl Shard {
             return;
         }
         let deadline = self.now.mono.plus(u64::from(request.remaining_us));
-        let ask = Ask {
+        let ask = RequestHeader {
             op: request.op,
             ring: request.ring,
             deadline,

@@ -29,7 +29,7 @@ use crate::http::body::Body;
 use crate::http::problem::{Problem, Refused};
 use crate::http::response::json_response;
 use crate::http::{Call, submit, tags};
-use crate::room::Share;
+use crate::memory_budget::Share;
 use crate::service::{Handle, views};
 
 /// Keys per request to the core. Together with [`IN_FLIGHT`], this bounds a listing's memory.

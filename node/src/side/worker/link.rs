@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use torc_client::Credentials;
 
 use super::{content_type, judge};
-use crate::quiet::Quiet;
+use crate::log_rate_limiter::LogRateLimiter;
 
 /// Timeout for one node's response; longer than the nodes' own deadline.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ pub(super) struct Nodes {
     addresses: Vec<String>,
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     credentials: Credentials,
-    warnings: Quiet,
+    warnings: LogRateLimiter,
     started: Instant,
     next: AtomicUsize,
 }
@@ -71,7 +71,7 @@ impl Nodes {
             addresses: addresses.iter().map(bare).collect(),
             client,
             credentials,
-            warnings: Quiet::of(1),
+            warnings: LogRateLimiter::of(1),
             started: Instant::now(),
             next: AtomicUsize::new(0),
         }

@@ -3,7 +3,7 @@
 use crate::io::client::{ClientReply, RequestId};
 use crate::io::shard::Event;
 use crate::shard::coordinator::OpCx;
-use crate::shard::effects::{Ask, Notice};
+use crate::shard::effects::{Notice, RequestHeader};
 use crate::types::time::Mono;
 
 /// The client request behind an operation, and its start time.
@@ -23,7 +23,7 @@ impl Caller {
     pub(crate) fn answer(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &Ask,
+        ask: &RequestHeader,
         required: u8,
         reply: ClientReply,
     ) {

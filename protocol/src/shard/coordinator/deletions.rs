@@ -6,7 +6,7 @@ use bytes::Bytes;
 use torc_ring::Feature;
 
 use crate::shard::coordinator::OpCx;
-use crate::shard::effects::Ask;
+use crate::shard::effects::RequestHeader;
 use crate::types::time::SECOND;
 use crate::types::version::Digest;
 use crate::wire::message::{RecordKey, RequestKind};
@@ -24,7 +24,7 @@ impl OpCx<'_> {
         if !is_needed {
             return;
         }
-        let ask = Ask {
+        let ask = RequestHeader {
             op: self.fx.new_op(),
             ring: self.topo.ring_version(),
             deadline: self.now.mono.plus(TIMEOUT),

@@ -10,7 +10,7 @@ use crate::io::client::{ClientError, ClientReply};
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::put::{Put, PutChoice, RETRY_OLDER};
 use crate::shard::coordinator::{Caller, Coordinator, OpCx};
-use crate::shard::effects::{Ask, Owner, Step};
+use crate::shard::effects::{Owner, RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::time::Mono;
@@ -19,7 +19,7 @@ use crate::wire::message::{OpId, RecordKey, Refusal, Reply, ReplyKind, RequestKi
 /// A write that waits for its dot.
 #[derive(Debug)]
 pub(super) struct Forward {
-    pub(super) ask: Ask,
+    pub(super) ask: RequestHeader,
     pub(super) caller: Caller,
     pub(super) key: RecordKey,
     write: SiblingWrite,
@@ -34,7 +34,7 @@ pub(super) struct Forward {
 impl Forward {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         bucket: &Bucket,
         key: RecordKey,
@@ -204,7 +204,7 @@ impl Coordinator {
         let acked = (ask.ring == ring).then_some(minter);
         let mut put = Put::new(
             cx,
-            Ask { op, ring, ..ask },
+            RequestHeader { op, ring, ..ask },
             caller,
             key,
             record,

@@ -13,7 +13,7 @@ use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::put::RETRY_OLDER;
 use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Ask, Owner, Step};
+use crate::shard::effects::{Owner, RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
@@ -27,7 +27,7 @@ mod no_room;
 
 /// The recipient of a read's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum For {
+pub(crate) enum ReadRecipient {
     /// The client.
     Client,
     /// A watch of this shard.
@@ -92,10 +92,10 @@ enum Phase {
 /// One read in flight.
 #[derive(Debug)]
 pub(crate) struct Get {
-    pub(crate) ask: Ask,
+    pub(crate) ask: RequestHeader,
     pub(crate) caller: Caller,
     pub(crate) key: RecordKey,
-    pub(crate) destination: For,
+    pub(crate) destination: ReadRecipient,
     /// The client's read quorum; `None` for the bucket's default.
     pub(crate) r: Option<Quorum>,
     plan: Plan,
@@ -115,10 +115,10 @@ impl Get {
     /// Sends the read to the preferred replicas.
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
-        destination: For,
+        destination: ReadRecipient,
         plan: Plan,
         r: Option<Quorum>,
     ) -> Self {
@@ -550,7 +550,7 @@ impl Get {
                 || !matches!(&self.phase, Phase::WriteBack { tally, .. } if tally.verdict() != Verdict::Met),
             "a blocking read succeeds only after its write-back"
         );
-        if self.destination == For::Client {
+        if self.destination == ReadRecipient::Client {
             let reply = match &outcome {
                 Ok(record) => ClientReply::Found {
                     record: record.clone(),

@@ -10,7 +10,7 @@ use crate::io::client::{ClientError, ClientReply, ListedKey};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::put::RETRY_OLDER;
 use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Ask, Owner, Step};
+use crate::shard::effects::{Owner, RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::time::{MS, Mono};
@@ -35,7 +35,7 @@ pub(crate) struct What {
 /// One page request in flight.
 #[derive(Debug)]
 pub(crate) struct List {
-    pub(crate) ask: Ask,
+    pub(crate) ask: RequestHeader,
     pub(crate) caller: Caller,
     pub(crate) what: What,
     order: Vec<NodeId>,
@@ -52,7 +52,7 @@ pub(crate) struct List {
 impl List {
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         what: What,
         order: Vec<NodeId>,

@@ -12,7 +12,7 @@ use crate::shard::coordinator::scan::Scan;
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::Ask;
+use crate::shard::effects::RequestHeader;
 
 #[derive(Debug)]
 pub(super) enum Op {
@@ -71,7 +71,7 @@ impl Op {
     }
 
     /// Returns the operation's only client; a watch has several.
-    pub(super) fn caller(&mut self) -> Option<(&Ask, &mut Caller)> {
+    pub(super) fn caller(&mut self) -> Option<(&RequestHeader, &mut Caller)> {
         Some(match self {
             Self::Put(put) => (&put.ask, &mut put.caller),
             Self::Get(get) => (&get.ask, &mut get.caller),

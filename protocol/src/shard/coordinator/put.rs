@@ -9,7 +9,7 @@ use torc_ring::{NodeId, Quorum, RingVersion};
 use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Ask, Owner, Step};
+use crate::shard::effects::{Owner, RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
@@ -27,7 +27,7 @@ const AGAIN: u64 = 250 * MS;
 /// One write in flight.
 #[derive(Debug)]
 pub(crate) struct Put {
-    pub(crate) ask: Ask,
+    pub(crate) ask: RequestHeader,
     pub(crate) caller: Caller,
     pub(crate) key: RecordKey,
     pub(crate) record: Record,
@@ -72,7 +72,7 @@ impl Put {
     /// Sends the write to every live replica, and to fallback replicas for the dead ones.
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
         record: Record,
@@ -104,7 +104,7 @@ impl Put {
 
     pub(super) fn new(
         cx: &OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
         record: Record,

@@ -7,12 +7,12 @@ use torc_ring::{Bucket, BucketId, NodeId};
 use crate::io::client::{ClientReply, RangeWatchOp};
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::{Caller, Coordinator, OpCx};
-use crate::shard::effects::{Ask, Owner};
+use crate::shard::effects::{Owner, RequestHeader};
 use crate::wire::message::{OpId, RequestKind};
 
 #[derive(Debug)]
 pub(crate) struct RangeWatch {
-    pub(super) ask: Ask,
+    pub(super) ask: RequestHeader,
     pub(super) caller: Caller,
     pub(super) bucket: BucketId,
     pub(super) watcher: u64,
@@ -21,7 +21,7 @@ pub(crate) struct RangeWatch {
 impl RangeWatch {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         bucket: &Bucket,
         op: &RangeWatchOp,

@@ -12,10 +12,10 @@ use crate::conflict::register::{Outcome, Update, UpdateId};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::get::{self, For};
+use crate::shard::coordinator::get::{self, ReadRecipient};
 use crate::shard::coordinator::put::RETRY_OLDER;
 use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Ask, Owner, Step};
+use crate::shard::effects::{Owner, RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
 use crate::types::record::Record;
@@ -75,10 +75,10 @@ enum Phase {
 /// One read or update in flight.
 #[derive(Debug)]
 pub(crate) struct RegisterOp {
-    pub(super) ask: Ask,
+    pub(super) ask: RequestHeader,
     pub(super) caller: Caller,
     pub(super) key: RecordKey,
-    pub(super) destination: For,
+    pub(super) destination: ReadRecipient,
     request: ProposerRequest,
     acceptors: Need,
     phase: Phase,
@@ -138,10 +138,10 @@ pub(super) fn has_registers(bucket: &Bucket) -> bool {
 impl RegisterOp {
     fn new(
         cx: &OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
-        destination: For,
+        destination: ReadRecipient,
     ) -> Result<Box<Self>, ClientError> {
         let acceptors = cx.acceptors(&key);
         cx.check_available(&acceptors, 0)?;
@@ -161,10 +161,10 @@ impl RegisterOp {
 
     pub(super) fn read(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
-        destination: For,
+        destination: ReadRecipient,
     ) -> Result<Box<Self>, ClientError> {
         let mut op = Self::new(cx, ask, caller, key, destination)?;
         op.begin(cx);
@@ -174,9 +174,9 @@ impl RegisterOp {
     /// Starts a read for which a scan has already failed to find a majority of votes.
     pub(super) fn read_by_consensus(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         key: RecordKey,
-        destination: For,
+        destination: ReadRecipient,
     ) -> Result<Box<Self>, ClientError> {
         let caller = Caller {
             request: None,
@@ -193,14 +193,14 @@ impl RegisterOp {
     /// Starts an update under a freshly minted version.
     pub(super) fn update(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
         update: Box<Update>,
         version: Version,
         open: &mut OpenUpdates,
     ) -> Result<Box<Self>, ClientError> {
-        let mut op = Self::new(cx, ask, caller, key, For::Client)?;
+        let mut op = Self::new(cx, ask, caller, key, ReadRecipient::Client)?;
         op.request = ProposerRequest::Update(open.open(op.key.token, version), update);
         op.begin(cx);
         Ok(op)

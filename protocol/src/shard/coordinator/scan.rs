@@ -13,11 +13,11 @@ pub(super) use self::quorums::QuorumCache;
 use self::quorums::Quorums;
 use crate::io::client::{ClientError, ClientReply, ScanOp};
 use crate::io::shard::View;
-use crate::shard::coordinator::get::{For, Outcome};
+use crate::shard::coordinator::get::{Outcome, ReadRecipient};
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::{Caller, Coordinator, OpCx};
-use crate::shard::effects::{Ask, Owner, Step};
+use crate::shard::effects::{Owner, RequestHeader, Step};
 use crate::types::time::Mono;
 use crate::wire::message::{OpId, ReplyKind};
 use crate::wire::scan::ScanRequest;
@@ -35,7 +35,7 @@ enum Phase {
 /// One page in flight.
 #[derive(Debug)]
 pub(crate) struct Scan {
-    pub(super) ask: Ask,
+    pub(super) ask: RequestHeader,
     pub(super) caller: Caller,
     pub(super) bucket: Bucket,
     op: ScanOp,
@@ -48,7 +48,7 @@ impl Scan {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
         cache: &mut QuorumCache,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         bucket: &Bucket,
         op: ScanOp,
@@ -68,7 +68,7 @@ impl Scan {
     fn gather(
         cx: &mut OpCx<'_>,
         cache: &mut QuorumCache,
-        ask: &Ask,
+        ask: &RequestHeader,
         bucket: &Bucket,
         op: &ScanOp,
     ) -> Result<Gather, ClientError> {
@@ -186,14 +186,14 @@ impl Coordinator {
         let (ask, bucket, r) = (scan.ask.clone(), scan.bucket.clone(), scan.op.r);
         for read in reads {
             let (op, key) = (read.op, cx.record_key(bucket.id, read.key));
-            let ask = Ask { op, ..ask.clone() };
+            let ask = RequestHeader { op, ..ask.clone() };
             if read.needs_consensus {
-                match RegisterOp::read_by_consensus(cx, ask, key, For::Scan(id)) {
+                match RegisterOp::read_by_consensus(cx, ask, key, ReadRecipient::Scan(id)) {
                     Ok(read) => self.insert(cx, op, Op::Register(read)),
                     Err(error) => self.on_scan_read(cx, id, op, Err(error)),
                 }
             } else {
-                self.start_read(cx, ask, key, For::Scan(id), &bucket, r);
+                self.start_read(cx, ask, key, ReadRecipient::Scan(id), &bucket, r);
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::io::client::{
 use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::forward::Forward;
-use crate::shard::coordinator::get::{For, Get, Outcome};
+use crate::shard::coordinator::get::{Get, Outcome, ReadRecipient};
 use crate::shard::coordinator::list::{List, What};
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::put::{Put, PutChoice};
@@ -22,7 +22,7 @@ use crate::shard::coordinator::scan::{QuorumCache, Scan};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::{RENEW, Watch};
 use crate::shard::coordinator::{Caller, Coordinator, OpCx, Parked};
-use crate::shard::effects::{Ask, Notice};
+use crate::shard::effects::{Notice, RequestHeader};
 use crate::shard::replica::{self};
 use crate::types::record::Record;
 use crate::types::time::{Mono, Wall};
@@ -223,22 +223,22 @@ impl Coordinator {
         else {
             return;
         };
-        let ask = Ask {
+        let ask = RequestHeader {
             op: cx.fx.new_op(),
             ring,
             deadline,
             trace,
         };
-        self.start_read(cx, ask, key, For::Watch(op), &bucket, r);
+        self.start_read(cx, ask, key, ReadRecipient::Watch(op), &bucket, r);
     }
 
     /// Starts a read on behalf of another operation.
     pub(super) fn start_read(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         key: RecordKey,
-        destination: For,
+        destination: ReadRecipient,
         bucket: &Bucket,
         r: Option<Quorum>,
     ) {
@@ -260,13 +260,15 @@ impl Coordinator {
         &mut self,
         cx: &mut OpCx<'_>,
         read: OpId,
-        destination: For,
+        destination: ReadRecipient,
         outcome: Outcome,
     ) {
         match destination {
-            For::Client => {}
-            For::Watch(op) => self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome)),
-            For::Scan(op) => self.on_scan_read(cx, op, read, outcome),
+            ReadRecipient::Client => {}
+            ReadRecipient::Watch(op) => {
+                self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome))
+            }
+            ReadRecipient::Scan(op) => self.on_scan_read(cx, op, read, outcome),
         }
     }
 }
@@ -304,7 +306,7 @@ impl OpCx<'_> {
     /// Sends the first requests of an operation. Returns `None` if it is answered already.
     fn start(
         &mut self,
-        ask: Ask,
+        ask: RequestHeader,
         mut caller: Caller,
         bucket: &Bucket,
         op: &ClientOp,
@@ -376,7 +378,7 @@ impl OpCx<'_> {
             }
             ClientOp::Get { key, r } => {
                 let key = self.record_key(bucket.id, key.clone());
-                self.start_get(ask, caller, key, For::Client, bucket, *r)?
+                self.start_get(ask, caller, key, ReadRecipient::Client, bucket, *r)?
             }
             ClientOp::Watch { key, r, known } => {
                 let key = self.record_key(bucket.id, key.clone());
@@ -422,7 +424,7 @@ impl OpCx<'_> {
 
     fn start_update(
         &mut self,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         bucket: &Bucket,
         key: &Bytes,
@@ -438,7 +440,7 @@ impl OpCx<'_> {
 
     fn start_put(
         &mut self,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
         record: Record,
@@ -453,10 +455,10 @@ impl OpCx<'_> {
 
     fn start_get(
         &mut self,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
-        destination: For,
+        destination: ReadRecipient,
         bucket: &Bucket,
         r: Option<Quorum>,
     ) -> Result<Op, ClientError> {
@@ -469,8 +471,8 @@ impl OpCx<'_> {
         Ok(Op::Get(Box::new(get)))
     }
 
-    pub(super) fn ask(&self, op: OpId, request: &ClientRequest) -> Ask {
-        Ask {
+    pub(super) fn ask(&self, op: OpId, request: &ClientRequest) -> RequestHeader {
+        RequestHeader {
             op,
             ring: self.topo.ring_version(),
             deadline: request.deadline,

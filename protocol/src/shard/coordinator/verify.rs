@@ -9,7 +9,7 @@ use torc_ring::{NodeId, RingVersion};
 
 use crate::io::client::{ClientReply, Held, Holding};
 use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Ask, Owner, Step};
+use crate::shard::effects::{Owner, RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind};
@@ -22,7 +22,7 @@ const MARGIN: u64 = 50 * MS;
 /// One verify request in flight.
 #[derive(Debug)]
 pub(crate) struct Verify {
-    pub(crate) ask: Ask,
+    pub(crate) ask: RequestHeader,
     pub(crate) caller: Caller,
     pub(crate) key: RecordKey,
     owners: Vec<NodeId>,
@@ -33,7 +33,7 @@ pub(crate) struct Verify {
 impl Verify {
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
         owners: Vec<NodeId>,

@@ -13,7 +13,7 @@ use torc_ring::{NodeId, Quorum};
 use crate::io::client::{ClientError, ClientReply, RequestId};
 use crate::shard::coordinator::get::Outcome;
 use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Ask, Owner};
+use crate::shard::effects::{Owner, RequestHeader};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::types::version::Digest;
@@ -33,7 +33,7 @@ const EXPIRY_RETRY: u64 = 500 * MS;
 
 #[derive(Debug)]
 struct Waiter {
-    ask: Ask,
+    ask: RequestHeader,
     caller: Caller,
     /// The number of reads started before it arrived.
     arrived_after: u64,
@@ -48,7 +48,7 @@ impl Waiter {
 /// The clients that wait for the same key to change from the same state.
 #[derive(Debug)]
 pub(crate) struct Watch {
-    pub(crate) ask: Ask,
+    pub(crate) ask: RequestHeader,
     pub(crate) key: RecordKey,
     pub(crate) r: Option<Quorum>,
     waiters: Vec<Waiter>,
@@ -74,7 +74,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn new(
-        ask: Ask,
+        ask: RequestHeader,
         caller: Caller,
         key: RecordKey,
         r: Option<Quorum>,

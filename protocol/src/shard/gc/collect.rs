@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use torc_ring::Token;
 
-use super::keeper::{Keeper, Pending};
+use super::keeper::{Pending, TombstoneGc};
 use crate::io::shard::Event;
 use crate::io::store::{Found, Query, ReadId, StoreError, Sync, Write};
 use crate::shard::effects::Owner;
@@ -65,7 +65,7 @@ impl CollectQueue {
     }
 }
 
-impl Keeper {
+impl TombstoneGc {
     pub(super) fn want_collection(&mut self, tree: TreeId) {
         self.uncollected.push(tree);
     }

@@ -14,7 +14,7 @@ use std::ops::Bound;
 
 use torc_ring::NodeId;
 
-use super::keeper::{Keeper, Pending};
+use super::keeper::{Pending, TombstoneGc};
 use super::owner::Asker;
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
@@ -54,7 +54,7 @@ pub(super) struct InheritWindow {
     in_flight: BTreeSet<TreeId>,
 }
 
-impl Keeper {
+impl TombstoneGc {
     /// Starts inheriting the close of every partition that this node gains in a joint phase.
     pub(super) fn begin_inheriting(&mut self, cx: &mut LocalCx<'_>) {
         let topo = cx.topo;

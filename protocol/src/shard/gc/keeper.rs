@@ -39,7 +39,7 @@ const REPORT_EVERY: u64 = SECOND;
 const REPORT_TREES: usize = 8_192;
 
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct TombstoneGc {
     pub(super) raises: BTreeMap<TreeId, Raise>,
     /// Blocked floors that this shard leads.
     pub(super) held: BTreeMap<TreeId, Held>,
@@ -101,7 +101,7 @@ impl Pending {
     }
 }
 
-impl Keeper {
+impl TombstoneGc {
     pub(crate) fn new(settings: &ShardSettings, now: Now) -> Self {
         Self {
             raises: BTreeMap::new(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use torc_ring::{NodeId, RingVersion};
 
-use super::keeper::{Keeper, Pending};
+use super::keeper::{Pending, TombstoneGc};
 use crate::io::shard::Event;
 use crate::io::store::{Found, HINT_SLOTS, Query, StoreError};
 use crate::mutant::Mutant;
@@ -33,7 +33,7 @@ pub(super) struct Asker {
 
 impl Asker {
     pub(super) fn answer(self, cx: &mut LocalCx<'_>, answer: FloorAnswer) {
-        Keeper::send(cx, self.node, self.op, self.tree, FloorBody::Answer(answer));
+        TombstoneGc::send(cx, self.node, self.op, self.tree, FloorBody::Answer(answer));
     }
 
     pub(super) fn refuse(self, cx: &mut LocalCx<'_>, refusal: FloorRefusal) {
@@ -76,7 +76,7 @@ fn fit(cx: &LocalCx<'_>, tree: TreeId, floor: Hlc) -> Result<(), FloorRefusal> {
     }
 }
 
-impl Keeper {
+impl TombstoneGc {
     pub(super) fn on_limit(cx: &mut LocalCx<'_>, asker: Asker) {
         // The leader detects unequal floors itself, since the response carries this replica's floor.
         let floor = cx.floors.floor(asker.tree);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use torc_ring::NodeId;
 
-use super::keeper::{Keeper, RAISES_MAX};
+use super::keeper::{RAISES_MAX, TombstoneGc};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
@@ -61,7 +61,7 @@ impl Step {
     }
 }
 
-impl Keeper {
+impl TombstoneGc {
     /// Schedules the partition's next check after about one interval, with jitter to spread out the raises.
     pub(super) fn look_again(&mut self, cx: &LocalCx<'_>, tree: TreeId) {
         let interval = cx.topo.settings.floor_interval;

@@ -8,7 +8,7 @@
 
 use torc_ring::NodeId;
 
-use super::keeper::{Keeper, Pending, REBUILDS_MAX};
+use super::keeper::{Pending, REBUILDS_MAX, TombstoneGc};
 use crate::io::shard::Event;
 use crate::io::store::Write;
 use crate::mutant::Mutant;
@@ -29,7 +29,7 @@ pub(super) struct Rebuild {
     peer: NodeId,
 }
 
-impl Keeper {
+impl TombstoneGc {
     pub(super) fn begin_rebuilds(&mut self, cx: &mut LocalCx<'_>) {
         let now = cx.now.mono;
         self.pauses.retain(|_, until| *until > now);

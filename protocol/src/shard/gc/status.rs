@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use torc_ring::NodeId;
 
-use super::keeper::Keeper;
+use super::keeper::TombstoneGc;
 use crate::io::gc::{FloorHeld, FloorStatus, HELD_MAX};
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::{Floors, limit_of};
@@ -20,7 +20,7 @@ pub(super) struct Held {
     since: Mono,
 }
 
-impl Keeper {
+impl TombstoneGc {
     /// Records that `nodes` block a floor that this node leads.
     pub(super) fn hold(
         &mut self,

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::io::store::{Hint, HintKey, Query};
 use crate::mutant::Mutant;
-use crate::shard::effects::{Ask, Cx, Owner, Timer};
+use crate::shard::effects::{Cx, Owner, RequestHeader, Timer};
 use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 use crate::wire::message::{OpId, Refusal, ReplyKind, RequestKind, WritePurpose};
@@ -217,7 +217,7 @@ impl Hints {
         );
         let op = cx.fx.new_op();
         let deadline = cx.now.mono.plus(DELIVERY_DEADLINE);
-        let ask = Ask {
+        let ask = RequestHeader {
             op,
             ring: cx.topo.ring_version(),
             deadline,

@@ -4,7 +4,7 @@ use torc_ring::NodeId;
 
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
-use crate::shard::effects::{Ask, Cx};
+use crate::shard::effects::{Cx, RequestHeader};
 use crate::shard::local::LocalCx;
 use crate::shard::replica;
 use crate::types::hlc::Hlc;
@@ -14,7 +14,7 @@ use crate::wire::message::{Refusal, ReplyKind, Request, RequestKind, WritePurpos
 #[derive(Debug)]
 pub(crate) struct StandIn {
     pub(crate) node: NodeId,
-    pub(crate) ask: Ask,
+    pub(crate) ask: RequestHeader,
 }
 
 impl StandIn {

@@ -3,7 +3,7 @@ use bytes::Bytes;
 use super::*;
 use crate::fixture::{START, config, key, node_two, tombstone};
 use crate::io::shard::View;
-use crate::shard::effects::Ask;
+use crate::shard::effects::RequestHeader;
 use crate::types::hlc::Hlc;
 
 const TARGET: NodeId = NodeId(3);
@@ -11,7 +11,7 @@ const TARGET: NodeId = NodeId(3);
 fn store(hints: &mut Hints, cx: &mut Cx<'_>, partition: u64, counted: bool) -> CommitId {
     let stand_in = counted.then(|| StandIn {
         node: NodeId(1),
-        ask: Ask {
+        ask: RequestHeader {
             op: cx.fx.new_op(),
             ring: cx.topo.ring_version(),
             deadline: START.mono.plus(SECOND),

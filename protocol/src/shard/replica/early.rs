@@ -17,12 +17,12 @@ const BYTES_MAX: usize = 16 << 20;
 
 /// Deferred requests, by sender and operation id. A retransmission replaces the earlier request.
 #[derive(Debug, Default)]
-pub(crate) struct Early {
+pub(crate) struct EarlyRequests {
     requests: BTreeMap<(NodeId, OpId), (Mono, Request)>,
     bytes: usize,
 }
 
-impl Early {
+impl EarlyRequests {
     /// Defers a request that is early for a node at `ring` with the given serving state. Returns the request if it is
     /// not early or the buffer is full. Watches are not deferred: they are numerous and not urgent.
     pub(crate) fn keep(
@@ -142,14 +142,14 @@ mod tests {
         }
     }
 
-    fn keeps(early: &mut Early, ring: u64, serves: bool, request: Request) -> bool {
+    fn keeps(early: &mut EarlyRequests, ring: u64, serves: bool, request: Request) -> bool {
         let kept = early.keep((RingVersion(ring), serves), NOW, (FROM, request));
         kept.is_none()
     }
 
     #[test]
     fn only_early_requests_are_deferred() {
-        let mut early = Early::default();
+        let mut early = EarlyRequests::default();
         assert!(!keeps(&mut early, 2, true, write(1, 2, 1)));
         assert!(!keeps(&mut early, 2, true, write(1, 1, 1)));
         assert!(!keeps(&mut early, 2, false, write(1, 1, 1)));
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn buffer_is_bounded_and_resends_count_once() {
-        let mut early = Early::default();
+        let mut early = EarlyRequests::default();
         let large = BYTES_MAX / 2;
         for _ in 0..3 {
             assert!(keeps(&mut early, 1, true, write(1, 2, large)));
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn watches_bypass_and_expired_requests_drop() {
-        let mut early = Early::default();
+        let mut early = EarlyRequests::default();
         let mut watch = write(1, 3, 1);
         let RequestKind::Write { key, .. } = watch.kind else {
             panic!("a write")
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn buffer_fills_to_the_byte_limit() {
-        let mut early = Early::default();
+        let mut early = EarlyRequests::default();
         let overhead = weight(&write(1, 2, 0));
         assert!(keeps(
             &mut early,

@@ -12,7 +12,7 @@ use crate::conflict::register::{Action, RoundContext, State, first_ballot, next_
 use crate::io::shard::Event;
 use crate::shard::coordinator::OpCx;
 use crate::shard::coordinator::put::RETRY_OLDER;
-use crate::shard::effects::{Ask, Owner};
+use crate::shard::effects::{Owner, RequestHeader};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
@@ -61,7 +61,7 @@ pub(super) struct Proposal {
     conflicts: u32,
     phase: Phase,
     /// Has a new operation id in each phase.
-    ask: Ask,
+    ask: RequestHeader,
     acceptors: Need,
     tally: Tally,
     /// The floor and the register of each acceptor that has promised.
@@ -108,7 +108,7 @@ impl Proposal {
             highest_ballot: Hlc(0),
             conflicts: 0,
             phase: Phase::Idle,
-            ask: Ask {
+            ask: RequestHeader {
                 op: OpId(0),
                 ring: cx.topo.ring_version(),
                 deadline: cx.now.mono,

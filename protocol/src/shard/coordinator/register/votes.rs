@@ -7,7 +7,7 @@ use torc_ring::NodeId;
 
 use crate::io::shard::Event;
 use crate::shard::coordinator::OpCx;
-use crate::shard::effects::Ask;
+use crate::shard::effects::RequestHeader;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
@@ -43,7 +43,12 @@ pub(super) enum Count {
 
 impl Votes {
     /// Asks the nearest majority, and only the first of them for the value.
-    pub(super) fn start(cx: &mut OpCx<'_>, ask: &Ask, key: &RecordKey, acceptors: &Need) -> Self {
+    pub(super) fn start(
+        cx: &mut OpCx<'_>,
+        ask: &RequestHeader,
+        key: &RecordKey,
+        acceptors: &Need,
+    ) -> Self {
         let mut votes = Self {
             acceptors: acceptors.clone(),
             ballots: Vec::new(),
@@ -69,7 +74,7 @@ impl Votes {
     fn send(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &Ask,
+        ask: &RequestHeader,
         key: &RecordKey,
         node: NodeId,
         with_value: bool,
@@ -85,7 +90,7 @@ impl Votes {
     pub(super) fn on_reply(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &Ask,
+        ask: &RequestHeader,
         key: &RecordKey,
         from: NodeId,
         reply: ReplyKind,
@@ -125,7 +130,12 @@ impl Votes {
         }
     }
 
-    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>, ask: &Ask, key: &RecordKey) -> Count {
+    pub(super) fn on_timer(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        ask: &RequestHeader,
+        key: &RecordKey,
+    ) -> Count {
         if self.retries == 0 {
             cx.fx.event(Event::Hedged);
             for &(node, since) in &self.pending {
@@ -139,7 +149,7 @@ impl Votes {
         self.ask_the_rest(cx, ask, key)
     }
 
-    fn ask_the_rest(&mut self, cx: &mut OpCx<'_>, ask: &Ask, key: &RecordKey) -> Count {
+    fn ask_the_rest(&mut self, cx: &mut OpCx<'_>, ask: &RequestHeader, key: &RecordKey) -> Count {
         for node in self.replied.clone().missing() {
             if !cx.topo.dead.contains(&node) && self.pending.iter().all(|&(asked, _)| asked != node)
             {

@@ -8,7 +8,7 @@ use super::quorums::Quorums;
 use crate::io::client::ClientError;
 use crate::shard::coordinator::OpCx;
 use crate::shard::coordinator::put::RETRY_OLDER;
-use crate::shard::effects::Ask;
+use crate::shard::effects::RequestHeader;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::time::{MS, Mono};
 use crate::wire::message::{Refusal, ReplyKind, RequestKind};
@@ -46,7 +46,7 @@ pub(super) struct Gather {
 impl Gather {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
-        ask: &Ask,
+        ask: &RequestHeader,
         request: ScanRequest,
         quorums: Quorums,
     ) -> Self {
@@ -75,7 +75,12 @@ impl Gather {
     }
 
     /// Asks nodes until the expected responses suffice. Returns whether it asked any.
-    fn ask_enough(&mut self, cx: &mut OpCx<'_>, ask: &Ask, expects_pending: bool) -> bool {
+    fn ask_enough(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        ask: &RequestHeader,
+        expects_pending: bool,
+    ) -> bool {
         let mut expected = self.answered.clone();
         expected.extend(self.pending.iter().filter(|_| expects_pending));
         let mut tallies = self.quorums.tallies(&expected, &[]);
@@ -96,7 +101,7 @@ impl Gather {
         self.unasked.len() < before
     }
 
-    fn send(&self, cx: &mut OpCx<'_>, ask: &Ask, node: NodeId, values: bool) {
+    fn send(&self, cx: &mut OpCx<'_>, ask: &RequestHeader, node: NodeId, values: bool) {
         let request = ScanRequest {
             values: values && self.request.values,
             ..self.request.clone()
@@ -108,7 +113,7 @@ impl Gather {
     pub(super) fn on_reply(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &Ask,
+        ask: &RequestHeader,
         from: NodeId,
         kind: ReplyKind,
     ) -> Gathered {
@@ -156,7 +161,7 @@ impl Gather {
         self.hedge_at.min(self.retry_at.unwrap_or(self.hedge_at))
     }
 
-    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>, ask: &Ask) {
+    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>, ask: &RequestHeader) {
         let now = cx.now.mono;
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             for node in std::mem::take(&mut self.behind) {

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Limits one kind of warning. If threads share it, a few extra may be logged at the start of a second.
 #[derive(Debug)]
-pub(crate) struct Quiet {
+pub(crate) struct LogRateLimiter {
     a_second: u64,
     second: AtomicU64,
     said: AtomicU64,
     left_out: AtomicU64,
 }
 
-impl Quiet {
+impl LogRateLimiter {
     /// Allows at most `a_second` warnings per second.
     pub(crate) fn of(a_second: u64) -> Self {
         Self {
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn excess_warnings_are_suppressed_and_counted() {
-        let quiet = Quiet::of(2);
+        let quiet = LogRateLimiter::of(2);
         let said = |second| {
             (0..1000)
                 .filter_map(|_| quiet.admits(second))

@@ -20,7 +20,7 @@ const UNIT: usize = 1 << 10;
 
 /// A shared memory budget.
 #[derive(Clone, Debug)]
-pub(crate) struct Room {
+pub(crate) struct MemoryBudget {
     units: Arc<Semaphore>,
     refused_at: Arc<Mutex<Option<Instant>>>,
 }
@@ -29,7 +29,7 @@ pub(crate) struct Room {
 #[derive(Debug)]
 pub(crate) struct Share(OwnedSemaphorePermit);
 
-impl Room {
+impl MemoryBudget {
     pub(crate) fn new(bytes: usize) -> Self {
         let units = (bytes / UNIT).min(Semaphore::MAX_PERMITS);
         Self {
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn share_is_held_until_last_slice_drops() {
-        let room = Room::new(10 * UNIT);
+        let room = MemoryBudget::new(10 * UNIT);
         let share = room.take(6 * UNIT).unwrap();
         assert!(room.take(5 * UNIT).is_none());
         let bytes = share.hold(Bytes::from(vec![7; 6 * UNIT]));
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn widen_grows_a_share_up_to_the_budget() {
-        let room = Room::new(10 * UNIT);
+        let room = MemoryBudget::new(10 * UNIT);
         let mut share = None;
         for bytes in [0, 1, UNIT, UNIT + 1, 9 * UNIT, 100] {
             assert!(room.widen(&mut share, bytes), "{bytes}");

@@ -598,7 +598,7 @@ impl World {
     }
 
     /// What the shard goes by.
-    fn placed_at(&self, at: Place) -> Option<Arc<Placed>> {
+    pub(crate) fn placed_at(&self, at: Place) -> Option<Arc<Placed>> {
         let slot = self.nodes[at.node].slots.get(usize::from(at.shard))?;
         slot.placed.clone()
     }

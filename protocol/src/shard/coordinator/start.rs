@@ -266,7 +266,7 @@ impl Coordinator {
         match destination {
             ReadRecipient::Client => {}
             ReadRecipient::Watch(op) => {
-                self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome))
+                self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome));
             }
             ReadRecipient::Scan(op) => self.on_scan_read(cx, op, read, outcome),
         }

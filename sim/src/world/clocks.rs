@@ -275,8 +275,17 @@ impl World {
     }
 
     fn must_write(&mut self, node: usize, key: u64) {
+        let started = self.now;
         let write = self.write_expiring_at(node, key, Quorum::All, Some(TTL_MS));
-        let reply = self.await_reply(write);
+        let mut reply = self.await_reply(write);
+        // The floor can overtake a slow write, because the simulator's margin is shorter than a node allows.
+        if self.plan.floor_interval > 0
+            && self.now - started > self.plan.floor_margin + self.plan.floor_interval
+            && matches!(reply, Some(ClientReply::Failed(ClientError::Quorum { .. })))
+        {
+            let write = self.write_expiring_at(node, key, Quorum::All, Some(TTL_MS));
+            reply = self.await_reply(write);
+        }
         let wins = matches!(
             reply,
             Some(

@@ -1,6 +1,6 @@
 //! The documented limit of 1,000 buckets, with the default number of partitions.
 
-mod heavy {
+mod exclusive {
     use std::time::Duration;
 
     use torc_e2e::cluster::{Cluster, Options};

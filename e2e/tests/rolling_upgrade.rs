@@ -144,7 +144,8 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
 
     stop(&mut cluster, &load, 2);
     cluster.nodes[2].binary = Some(old.clone());
-    cluster.nodes[2].assert_exits(&Formation::Known, &format!("knows format {version}"));
+    let verb = if version == 1 { "knows" } else { "supports" };
+    cluster.nodes[2].assert_exits(&Formation::Known, &format!("{verb} format {version}"));
     start(&mut cluster, &load, 2, None);
 
     let seen = load.finish_reading(&cluster.addresses());

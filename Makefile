@@ -33,7 +33,7 @@ LOCKED := $(if $(CI),--locked)
 ENV := . scripts/env.sh &&
 PHASE := $(ENV) scripts/phase.sh
 RELEASE = scripts/release.sh $(LOCKED) -p torc
-PARTS := fmt-check length purity script-lint deny clippy doc-check
+PARTS := fmt-check length purity script-lint deny clippy fuzz-check doc-check
 
 .PHONY: help deps services build install demo up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean
 
@@ -55,13 +55,13 @@ install: build ## install torc, its man pages and completions under PREFIX (~/.l
 
 .PHONY: dist
 dist: $(if $(TORC_BIN),,build) ## write a tarball, a .deb and checksums to dist/ (TORC_BIN=... packages that binary)
-	@$(ENV) packaging/dist.sh "$${TORC_BIN:-$$CARGO_TARGET_DIR/release/torc}" "$${DIST_DIR:-dist}"
+	@$(ENV) scripts/packaging/dist.sh "$${TORC_BIN:-$$CARGO_TARGET_DIR/release/torc}" "$${DIST_DIR:-dist}"
 
 demo: deps ## start a local cluster (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
 	@$(ENV) $(RELEASE) && \
 	  exec "$$CARGO_TARGET_DIR/release/torc" demo --nodes $(NODES) $(DEMO_ARGS)
 
-up: ## start the Compose stack and wait until it is healthy (PROFILE=core or full; SECURE=1 for tokens and TLS)
+up: ## start the Compose stack and wait until it is healthy (PROFILE=core or full; SECURE=1 for tokens and TLS; RESP=1 for Redis clients)
 	@docker/up.sh $(PROFILE)
 
 down: ## stop the Compose stack (DATA=1 also deletes its data)
@@ -107,6 +107,11 @@ deny: deps
 clippy: deps
 	@$(PHASE) "lint: clippy" $(CARGO) clippy $(LOCKED) --workspace --all-targets -- -D warnings
 
+# The same command as above, so that cargo only lists what it has checked.
+fuzz-check: deps
+	@$(ENV) $(CARGO) clippy $(LOCKED) --quiet --workspace --all-targets --message-format json -- -D warnings | \
+	  scripts/phase.sh "lint: the fuzz crate compiles" scripts/check-fuzz.py
+
 doc-check: deps
 	@$(PHASE) "lint: documentation" env RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --no-deps --workspace
 
@@ -118,9 +123,10 @@ doc: deps ## build the API documentation
 	  echo "open $$CARGO_TARGET_DIR/doc/torc_protocol/index.html"
 
 bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--etcd; docs/performance.md)
-	@$(ENV) scripts/bench.sh
+	@$(ENV) scripts/release.sh -p torc
+	@mkdir -p target && ln -sf bench.json target/bench-scale.json
 	@$(ENV) scripts/bench/scale.py "$$CARGO_TARGET_DIR/release/torc" --size $(or $(SIZE),small) \
-	  --json target/bench-scale.json $(BENCH_ARGS)
+	  --json target/bench.json $(BENCH_ARGS)
 
 fuzz: deps ## fuzz all parsers of external input (FUZZ_SECONDS=... or FUZZ_RUNS=...)
 	@$(ENV) scripts/fuzz.sh

@@ -6,7 +6,7 @@
             --written-per-byte 2.5 --rss-mib 400 --measured-value-bytes 1024 --puts 2000 --gets 8000 --keys 50e6
 
 `bench.json` is what `make bench` writes (docs/performance.md). It is measured with n = 3 on three nodes, so the
-model is for n = 3. Nothing is filled in that was not measured: a figure that is missing is an error. What is
+model is for n = 3 in each region. Nothing is filled in that was not measured: a figure that is missing is an error. What is
 assumed instead of measured stands in the output, each with the flag that changes it. Money is rounded to two digits,
 because neither the prices nor the machines are known better. Python's standard library only.
 """
@@ -28,6 +28,11 @@ MIB = 1 << 20
 PRICES_DAYS_MAX = 180
 # A measurement with values of another size says little about the CPU time of these.
 VALUE_RATIO_MAX = 2
+# Bytes between regions (docs/regions.md): for each byte of a record, for each put and remote region besides its
+# record, and in each second for each node without load.
+WAN_BYTES_PER_BYTE = 1.1
+WAN_BYTES_PER_PUT = 600
+WAN_IDLE_BYTES_PER_NODE = 13_000
 
 
 class Refused(Exception):
@@ -76,7 +81,7 @@ def of_bench(path, durability, read):
         bench = json.loads(Path(path).read_text())
     except (OSError, ValueError) as error:
         raise Refused(f"cannot read {path}: {error}") from error
-    rows = bench.get("rows", {})
+    rows = {name: by_subject.get("torc", {}) for name, by_subject in bench.get("rows", {}).items()}
 
     def figure(row, name):
         value = rows.get(row, {}).get(name)
@@ -84,21 +89,20 @@ def of_bench(path, durability, read):
             raise Refused(f"{path} has no `{name}` of `{row}`: run `make bench` again, or give the figure as a flag")
         return float(value)
 
-    put, get = f"put quorum, {durability}", f"get {read}, os"
-    value_bytes = bench.get("settings", {}).get("value_bytes")
-    if not value_bytes:
-        raise Refused(f"{path} does not say its value_bytes")
+    put, get = "put", "get-one" if read == "one" else "get"
+    if f"durability={durability}" not in bench.get("subjects", {}).get("torc", {}).get("settings", "").split():
+        raise Refused(f"{path} was not measured with durability={durability}: run `make bench BENCH_ARGS=--durability={durability}`")
     machine = bench.get("machine", {})
     return Measured(
         source=f"{path}: {machine.get('cores', '?')} cores, {machine.get('cpu') or 'processor unknown'}; rows `{put}`, `{get}`",
-        put_cpu_us=figure(put, "servers_cpu_us"),
-        get_cpu_us=figure(get, "servers_cpu_us"),
+        put_cpu_us=figure(put, "cpu_us"),
+        get_cpu_us=figure(get, "cpu_us"),
         put_peer_bytes=figure(put, "peer_bytes"),
         # Where each node owns each key, a read of one replica may need no peer at all.
         get_peer_bytes=float(rows[get].get("peer_bytes", 0)),
-        written_per_byte=figure(put, "written_per_byte_stored"),
-        rss_mib=max(figure(put, "rss_mib"), figure(get, "rss_mib")),
-        value_bytes=float(value_bytes),
+        written_per_byte=figure(put, "amplification"),
+        rss_mib=max(figure(put, "peak_rss_mib"), figure(get, "peak_rss_mib")),
+        value_bytes=figure(put, "value_bytes"),
     )
 
 
@@ -142,6 +146,7 @@ class Need:
     disk_gib: float
     written_mib_s: float
     cross_zone_gib_month: float
+    cross_region_gib_month: float
 
 
 def need(load, measured):
@@ -150,15 +155,19 @@ def need(load, measured):
     record = load.value_bytes + load.key_bytes + load.record_overhead
     stored = load.keys * record * REPLICAS
     # Larger values than measured: everything grows with them at most. Smaller ones: as measured, at most.
-    peers = (load.puts * measured.put_peer_bytes + load.gets * measured.get_peer_bytes) * grown
-    clients = 0 if load.clients_in_zone else (load.puts + load.gets) * load.value_bytes * (load.zones - 1) / load.zones
+    # Every region stores every put, and serves its share of the gets and of the clients.
+    gets = load.gets / load.regions
+    peers = (load.puts * measured.put_peer_bytes + gets * measured.get_peer_bytes) * grown
+    clients = 0 if load.clients_in_zone else (load.puts / load.regions + gets) * load.value_bytes * (load.zones - 1) / load.zones
+    copies = load.puts * (load.regions - 1) * (record * WAN_BYTES_PER_BYTE + WAN_BYTES_PER_PUT)
     return Need(
-        cores=(load.puts * measured.put_cpu_us + load.gets * measured.get_cpu_us) * grown / 1e6 / load.core_ratio,
+        cores=(load.puts * measured.put_cpu_us + gets * measured.get_cpu_us) * grown / 1e6 / load.core_ratio,
         stored_gib=stored / GIB,
         disk_gib=stored * load.space_amplification / load.disk_fill / GIB,
         written_mib_s=load.puts * REPLICAS * record * measured.written_per_byte / MIB,
         # With one zone nothing crosses; else all that peers send does: a key's owners are in different zones.
         cross_zone_gib_month=0 if load.zones == 1 else (peers + clients) * load.average / GIB * SECONDS_PER_MONTH,
+        cross_region_gib_month=copies / load.regions * load.average / GIB * SECONDS_PER_MONTH,
     )
 
 
@@ -185,13 +194,19 @@ def month(needed, nodes, instance, cloud, load):
         throughput = 0.0
     else:
         throughput = max(0.0, mib_s - disk["mib_s_included"]) * disk["mib_s_month"]
-    return {
+    parts = {
         "machines": nodes * instance["hour"] * HOURS_PER_MONTH,
         "disks": nodes * (gib * disk["gib_month"] + throughput),
         "snapshots": needed.stored_gib * load.space_amplification * load.snapshot_copies * cloud["snapshot_gib_month"],
         "between zones": needed.cross_zone_gib_month * cloud["cross_zone_gib"],
         "load balancer": cloud["load_balancer_month"],
-    }, gib
+    }
+    if load.regions > 1:
+        if "cross_region_gib" not in cloud:
+            raise Refused("the price table has no `cross_region_gib`, which --regions needs")
+        idle_gib = nodes * WAN_IDLE_BYTES_PER_NODE * SECONDS_PER_MONTH / GIB
+        parts["between regions"] = (needed.cross_region_gib_month + idle_gib) * cloud["cross_region_gib"]
+    return {name: value * load.regions for name, value in parts.items()}, gib
 
 
 def two_digits(value):
@@ -255,7 +270,9 @@ def assumptions(load):
         f"snapshots hold {load.snapshot_copies:g} times the files (--snapshot-copies)",
         "clients are in the zone of the node that they ask (--clients-in-zone)" if load.clients_in_zone
         else "clients ask nodes of any zone (--clients-in-zone)",
-        "not counted: IOPS beyond what a disk includes, traffic out of the region, support, taxes, discounts, people",
+        *([f"{load.regions} equal regions with `local` quorums share the load: needs and nodes are for each, money is for all (--regions)"]
+          if load.regions > 1 else []),
+        "not counted: IOPS beyond what a disk includes, traffic to clients outside the region, support, taxes, discounts, people",
     ]
 
 
@@ -268,13 +285,13 @@ def text(load, measured, prices, needed, offers, warnings):
         f"{two_digits(needed.written_mib_s):g} MiB/s written",
         f"prices      {prices['as_of']}, {prices['currency']} for a month, two digits",
         "",
-        f"{'CLOUD':7} {'MACHINE':18} {'NODES':>5} {'DISK EACH':>10}  {'MACHINES':>9} {'DISKS':>8} {'SNAPSHOTS':>9} {'ZONES':>8} {'TOTAL':>9}",
+        f"{'CLOUD':7} {'MACHINE':18} {'NODES':>5} {'DISK EACH':>10}  {'MACHINES':>9} {'DISKS':>8} {'SNAPSHOTS':>9} {'ZONES':>8} {'REGIONS':>8} {'TOTAL':>9}",
     ]
     for offer in offers:
         part = offer["month"]
         lines.append(
             f"{offer['cloud']:7} {offer['instance']:18} {offer['nodes']:5d} {offer['disk_gib_per_node']:6d} GiB  "
-            f"{part['machines']:9g} {part['disks']:8g} {part['snapshots']:9g} {part['between zones']:8g} {offer['total']:9g}"
+            f"{part['machines']:9g} {part['disks']:8g} {part['snapshots']:9g} {part['between zones']:8g} {part.get('between regions', 0):8g} {offer['total']:9g}"
         )
     lines += ["", "Assumed, not measured:"] + ["  " + each for each in assumptions(load)]
     lines += ["WARNING: " + each for each in warnings]
@@ -292,6 +309,7 @@ def parser():
     load.add_argument("--read", choices=["quorum", "one"], default="quorum", help="how reads are made")
     load.add_argument("--durability", choices=["fsync", "os"], default="fsync")
     load.add_argument("--zones", type=int, choices=[1, 2, 3], default=3)
+    load.add_argument("--regions", type=int, choices=range(1, 6), default=1, help="each with three replicas")
     seen = p.add_argument_group("measured")
     seen.add_argument("--measured", metavar="FILE", help="bench.json of `make bench`; or all of the following")
     for name in ["put-cpu-us", "get-cpu-us", "put-peer-bytes", "get-peer-bytes", "written-per-byte", "rss-mib", "measured-value-bytes"]:

@@ -9,23 +9,26 @@ import math
 import sys
 import tempfile
 import unittest
+from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 # Nothing is left beside the sources.
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).parent / "../scripts/bench"))
 import cost  # noqa: E402
-import regress  # noqa: E402
+import counters  # noqa: E402
+import rows  # noqa: E402
 
 TODAY = datetime.date(2026, 12, 1)
 BENCH = {
     "machine": {"cores": 2, "cpu": "Example"},
-    "settings": {"value_bytes": 1000},
+    "subjects": {"torc": {"settings": "durability=fsync"}},
     "rows": {
-        "put quorum, fsync": {"servers_cpu_us": 200.0, "peer_bytes": 2000, "written_per_byte_stored": 2.0, "rss_mib": 100},
-        "get quorum, os": {"servers_cpu_us": 100.0, "peer_bytes": 500, "rss_mib": 120},
-        "get one, os": {"servers_cpu_us": 50.0, "rss_mib": 110},
+        "put": {"torc": {"cpu_us": 200.0, "peer_bytes": 2000, "amplification": 2.0, "peak_rss_mib": 100, "value_bytes": 1000}},
+        "get": {"torc": {"cpu_us": 100.0, "peer_bytes": 500, "peak_rss_mib": 120}},
+        "get-one": {"torc": {"cpu_us": 50.0, "peak_rss_mib": 110}},
     },
 }
 PRICES = {
@@ -107,11 +110,25 @@ class CostTest(unittest.TestCase):
         _, one, _ = self.run_cost(*arguments, "--zones", 1)
         self.assertEqual(one["needs"]["cross_zone_gib_month"], 0)
 
+    def test_each_further_region_gets_every_put_once(self):
+        arguments = ["--puts", 9000, "--gets", 30_000, "--keys", 1000, "--value-bytes", 1000, "--regions", 3]
+        code, _, said = self.run_cost(*arguments)
+        self.assertEqual(code, 1)
+        self.assertIn("cross_region_gib", said)
+        prices = PRICES | {"clouds": {"aws": PRICES["clouds"]["aws"] | {"cross_region_gib": 0.05}}}
+        _, result, _ = self.run_cost(*arguments, prices=prices)
+        # 9,000 × 200 us + 10,000 × 100 us in each region.
+        self.assertEqual(result["needs"]["cores"], 2.8)
+        offer = result["offers"][0]
+        self.assertEqual((offer["nodes"], offer["month"]["machines"]), (6, 1300))
+        per_second = 9000 / 2 * 2 * (1096 * cost.WAN_BYTES_PER_BYTE + cost.WAN_BYTES_PER_PUT) + 18 * cost.WAN_IDLE_BYTES_PER_NODE
+        self.assertEqual(offer["month"]["between regions"], cost.two_digits(per_second * 730 * 3600 / 2**30 * 0.05))
+
     def test_what_was_not_measured_is_an_error_and_no_guess(self):
         load = ["--puts", 1, "--gets", 1, "--keys", 1]
-        for row, name in [("put quorum, fsync", "servers_cpu_us"), ("get quorum, os", "rss_mib"), ("put quorum, fsync", "written_per_byte_stored")]:
+        for row, name in [("put", "cpu_us"), ("get", "peak_rss_mib"), ("put", "amplification")]:
             bench = json.loads(json.dumps(BENCH))
-            del bench["rows"][row][name]
+            del bench["rows"][row]["torc"][name]
             code, _, said = self.run_cost(*load, bench=bench)
             self.assertEqual(code, 1)
             self.assertIn(name, said)
@@ -121,7 +138,7 @@ class CostTest(unittest.TestCase):
         self.assertIn("--measured-value-bytes", said)
         code, _, said = self.run_cost(*load, "--durability", "os")
         self.assertEqual(code, 1)
-        self.assertIn("put quorum, os", said)
+        self.assertIn("durability=os", said)
 
     def test_flags_say_the_same_as_a_file(self):
         load = ["--puts", 10_000, "--gets", 20_000, "--keys", 1e6, "--value-bytes", 1000]
@@ -150,34 +167,27 @@ class CostTest(unittest.TestCase):
         prices = json.loads(Path(cost.__file__).with_name("prices.json").read_text())
         for cloud in ["aws", "azure", "gcp"]:
             code, result, said = self.run_cost(
-                "--puts", 2000, "--gets", 8000, "--keys", 5e7, "--value-bytes", 1000, "--cloud", cloud, prices=prices
+                "--puts", 2000, "--gets", 8000, "--keys", 5e7, "--value-bytes", 1000, "--cloud", cloud, "--regions", 2, prices=prices
             )
             self.assertEqual(code, 0, said)
             self.assertEqual({offer["cloud"] for offer in result["offers"]}, {cloud})
 
     def test_what_the_bench_writes_is_what_is_read(self):
-        # The bench's own code makes the rows, with a load and servers that are not there.
-        class Servers:
-            looked = 0
-
-            def counts(self):
-                self.looked += 1
-                each = {"cpu": 0.2, "switches": 500, "written": 6_000_000, "peer_bytes": 2_000_000, "batches": 100, "batched": 1000}
-                return {name: value * self.looked for name, value in each.items()}
-
-            def rss_mib(self):
-                return 99.6
-
-        bench = regress.Bench("", str(self.folder))
-        bench.run = lambda *_, **__: {
-            "operations": 1000, "throughput": 1000.0, "errors": 0, "missing": 0, "stolen": 0, "latency_us": {"p50": 1, "p99": 2},
-            "instrument": {"cpu_us_per_operation": 10, "context_switches_per_operation": 0.1},
+        # The driver's own code makes the rows, from a fake cluster and load generator.
+        cluster = mock.Mock(directory=self.folder, pids=list)
+        cluster.counters().since.return_value = counters.Counters(1, cpu_seconds=0.2, disk_write_bytes=6_000_000)
+        bench = rows.Bench(cluster, "", rows.Scale(), 1000)
+        bench.peak_memory_mib = lambda: 100
+        bench.run = lambda *_: {
+            "operations": 1000, "throughput": 1000.0, "seconds": 1, "errors": 0, "refused": 0, "unknown_outcomes": 0,
+            "missing": 0, "latency_us": {"p50": 1, "p99": 2}, "instrument": {"cpu_us_per_operation": 10},
         }
-        with contextlib.redirect_stdout(io.StringIO()):
-            for name in ["put quorum, os", "put quorum, fsync", "get quorum, os", "get one, os"]:
-                bench.measure(name, Servers())
-        written = {"machine": {"cores": 2, "cpu": "here"}, "settings": {"value_bytes": regress.VALUE_BYTES}, "rows": bench.rows}
+        measured = {}
+        for row in (row for stage in rows.STAGES for row in stage.rows if row.name in BENCH["rows"]):
+            cluster.metrics.side_effect = [Counter(torc_peer_bytes_total=sent) for sent in (1, 2_000_001)]
+            measured[row.name] = {"torc": row.measure(bench)}
         for read, durability in [("quorum", "fsync"), ("one", "os")]:
+            written = {"subjects": {"torc": {"settings": f"durability={durability}"}}, "rows": measured}
             code, result, said = self.run_cost(
                 "--puts", 10_000, "--gets", 0, "--keys", 1e6, "--read", read, "--durability", durability, bench=written
             )
@@ -187,10 +197,6 @@ class CostTest(unittest.TestCase):
             self.assertEqual(result["needs"]["cores"], 2.0)
             self.assertEqual(result["measured"]["put_peer_bytes"], 2000)
             self.assertEqual(result["measured"]["rss_mib"], 100)
-        # And the rows that it names are those that the bench measures.
-        source = Path(regress.__file__).read_text()
-        for row in ['f"put quorum, {durability}"', '"get quorum, os"', '"get one, os"']:
-            self.assertIn(f"bench.measure({row}", source)
 
     def test_numbers_that_are_none_are_refused(self):
         for bad in [["--puts", "nan"], ["--puts", "-1"], ["--puts", "1", "--utilisation", "0"]]:

@@ -296,6 +296,8 @@ services:
     pids_limit: 64
     ports:
       - "${TORC_BIND:-127.0.0.1}:${TORC_HTTP_PORT:-8080}:8080"
+      # The console and the admin API: for this machine only.
+      - "127.0.0.1:${TORC_CONSOLE_PORT:-9080}:9080"
     networks: [ring, front]
     tmpfs:
       - /tmp:mode=1777,size=128m
@@ -303,6 +305,7 @@ services:
       - ./nginx/nginx.conf:/etc/nginx/nginx.conf:ro
       - ./nginx/nginx-hash.conf:/etc/nginx/nginx-hash.conf:ro
       - ./nginx/torc-http.conf:/etc/nginx/torc-http.conf:ro
+      - ./nginx/torc-console.conf:/etc/nginx/torc-console.conf:ro
       - ./nginx/upstreams.sh:/docker-entrypoint.d/50-upstreams.sh:ro
 
   redis-1:
@@ -457,7 +460,7 @@ services:
     pids_limit: 128
     ports:
       - "${TORC_BIND:-127.0.0.1}:${TORC_PROMETHEUS_PORT:-9090}:9090"
-    networks: [ring, side, front]
+    networks: [ring, side, metrics_front]
     volumes:
       - ./prometheus/prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ./prometheus/rules:/etc/prometheus/rules:ro
@@ -489,7 +492,7 @@ services:
     pids_limit: 128
     ports:
       - "${TORC_BIND:-127.0.0.1}:${TORC_GRAFANA_PORT:-3000}:3000"
-    networks: [front]
+    networks: [metrics_front]
     tmpfs:
       - /tmp:mode=1777,size=64m
     volumes:
@@ -512,6 +515,8 @@ networks:
           ip_range: ${TORC_SIDE_NET:-172.31.250}.128/25
   # Services with published ports; a network without a way out cannot have any.
   front: {}
+  # Separate, so that Grafana cannot reach Nginx's port for the console.
+  metrics_front: {}
 
 volumes:
   pki: {}

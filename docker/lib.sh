@@ -29,12 +29,17 @@ case ${SECURE:-} in
   *) fail "SECURE must be 0 or 1" ;;
 esac
 ca_file=secrets/$project-ca.pem
+case ${RESP:-0} in
+  0) resp= ;;
+  1) resp=1 ;;
+  *) fail "RESP must be 0 or 1" ;;
+esac
 
 # From version 2 on it is a plugin of docker, version 1 is a program of its own. TORC_COMPOSE=1 or 2 insists on one.
 if [ "${TORC_COMPOSE:-2}" = 2 ] && docker compose version >/dev/null 2>&1; then
-  compose() { docker compose -p "$project" -f compose.yaml ${secure:+-f compose.secure.yaml} --env-file "env/$profile.env" --profile "$profile" "$@"; }
+  compose() { docker compose -p "$project" -f compose.yaml ${secure:+-f compose.secure.yaml} ${resp:+-f compose.resp.yaml} --env-file "env/$profile.env" --profile "$profile" "$@"; }
 elif [ "${TORC_COMPOSE:-1}" = 1 ] && command -v docker-compose >/dev/null 2>&1; then
-  compose() { docker-compose -p "$project" -f compose.yaml ${secure:+-f compose.secure.yaml} --env-file "env/$profile.env" --profile "$profile" "$@"; }
+  compose() { docker-compose -p "$project" -f compose.yaml ${secure:+-f compose.secure.yaml} ${resp:+-f compose.resp.yaml} --env-file "env/$profile.env" --profile "$profile" "$@"; }
 else
   fail "neither 'docker compose' nor docker-compose is installed${TORC_COMPOSE:+, or not version $TORC_COMPOSE}"
 fi

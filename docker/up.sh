@@ -3,11 +3,13 @@
 # it is the one that runs already, else core.
 #
 #   SECURE=1           tokens and TLS (compose.secure.yaml)
+#   RESP=1             the Redis protocol (compose.resp.yaml), with TORC_RESP_BUCKETS and TORC_RESP_PORT
 #   TORC_BIN=PATH      that binary in the image of torc, instead of compiling one
 #   TORC_TARGET=runtime   compile inside the image, with whatever Rust image there is (a stand-in, too)
 #   TORC_OFFLINE=1     do not even try a registry: stand-ins of Debian packages, no Grafana
 #   TORC_DOCKER_SOCKET=/var/run/docker.sock   the autoscaler may use the engine (docs/autoscaler.md)
 #   TORC_BIND, TORC_HTTP_PORT, TORC_PROMETHEUS_PORT, TORC_GRAFANA_PORT: where it is published
+#   TORC_CONSOLE_PORT  the console's port, always on 127.0.0.1
 #
 # `docker compose --env-file env/full.env up -d` works as well once docker/secrets.sh has run.
 # This script and those that it sources use only POSIX sh, and no GNU tools.
@@ -158,6 +160,8 @@ fi
 
 bind=${TORC_BIND:-127.0.0.1}
 say "all healthy after $(($(now) - begin)) s. torc: http${secure:+s}://$bind:${TORC_HTTP_PORT:-8080}/"
+say "Console: http${secure:+s}://127.0.0.1:${TORC_CONSOLE_PORT:-9080}/"
+[ -z "$resp" ] || say "Redis protocol: redis${secure:+s}://$bind:${TORC_RESP_PORT:-6379}"
 [ -z "$secure" ] || say "CA certificate: docker/$ca_file. Admin token: docker/secrets/admin_token"
 [ "$profile" = core ] || say "Prometheus: http://$bind:${TORC_PROMETHEUS_PORT:-9090}/"
 [ "$profile" != full ] || say "Grafana: http://$bind:${TORC_GRAFANA_PORT:-3000}/ (admin, password in docker/secrets/grafana_password)"

@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Checks that imports between sibling modules run one way. Test code and comments are exempt."""
+"""Checks that imports between sibling modules run one way, and that front ends do not bypass `service::Keys`.
+
+Comments are exempt, and test code is exempt from the order of imports.
+"""
 
 import re
 import sys
@@ -10,15 +13,42 @@ from pathlib import Path
 # "self" stands for the items and re-exports of the parent module.
 LAYERS = {
     "node/src": (
-        "log_rate_limiter memory_budget zones logs config pki status metrics transport error"
-        " runtime side service http node self"
+        "log_rate_limiter memory_budget regions zones logs config pki status metrics monitor transport error"
+        " runtime side service http resp node self"
     ),
     "protocol/src": "mutant types conflict paxos wire io shard cluster self fixture",
+    "protocol/src/cluster": (
+        "agree clocks effects peers configs context apply history vote trust start join leave"
+        " recovery drive admin probe change self"
+    ),
     "protocol/src/shard": (
         "settings topology effects foreground budget clock local"
-        " replica handoff repair gc indexer coordinator self peer"
+        " replica handoff repair gc indexer sweeper coordinator self lag peer"
     ),
+    "cli/src": "support commands main self",
+    "cli/src/support": (
+        "errors escape output progress records args confirm contexts connect runtime signals"
+        " daemon tokens writes transfer ring_change local self"
+    ),
+    "cli/src/support/local": "buckets ports cut regions wan home node control cluster self",
+    "cli/src/commands/bench": "args nodes buckets report watch run compare sweep self",
+    "cli/src/commands/demo": "args load text remote show self",
+    "cli/src/commands/lock": "descendants guard self",
+    "cli/src/commands/ring": "show recover self",
 }
+# The modules of this directory may not use each other at all.
+COMMANDS = "cli/src/commands"
+
+# Front ends parse and render. They do not use each other, or the modules that `service` wraps.
+FRONT_ENDS = ("http", "resp")
+BEHIND_SERVICE = ("transport", "runtime", "side")
+# The core's requests, conflict modes, and the public methods of `Handle` that lead past `Keys`.
+BYPASS = re.compile(
+    r"\b(?:ClientOp|ClientReply|ClientRequest|MultiStepOp|RuntimeHandle)\b|(?<!AdminError::)\bConflictMode\b"
+    r"|\.conflict\b|(?:\.|Handle::)(?:runtime|side|parts|submit|submit_to_cache)\("
+)
+# A `Deref` to the runtime would hide a bypass. If the unit tests are built without it, the crate cannot use it.
+USABLE_DEREF = re.compile(r"(?<!#\[cfg\(not\(test\)\)\]\n)^impl [\w:]*Deref for (?:Handle|Keys)\b", re.MULTILINE)
 
 TEXT = re.compile(r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.DOTALL)
 TESTS = re.compile(r"^#\[cfg\(test\)\]\n[^;{]*\{.*?^\}", re.DOTALL | re.MULTILINE)
@@ -83,14 +113,37 @@ def check(root: Path, directory: str, order: list[str]) -> Iterator[str]:
                 if target[: len(parent)] != parent:
                     continue
                 used = [*target, "self"][len(parent)]
-                if order.index(used if used in order else "self") > order.index(user):
+                is_bypass = user in FRONT_ENDS and used != user and used in FRONT_ENDS + BEHIND_SERVICE
+                if is_bypass or order.index(used if used in order else "self") > order.index(user):
                     line = code.count("\n", 0, match.start()) + 1
                     yield f"{name}:{line}: `{user}` must not use `{'::'.join(target)}`"
+
+
+def check_front_end(root: Path, front_end: str) -> Iterator[str]:
+    """Yields one message for each name that bypasses `service::Keys`, in tests too."""
+    source = root / "node/src"
+    for file in sorted([*source.glob(f"{front_end}.rs"), *source.glob(f"{front_end}/**/*.rs")]):
+        code = TEXT.sub(blank, file.read_text(encoding="utf-8"))
+        for match in BYPASS.finditer(code):
+            line = code.count("\n", 0, match.start()) + 1
+            yield f"{file.relative_to(root)}:{line}: `{match[0]}` bypasses `service::Keys`"
+
+
+def check_derefs(root: Path) -> Iterator[str]:
+    """Yields one message for each `Deref` through which a front end could bypass `service::Keys`."""
+    for file in sorted((root / "node/src").rglob("*.rs")):
+        for match in USABLE_DEREF.finditer(file.read_text(encoding="utf-8")):
+            yield f"{file.relative_to(root)}: `{match[0]}` needs `#[cfg(not(test))]`"
 
 
 def main() -> int:
     root = Path(__file__).resolve().parent.parent
     errors = [error for name, order in LAYERS.items() for error in check(root, name, order.split())]
+    commands = sorted(path.stem for path in (root / COMMANDS).iterdir())
+    for names in (commands, commands[::-1]):
+        errors += check(root, COMMANDS, [*names, "self"])
+    errors += [error for front_end in FRONT_ENDS for error in check_front_end(root, front_end)]
+    errors += check_derefs(root)
     for error in errors:
         print(f"layers: {error}", file=sys.stderr)
     if not errors:

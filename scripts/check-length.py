@@ -110,7 +110,7 @@ def main() -> int:
     paths = [
         path
         for path in sorted(set(listing))
-        if re.search(r"(^|/)src/", path) and not re.search(r"(^|/)tests(/|\.rs$)", path) and os.path.exists(path)
+        if re.search(r"(^|/)src/", path) and not re.search(r"/tests(/|\.rs$)", path) and os.path.exists(path)
     ]
     faults, notes = [], []
     for path in paths:

@@ -5,9 +5,9 @@
 #   FUZZ_SECONDS=30     seconds for each (the default)
 #   FUZZ_TIMEOUT=5      seconds that one input may take; of the clock, so more on a machine with no time to spare
 #
-# What is found stays under fuzz/artifacts/TARGET; the inputs that reach new code under fuzz/corpus/TARGET
+# What is found stays under tests/fuzz/artifacts/TARGET; the inputs that reach new code under tests/fuzz/corpus/TARGET
 # make the next run start where this one ended. Neither is committed: a finding becomes a test. Valid inputs
-# to start from, where random bytes would not get far, are committed: fuzz/seeds/TARGET.
+# to start from, where random bytes would not get far, are committed: tests/fuzz/seeds/TARGET.
 set -eu
 cd "$(dirname "$0")/.."
 . scripts/env.sh
@@ -24,15 +24,15 @@ if [ -n "${FUZZ_RUNS:-}" ]; then
 else
   limit="-max_total_time=${FUZZ_SECONDS:-30}"
 fi
-[ "$#" -gt 0 ] || set -- $(sed -n 's/^name = "\([a-z_]*\)"$/\1/p' fuzz/Cargo.toml)
+[ "$#" -gt 0 ] || set -- $(sed -n 's/^name = "\([a-z_]*\)"$/\1/p' tests/fuzz/Cargo.toml)
 
 # One of every message to start from, without the version byte, which the target puts in front.
-mkdir -p fuzz/corpus/wire_decode
+mkdir -p tests/fuzz/corpus/wire_decode
 python3 - <<'PY'
 with open("protocol/tests/wire/golden", encoding="ascii") as golden:
     for line in golden:
         name, _, data = line.strip().partition(": ")
-        with open("fuzz/corpus/wire_decode/" + name.replace(" ", "-"), "wb") as seed:
+        with open("tests/fuzz/corpus/wire_decode/" + name.replace(" ", "-"), "wb") as seed:
             seed.write(bytes.fromhex(data)[1:])
 PY
 
@@ -42,17 +42,17 @@ PY
 export RUSTC_BOOTSTRAP=1
 for target in "$@"; do
   echo "fuzz: $target ($limit)"
-  mkdir -p "fuzz/corpus/$target"
+  mkdir -p "tests/fuzz/corpus/$target"
   seeds=
-  [ ! -d "fuzz/seeds/$target" ] || seeds="fuzz/seeds/$target"
+  [ ! -d "tests/fuzz/seeds/$target" ] || seeds="tests/fuzz/seeds/$target"
   log=$(mktemp)
-  if "$tool" fuzz run --sanitizer none --target-dir "$CARGO_TARGET_DIR/fuzz" "$target" "fuzz/corpus/$target" $seeds -- \
+  if "$tool" fuzz run --fuzz-dir tests/fuzz --sanitizer none --target-dir "$CARGO_TARGET_DIR/fuzz" "$target" "tests/fuzz/corpus/$target" $seeds -- \
     "$limit" -rss_limit_mb=512 -malloc_limit_mb=128 -timeout="${FUZZ_TIMEOUT:-5}" -print_final_stats=1 >"$log" 2>&1; then
     grep -E 'number_of_executed_units|peak_rss_mb' "$log" | sed "s/^/fuzz: $target /"
     rm -f "$log"
   else
     tail -n 60 "$log" >&2
-    echo "fuzz: $target failed; the input lies under fuzz/artifacts/$target, the whole output in $log" >&2
+    echo "fuzz: $target failed; the input lies under tests/fuzz/artifacts/$target, the whole output in $log" >&2
     exit 1
   fi
 done

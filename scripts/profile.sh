@@ -18,10 +18,11 @@ cargo build --release -p torc --target-dir "$CARGO_TARGET_DIR/profile" \
   --config "target.$target.rustflags = ['-Cprofile-generate=$raw']"
 # Build scripts were measured too.
 rm -rf "$raw"
-scripts/bench/train.py "$CARGO_TARGET_DIR/profile/release"
+scripts/bench/train.py "$CARGO_TARGET_DIR/profile/release/torc"
 
 mkdir -p scripts/profile
 rm -f scripts/profile/*.profdata
 out=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata
 "$merge" merge --sparse -o "$out" "$raw"
+sha256sum Cargo.toml Cargo.lock >scripts/profile/inputs.sha256
 echo "wrote $out"

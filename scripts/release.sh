@@ -11,7 +11,12 @@ cd "$(dirname "$0")/.."
 
 target=x86_64-unknown-linux-gnu
 profile=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata
-if [ -e "$profile" ] && [ "$(rustc -vV | sed -n 's/^host: //p')" = "$target" ]; then
+if [ ! -e "$profile" ] || [ "$(rustc -vV | sed -n 's/^host: //p')" != "$target" ]; then
+  echo "release: building without a compiler profile: there is none for this compiler" >&2
+elif ! sha256sum --status --check scripts/profile/inputs.sha256; then
+  # Symbol names depend on these files, so little of the profile would apply.
+  echo "release: building without the compiler profile: it predates Cargo.toml or Cargo.lock (CONTRIBUTING.md)" >&2
+else
   # A copy under a name of its own: cargo compiles again when this name changes, not when the checkout's does.
   copy=$TORC_CACHE_DIR/tools/$(sha256sum "$profile" | cut -c 1-16).profdata
   if [ ! -e "$copy" ]; then

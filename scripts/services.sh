@@ -43,6 +43,10 @@ look() {
   need go golang-go
   need javac default-jdk-headless
   need node nodejs
+  [ -e /usr/share/nodejs/redis ] || packages="$packages node-redis"
+  ruby -rredis -e '' 2>/dev/null || packages="$packages ruby ruby-redis"
+  nginx -V 2>&1 | grep -qE -- '--with-stream( |$)' || [ -e /usr/lib/nginx/modules/ngx_stream_module.so ] ||
+    packages="$packages libnginx-mod-stream"
   python3 -c 'import ensurepip' 2>/dev/null || packages="$packages python3-venv"
   have chromium-browser || have google-chrome || need chromium "chromium fonts-dejavu-core"
   # Only a machine that runs containers anyway has use for it. Version 1: see also compose.sh.

@@ -16,7 +16,7 @@ spec:
       port: 8081
       targetPort: http
       protocol: TCP
-      appProtocol: http
+      appProtocol: https
 ---
 # For the nodes: a name for each pod, which stays with it. Also before it is ready, because a node is
 # ready only when it has found the others.

@@ -1,5 +1,6 @@
 //! A node's admin listener: the ring, a key's owners, the picture of the whole.
 
+mod monitor;
 mod operations;
 mod restores;
 mod safe_to_stop;
@@ -12,15 +13,18 @@ use http::{HeaderValue, Method};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::{Buckets, PlanReport, RingChanges};
+use crate::api::{
+    BucketDetails, BucketList, BucketUpdate, Buckets, PlanReport, RingEdit, RingEdits,
+};
 use crate::call::{Operation, Repeat};
 use crate::change::{BucketView, BucketWish, Change, ChangeView, Decided, PlanView};
 use crate::client::{Client, found};
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::options::{ClientConfig, Routing};
-use crate::ring::{OwnersView, RingView, VerifyView};
-use crate::status::Status;
+use crate::ring::{OwnersView, RingReport, RingView, VerifyView};
+use crate::status::{Status, StatusReport};
+use crate::text::encode;
 use crate::transport::{Answer, Call};
 
 /// A node's anti-entropy status.
@@ -82,15 +86,20 @@ impl Admin {
         self.client.ring().await
     }
 
+    /// Returns the ring with its regions.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn ring_report(&self) -> Result<RingReport, Error> {
+        self.get("/ring".to_owned()).await?.json("the ring")
+    }
+
     /// Who holds a key.
     ///
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn owners(&self, bucket: &str, key: &[u8]) -> Result<OwnersView, Error> {
-        let mut target = String::from("/ring/owners?bucket=");
-        target.push_str(&crate::text::encode(bucket.as_bytes()));
-        target.push_str("&key=");
-        target.push_str(&crate::text::encode(key));
+        let target = format!("/ring/owners?{}", key_query(bucket, key));
         self.get(target).await?.json("a key's replicas")
     }
 
@@ -99,10 +108,7 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn verify(&self, bucket: &str, key: &[u8]) -> Result<VerifyView, Error> {
-        let mut target = String::from("/ring/verify?bucket=");
-        target.push_str(&crate::text::encode(bucket.as_bytes()));
-        target.push_str("&key=");
-        target.push_str(&crate::text::encode(key));
+        let target = format!("/ring/verify?{}", key_query(bucket, key));
         self.get(target).await?.json("a replica comparison")
     }
 
@@ -111,16 +117,29 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn status(&self) -> Result<Status, Error> {
-        let ring = self.ring().await?;
-        let cluster = self.cluster().await?;
-        let change = if ring.changing {
+        Ok(self.status_report().await?.status)
+    }
+
+    /// Returns [`Admin::status`] together with the state of the regions.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn status_report(&self) -> Result<StatusReport, Error> {
+        let ring = self.ring_report().await?;
+        let cluster = self.cluster_details().await?;
+        let change = if ring.ring.changing {
             Some(self.change().await?)
         } else {
             None
         };
         // A node of an earlier version, or one that starts, cannot say; the verdict stands without it.
         let agreement = self.agreement().await.ok().map(|seen| seen.age_seconds);
-        Ok(Status::judge(&ring, &cluster, change.as_ref(), agreement))
+        Ok(StatusReport::judge(
+            &ring,
+            cluster,
+            change.as_ref(),
+            agreement,
+        ))
     }
 
     /// Has the node compare all of its copies with their other owners' before anything else.
@@ -174,7 +193,15 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::plan`].
     pub async fn plan_with_warnings(&self, changes: &[Change]) -> Result<PlanReport, Error> {
-        let body = RingChanges {
+        self.plan_edits(&edits(changes)).await
+    }
+
+    /// Like [`Admin::plan_with_warnings`], also for changes of a bucket's regions.
+    ///
+    /// # Errors
+    /// Like [`Admin::plan`].
+    pub async fn plan_edits(&self, changes: &[RingEdit]) -> Result<PlanReport, Error> {
+        let body = RingEdits {
             changes: changes.to_vec(),
             config_version: None,
         };
@@ -187,7 +214,19 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::plan`]; also when a change is running, and when the outcome is unknown.
     pub async fn commit(&self, changes: &[Change], version: Option<u64>) -> Result<Decided, Error> {
-        let body = RingChanges {
+        self.commit_edits(&edits(changes), version).await
+    }
+
+    /// Like [`Admin::commit`], also for changes of a bucket's regions.
+    ///
+    /// # Errors
+    /// Like [`Admin::commit`].
+    pub async fn commit_edits(
+        &self,
+        changes: &[RingEdit],
+        version: Option<u64>,
+    ) -> Result<Decided, Error> {
+        let body = RingEdits {
             changes: changes.to_vec(),
             config_version: version,
         };
@@ -221,8 +260,7 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn buckets(&self) -> Result<Vec<BucketView>, Error> {
-        let answer = self.get("/buckets".to_owned()).await?;
-        let Buckets { buckets } = answer.json("the buckets")?;
+        let buckets = self.bucket_details().await?;
         Ok(buckets.into_iter().map(|bucket| bucket.settings).collect())
     }
 
@@ -266,6 +304,59 @@ impl Admin {
         self.send(Method::PUT, bucket(name), body)
             .await?
             .json("a bucket")
+    }
+
+    /// Returns all buckets, with the settings that [`crate::api::Bucket`] lacks.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn list_buckets(&self) -> Result<Vec<BucketDetails>, Error> {
+        let answer = self.get("/buckets".to_owned()).await?;
+        Ok(answer.json::<BucketList>("the buckets")?.buckets)
+    }
+
+    /// Creates or changes a bucket, with the settings that [`crate::api::BucketRequest`] lacks.
+    ///
+    /// # Errors
+    /// Like [`Admin::commit`].
+    pub async fn update_bucket(
+        &self,
+        name: &str,
+        update: &BucketUpdate,
+    ) -> Result<BucketDetails, Error> {
+        let body = serde_json::to_vec(update).unwrap_or_default();
+        let answer = self.send(Method::PUT, bucket(name), body).await?;
+        answer.json("a bucket")
+    }
+
+    /// Makes an existing bucket refuse writes, or take them again. After `true` has succeeded, no write is in
+    /// flight, so a backup is consistent.
+    ///
+    /// # Errors
+    /// Like [`Admin::commit`]. After the problem `read-only-pending`, the setting is stored but some members have
+    /// not confirmed it: call this again.
+    pub async fn set_read_only(&self, name: &str, read_only: bool) -> Result<(), Error> {
+        // The update would create a bucket that does not exist.
+        self.bucket(name).await?;
+        let update = BucketUpdate {
+            read_only: Some(read_only),
+            ..BucketUpdate::default()
+        };
+        self.update_bucket(name, &update).await.map(drop)
+    }
+
+    /// Sets the size of an existing bucket's change log on each node, such as `256MiB`. `None` deletes the log.
+    ///
+    /// # Errors
+    /// Like [`Admin::commit`].
+    pub async fn set_changes(&self, name: &str, size: Option<&str>) -> Result<(), Error> {
+        // The update would create a bucket that does not exist.
+        self.bucket(name).await?;
+        let update = BucketUpdate {
+            changes: Some(size.map(str::to_owned)),
+            ..BucketUpdate::default()
+        };
+        self.update_bucket(name, &update).await.map(drop)
     }
 
     /// Returns all buckets with every setting, including those that this version does not know.
@@ -345,6 +436,14 @@ impl Admin {
     }
 }
 
+fn edits(changes: &[Change]) -> Vec<RingEdit> {
+    changes.iter().cloned().map(RingEdit::from).collect()
+}
+
 fn bucket(name: &str) -> String {
-    format!("/buckets/{}", crate::text::encode(name.as_bytes()))
+    format!("/buckets/{}", encode(name.as_bytes()))
+}
+
+fn key_query(bucket: &str, key: &[u8]) -> String {
+    format!("bucket={}&key={}", encode(bucket.as_bytes()), encode(key))
 }

@@ -1,5 +1,6 @@
 //! Many operations in one request. Not a transaction: each has its own answer.
 
+use std::io::BufRead as _;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Method};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
+use torc_ring::Quorum;
 
 use crate::call::Repeat;
 use crate::client::{Client, found};
@@ -64,10 +66,16 @@ impl BatchReply {
     pub fn value(&self) -> Option<Bytes> {
         Text::from_json(self.value.clone()?, self.encoding.as_deref()).bytes()
     }
+
+    /// Returns the key's entity tag after the operation, for [`Condition::Matches`].
+    #[must_use]
+    pub fn etag(&self) -> Option<&str> {
+        self.more.get("etag")?.as_str()
+    }
 }
 
-/// An operation of [`Client::batch_with`], with options. All but [`BatchLine::ttl`] on a plain
-/// [`BatchOp`] need a `linearizable` bucket.
+/// An operation of [`Client::batch_with`] or [`Client::transact`], with options. All but a get, a delete, and a put
+/// with its expiry and content type need a `linearizable` bucket.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -105,6 +113,26 @@ impl BatchLine {
         self
     }
 
+    /// Reads a key.
+    pub fn get(key: impl AsRef<[u8]>) -> Self {
+        Self::new("get", key.as_ref(), None)
+    }
+
+    /// Stores a value.
+    pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Self::new("put", key.as_ref(), Some(value.as_ref()))
+    }
+
+    /// Deletes a key.
+    pub fn delete(key: impl AsRef<[u8]>) -> Self {
+        Self::new("delete", key.as_ref(), None)
+    }
+
+    /// Makes a transaction fail unless the condition holds. It must not be [`Condition::Always`].
+    pub fn check(key: impl AsRef<[u8]>, condition: &Condition) -> Self {
+        Self::new("check", key.as_ref(), None).condition(condition)
+    }
+
     /// Adds `by` to a counter, like [`Client::incr`]. [`BatchReply::value`] is the new number.
     pub fn incr(key: impl AsRef<[u8]>, by: i64) -> Self {
         Self::new("incr", key.as_ref(), None).with("by", by)
@@ -120,12 +148,22 @@ impl BatchLine {
         self.with("ttl", millis(ttl))
     }
 
+    /// Sets the content type of a put.
+    pub fn content_type(self, content_type: &str) -> Self {
+        self.with("content_type", content_type)
+    }
+
+    /// Makes a put expire at this time in milliseconds since 1970, or never, whatever the bucket's TTL.
+    pub fn expires_ms(self, at: Option<u64>) -> Self {
+        self.with("expires_ms", at.unwrap_or(0))
+    }
+
     /// Makes a put or an increment keep the expiry of an existing key.
     pub fn keep_ttl(self) -> Self {
         self.with("keep_ttl", true)
     }
 
-    /// Adds a precondition to a write.
+    /// Adds a precondition to a write, or to any operation of a transaction.
     pub fn condition(self, condition: &Condition) -> Self {
         match condition {
             Condition::Always => self,
@@ -137,12 +175,41 @@ impl BatchLine {
         }
     }
 
-    /// Names a write, which makes it safe to send again for 60 s.
+    /// Sets the replicas that an operation of a batch waits for: `r` of a get, and otherwise `w`.
+    pub fn quorum(self, quorum: Quorum) -> Self {
+        let name = if self.op() == "get" { "r" } else { "w" };
+        self.with(name, quorum.to_string())
+    }
+
+    /// Names a write in a batch, which makes it safe to send again for 60 s.
     pub fn idempotency_key(self, name: &str) -> Self {
         self.with("idempotency_key", name)
     }
 
-    fn text(&self) -> String {
+    fn member(&self, name: &str) -> Option<&str> {
+        self.0.get(name)?.as_str()
+    }
+
+    pub(crate) fn op(&self) -> &str {
+        self.member("op").unwrap_or_default()
+    }
+
+    /// Returns the decoded `key` or `value`.
+    pub(crate) fn bytes(&self, name: &str) -> Option<Bytes> {
+        Text::from_json(self.member(name)?.to_owned(), self.member("encoding")).bytes()
+    }
+
+    /// Returns the number that an increment adds.
+    pub(crate) fn by(&self) -> i64 {
+        self.0.get("by").and_then(Json::as_i64).unwrap_or(1)
+    }
+
+    /// Returns the line as JSON, without a line break.
+    ///
+    /// # Panics
+    /// Never: JSON values serialize.
+    #[must_use]
+    pub fn text(&self) -> String {
         serde_json::to_string(&self.0).expect("JSON values serialize")
     }
 }
@@ -214,8 +281,11 @@ impl Client {
                 limit: BATCH_OPERATIONS_MAX,
             });
         }
-        let mut body = lines.join("\n");
-        body.push('\n');
+        let mut body = String::with_capacity(lines.iter().map(|line| line.len() + 1).sum());
+        for line in lines {
+            body.push_str(line);
+            body.push('\n');
+        }
         let mut headers = HeaderMap::new();
         headers.insert(
             CONTENT_TYPE,
@@ -233,10 +303,15 @@ impl Client {
             node: answer.node.clone(),
             what: "one line of JSON per operation",
         };
-        let replies: Result<Vec<T>, _> = answer
-            .body
-            .split(|&byte| byte == b'\n')
-            .filter(|line| !line.is_empty())
+        let mut rest = &answer.body[..];
+        let all = std::iter::from_fn(|| {
+            let start = rest;
+            // Unlike `split`, this searches many bytes at a time.
+            let len = rest.skip_until(b'\n').ok().filter(|&len| len > 0)?;
+            Some(&start[..len])
+        });
+        let replies: Result<Vec<T>, _> = all
+            .filter(|line| *line != b"\n")
             .map(serde_json::from_slice)
             .collect();
         replies

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
@@ -134,16 +136,25 @@ impl Entry {
     /// carry no context and so become its siblings. `common` holds further members of every line.
     fn write_lines(&self, mut context: Option<&str>, common: &str) -> Vec<String> {
         let key = Text::base64(&self.key).text;
-        let mut line = |op: &str, options: &str, value: &str| {
+        let mut line = |op: &str, options: &str, value: Option<&[u8]>| {
             let context = context.take().map(|text| member("context", text));
             let context = context.unwrap_or_default();
-            format!(
-                r#"{{"op":"{op}","encoding":"base64","key":"{key}"{common}{context}{options}{value}}}"#
-            )
+            let mut line = format!(
+                r#"{{"op":"{op}","encoding":"base64","key":"{key}"{common}{context}{options}"#
+            );
+            if let Some(value) = value {
+                line.reserve(value.len().div_ceil(3) * 4 + 12);
+                line.push_str(r#","value":""#);
+                // Base64 needs no JSON escaping.
+                STANDARD.encode_string(value, &mut line);
+                line.push('"');
+            }
+            line.push('}');
+            line
         };
         let mut lines = Vec::with_capacity(self.values.len());
         if self.values.is_empty() {
-            lines.push(line("delete", "", ""));
+            lines.push(line("delete", "", None));
         }
         for value in &self.values {
             let mut options = match value.expiry {
@@ -155,9 +166,7 @@ impl Entry {
             if !value.content_type.is_empty() {
                 options.push_str(&member("content_type", &value.content_type));
             }
-            // Base64 needs no JSON escaping.
-            let value = format!(r#","value":"{}""#, Text::base64(&value.bytes).text);
-            lines.push(line("put", &options, &value));
+            lines.push(line("put", &options, Some(&value.bytes[..])));
         }
         lines
     }
@@ -337,11 +346,12 @@ impl Client {
         keeps_siblings: bool,
         w: Option<Quorum>,
     ) -> Result<Vec<Result<Stored, Box<Problem>>>, Error> {
+        let r = w.filter(|w| w.is_regional()).unwrap_or(Quorum::Quorum);
         let w = w.map(|w| member("w", w.to_string())).unwrap_or_default();
         let mut current = Vec::new().into_iter();
         if keeps_siblings {
             let keys: Vec<Bytes> = entries.iter().map(|entry| entry.key.clone()).collect();
-            let read = self.read_entries(bucket, &keys, Some(Quorum::Quorum));
+            let read = self.read_entries(bucket, &keys, Some(r));
             current = read.await?.into_iter();
         }
         let mut results = vec![Ok(Stored::default()); entries.len()];

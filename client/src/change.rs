@@ -286,7 +286,7 @@ pub struct BucketWish {
     /// Replicas of each key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub n: Option<u8>,
-    /// `one`, `quorum`, `all` or a number.
+    /// `one`, `quorum`, `all`, `local`, `each` or a number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub r: Option<String>,
     /// Likewise.

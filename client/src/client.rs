@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::nodes::{Nodes, host_and_port};
 use crate::options::{ClientConfig, Query, ReadOptions, Routing, WriteOptions};
 use crate::problem::Problem;
-use crate::ring::{RingView, Routes};
+use crate::ring::{RingReport, RingView, Routes};
 use crate::text::encode;
 use crate::transport::{Answer, Call, Transport};
 
@@ -46,6 +46,8 @@ struct Inner {
 #[derive(Default)]
 struct RoutesState {
     routes: Option<Arc<Routes>>,
+    /// The region whose replicas `routes` lists.
+    region: Option<String>,
     /// When the last fetch was begun.
     fetched: Option<Instant>,
     is_fetching: bool,
@@ -214,7 +216,7 @@ impl Client {
         value: impl Into<Bytes>,
         options: &WriteOptions,
     ) -> Result<Written, Error> {
-        self.write((Method::PUT, value.into()), (bucket, key), options)
+        self.write(Method::PUT, bucket, key, value.into(), options)
             .await
     }
 
@@ -228,7 +230,7 @@ impl Client {
         key: &[u8],
         options: &WriteOptions,
     ) -> Result<Written, Error> {
-        self.write((Method::DELETE, Bytes::new()), (bucket, key), options)
+        self.write(Method::DELETE, bucket, key, Bytes::new(), options)
             .await
     }
 
@@ -244,14 +246,14 @@ impl Client {
 
     async fn write(
         &self,
-        what: (Method, Bytes),
-        place: (&str, &[u8]),
+        method: Method,
+        bucket: &str,
+        key: &[u8],
+        body: Bytes,
         options: &WriteOptions,
     ) -> Result<Written, Error> {
-        let (method, body) = what;
-        let (bucket, key) = place;
         let operation = self.write_operation(method, bucket, key, body, options)?;
-        let answer = found(self.run(&operation, Some(place)).await?)?;
+        let answer = found(self.run(&operation, Some((bucket, key))).await?)?;
         Ok(Written {
             etag: answer.header(ETAG.as_str()),
             context: answer.header(CONTEXT.as_str()),
@@ -398,26 +400,41 @@ impl Client {
         let operation = self.operation(Call::get("/ring".to_owned()), Repeat::Freely);
         let fetched = self.run(&operation, None).await.and_then(|answer| {
             Ok((
-                answer.json::<RingView>("the ring")?,
+                answer.json::<RingReport>("the ring")?,
                 answer.json::<Layouts>("the ring")?,
             ))
         });
         let mut state = self.inner.routes.lock();
         state.is_fetching = false;
-        let Ok((view, layouts)) = fetched else {
+        let Ok((RingReport { ring, regions }, layouts)) = fetched else {
             state.is_doubtful = true;
             return;
+        };
+        for member in &ring.members {
+            if let Some(region) = regions.of_member(&member.id) {
+                self.inner.nodes.set_region(&member.http, region);
+            }
+        }
+        let name = self.inner.nodes.region().or(regions.region.as_deref());
+        let region = regions
+            .regions
+            .iter()
+            .find(|it| Some(it.name.as_str()) == name);
+        let view = match region {
+            Some(region) => ring.within(region),
+            None => ring,
         };
         // A node that lags behind does not take the client back.
         let present = state
             .routes
             .as_ref()
             .map_or(0, |routes| routes.config().version.0);
-        if view.config_version > present
+        if (view.config_version > present || state.region.as_deref() != name)
             && let Ok(routes) = Routes::compute(&view)
         {
             let layouts = layouts.buckets.iter().map(|it| (it.id, it.colocate));
             state.routes = Some(Arc::new(routes.colocated(layouts)));
+            state.region = name.map(str::to_owned);
         }
     }
 }
@@ -452,19 +469,15 @@ pub(crate) fn found(answer: Answer) -> Result<Answer, Error> {
 
 pub(crate) fn read(answer: Answer) -> Result<Read, Error> {
     let context = answer.header(CONTEXT.as_str());
-    if answer.status == StatusCode::NOT_FOUND {
-        let problem = Problem::read(answer.status, None, &answer.body);
-        if problem.kind.ends_with("no-such-key") {
+    let answer = match found(answer) {
+        Err(Error::Refused { problem, .. }) if problem.kind.ends_with("no-such-key") => {
             return Ok(Read {
                 value: None,
                 context,
             });
         }
-        return Err(Error::Refused {
-            node: answer.node,
-            problem: Box::new(problem),
-        });
-    }
+        other => other?,
+    };
     let meta = meta(&answer);
     Ok(Read {
         value: Some(Value {

@@ -137,15 +137,20 @@ impl Error {
         }
     }
 
-    /// Returns the refusal of an empty key, with the status and type that a node gives it.
     pub(crate) fn empty_key() -> Self {
+        let detail = "a key must have at least one byte".to_owned();
+        Self::refused_locally("key", "Empty key", detail)
+    }
+
+    /// Returns the refusal of a request that was not sent, with the status and type that a node would give it.
+    pub(crate) fn refused_locally(kind: &str, title: &str, detail: String) -> Self {
         Self::Refused {
             node: "the client".to_owned(),
             problem: Box::new(Problem {
-                kind: "urn:torc:problem:key".to_owned(),
-                title: "Empty key".to_owned(),
+                kind: format!("urn:torc:problem:{kind}"),
+                title: title.to_owned(),
                 status: 400,
-                detail: "a key must have at least one byte".to_owned(),
+                detail,
                 ..Problem::default()
             }),
         }
@@ -161,6 +166,14 @@ impl Error {
             }
             other => other,
         }
+    }
+
+    /// Returns this error of a read for a call that has written nothing yet.
+    pub(crate) fn before_any_write(mut self) -> Self {
+        if let Self::Refused { problem, .. } = &mut self {
+            problem.outcome = Some("not-written".to_owned());
+        }
+        self
     }
 
     /// What the node said, if it is one that answered.

@@ -8,6 +8,9 @@
 //!   or the node said so. A write whose fate is unknown ends in [`Error::Unknown`], because a repeated
 //!   blind write gets a new version and may bury what somebody else wrote in between.
 //!
+//! In a cluster with several regions, a client stays in the region of its first node. It turns to given nodes of other
+//! regions only when those of its own fail.
+//!
 //! Everything has a bound: a deadline on every operation, a limit on attempts, answers and connections.
 //! Needs a tokio runtime.
 //!
@@ -29,9 +32,11 @@ mod batch;
 pub mod bulk;
 mod call;
 mod change;
+mod changes;
 mod client;
 mod credentials;
 mod error;
+mod fetch;
 mod list;
 mod lock;
 mod nodes;
@@ -46,6 +51,7 @@ mod siblings;
 mod status;
 mod text;
 mod tokens;
+mod transaction;
 mod transport;
 
 pub use admin::{Admin, Agreement};
@@ -54,6 +60,7 @@ pub use change::{
     BucketView, BucketWish, Change, ChangeNode, ChangeView, Decided, LastView, LayoutView,
     NodePlanView, PlanView, ProgressView, WaitingView,
 };
+pub use changes::{Changes, FollowEvent, FollowOptions, Follower, KeyChange, KeyState, Mirror};
 pub use client::{Client, Meta, Read, Value, Watched, Written};
 pub use credentials::{Credentials, CredentialsError, read_token};
 pub use error::{Cause, Error, Outcome};
@@ -63,10 +70,12 @@ pub use options::{ClientConfig, ReadOptions, Routing, WriteOptions};
 pub use problem::Problem;
 pub use register::{AtomicOptions, Committed, Condition};
 pub use ring::{
-    CopyView, Owner, OwnersView, RingBucket, RingMember, RingTable, RingView, VerifyView,
+    CopyView, Owner, OwnersView, RingBucket, RingMember, RingReport, RingTable, RingView,
+    VerifyView,
 };
 pub use scan::{ScanOptions, Scanned, ScannedKey};
 pub use siblings::Siblings;
-pub use status::{ChangeStatus, NodeStatus, Status, Verdict};
+pub use status::{ChangeStatus, NodeStatus, Status, StatusReport, Verdict};
 pub use text::{Text, plural};
-pub use torc_ring::Quorum;
+pub use torc_ring::{Quorum, Replicas};
+pub use transaction::{TransactOptions, Transacted, Transaction};

@@ -4,8 +4,8 @@
 //! struck off, because the client may be the one that is cut off.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use http::uri::{Authority, Uri};
@@ -23,6 +23,8 @@ const AVOIDED_MAX: Duration = Duration::from_secs(16);
 pub(crate) struct Node {
     authority: Authority,
     health: Mutex<Health>,
+    /// From its first response, or from the ring. Never set in a cluster without regions.
+    region: OnceLock<String>,
 }
 
 #[derive(Debug, Default)]
@@ -36,6 +38,7 @@ impl Node {
         Ok(Self {
             authority: parse(address)?,
             health: Mutex::default(),
+            region: OnceLock::new(),
         })
     }
 
@@ -45,6 +48,10 @@ impl Node {
 
     pub(crate) fn on_answer(&self) {
         *self.health.lock() = Health::default();
+    }
+
+    pub(crate) fn set_region(&self, region: &str) {
+        self.region.get_or_init(|| region.to_owned());
     }
 
     pub(crate) fn on_failure(&self, now: Instant) {
@@ -154,8 +161,21 @@ impl Nodes {
         Some(Arc::clone(node))
     }
 
-    /// Whom to ask, best first, at most `limit`: `owners`, then the given nodes in turn; those that failed
-    /// lately come last.
+    /// Returns the client's region: that of the first given node whose region is known.
+    pub(crate) fn region(&self) -> Option<&str> {
+        let known = self.given.iter().find_map(|node| node.region.get());
+        known.map(String::as_str)
+    }
+
+    /// Records the region of the node at `address`, if that is a known one.
+    pub(crate) fn set_region(&self, address: &str, region: &str) {
+        if let Some(node) = self.known.read().get(address) {
+            node.set_region(region);
+        }
+    }
+
+    /// Whom to ask, best first, at most `limit`: `owners`, then the given nodes in turn. Nodes of other regions
+    /// follow those of the client's, and those that failed lately come last.
     pub(crate) fn candidates<'a>(
         &self,
         owners: impl IntoIterator<Item = &'a str>,
@@ -178,7 +198,9 @@ impl Nodes {
                 nodes.push(Arc::clone(node));
             }
         }
-        nodes.sort_by_key(|node| node.is_avoided(now));
+        let own = self.region();
+        let is_remote = |node: &Node| node.region.get().is_some_and(|it| Some(it.as_str()) != own);
+        nodes.sort_by_key(|node| (node.is_avoided(now), is_remote(node)));
         nodes.truncate(limit.max(1));
         nodes
     }
@@ -253,6 +275,23 @@ mod tests {
         );
         order[0].on_answer();
         assert_eq!(names(&nodes.candidates(["c:1", "b:1"], 1)), ["c:1"]);
+    }
+
+    #[test]
+    fn other_regions_are_used_only_after_failures() {
+        let given = ["a:1", "b:1", "c:1"].map(str::to_owned);
+        let nodes = Nodes::new(&given, true).expect("nodes");
+        for (address, region) in [("b:1", "us"), ("a:1", "eu"), ("c:1", "eu")] {
+            nodes.set_region(address, region);
+        }
+        assert_eq!(nodes.region(), Some("eu"));
+        for _ in 0..3 {
+            assert_eq!(names(&nodes.candidates([], 3))[2], "b:1");
+        }
+        for node in nodes.candidates([], 2) {
+            node.on_failure(Instant::now());
+        }
+        assert_eq!(names(&nodes.candidates([], 1)), ["b:1"]);
     }
 
     #[test]

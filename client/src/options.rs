@@ -86,7 +86,7 @@ pub struct WriteOptions {
     pub content_type: Option<String>,
     /// What [`crate::Read::context`] or [`crate::Written::context`] said: this write orders after it.
     pub context: Option<String>,
-    /// Whether stand-ins count; the bucket's default otherwise.
+    /// Whether fallback replicas count; the bucket's default otherwise.
     pub sloppy: Option<bool>,
     /// Fsync on each replica before it counts, whatever its durability says.
     pub fsync: bool,

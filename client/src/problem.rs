@@ -74,6 +74,11 @@ impl Problem {
         }
     }
 
+    /// Returns whether the last part of its type is `kind`.
+    pub(crate) fn is(&self, kind: &str) -> bool {
+        self.kind.rsplit(':').next() == Some(kind)
+    }
+
     /// Makes the outcome unknown, because an earlier attempt or step may have written something.
     pub(crate) fn follow_possible_write(&mut self) {
         if self.outcome() == Outcome::NotWritten {

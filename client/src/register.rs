@@ -13,9 +13,9 @@ use crate::options::{ReadOptions, WriteOptions, ttl_or_never};
 use crate::transport::Answer;
 
 const REVISION: &str = "x-torc-revision";
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Total time for retries: half the window in which nodes remember an idempotency key.
-const RETRY_MAX: Duration = Duration::from_secs(30);
+pub(crate) const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// The precondition of a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,12 +87,16 @@ impl Error {
     }
 
     /// Returns whether this is an outcome that the key has recorded under the idempotency key.
-    fn is_recorded(&self) -> bool {
-        self.is_key_absent()
-            || self.problem().is_some_and(|problem| {
-                matches!(problem.status, 409 | 412 | 422)
-                    && !problem.kind.ends_with(":upgrade-not-finalized")
-            })
+    pub(crate) fn is_recorded(&self) -> bool {
+        const RECORDED: [&str; 5] = [
+            "condition-failed",
+            "counter-overflow",
+            "idempotency-key-reused",
+            "no-such-key",
+            "not-a-number",
+        ];
+        self.problem()
+            .is_some_and(|problem| RECORDED.iter().any(|kind| problem.is(kind)))
     }
 }
 
@@ -285,14 +289,20 @@ impl Client {
         if let Some(name) = &options.idempotency_key {
             headers.insert(IDEMPOTENCY_KEY, header_value(name)?);
         }
-        let attempt = || async { found(self.run(&operation, Some((bucket, key))).await?) };
+        self.run_once(&operation, Some((bucket, key))).await
+    }
+
+    /// Runs a write so that it takes effect at most once. Only with an idempotency key does it retry an unknown outcome.
+    pub(crate) async fn run_once(
+        &self,
+        operation: &Operation,
+        place: Option<(&str, &[u8])>,
+    ) -> Result<Answer, Error> {
+        let has_key = operation.call.headers.contains_key(IDEMPOTENCY_KEY);
+        let attempt = || async { found(self.run(operation, place).await?) };
         let mut backoff = Backoff::new();
         let unknown = match attempt().await {
-            Err(error)
-                if options.idempotency_key.is_some() && error.outcome() == Outcome::Unknown =>
-            {
-                error
-            }
+            Err(error) if has_key && error.outcome() == Outcome::Unknown => error,
             result => return result,
         };
         let retries = RETRY_MAX.saturating_sub(backoff.elapsed());
@@ -324,7 +334,7 @@ impl Backoff {
         }
     }
 
-    fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 

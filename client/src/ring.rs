@@ -5,11 +5,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use torc_ring::config::Secret;
 use torc_ring::{
-    Bucket, BucketId, ClusterId, Config, ConfigError, ConfigVersion, Member, NodeId, OwnerTable,
-    Ring, RingVersion,
+    Bucket, BucketId, ClusterId, Config, ConfigError, ConfigVersion, DEFAULT_REGION, Member,
+    NodeId, OwnerTable, Ring, RingVersion,
 };
 use utoipa::ToSchema;
 
+use crate::api::{RingRegion, RingRegions};
 use crate::text::Text;
 
 /// `GET /ring`.
@@ -42,6 +43,32 @@ pub struct RingView {
     /// from the members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<RingTable>,
+}
+
+/// `GET /ring`, with its regions.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RingReport {
+    /// Members, buckets and versions.
+    #[serde(flatten)]
+    pub ring: RingView,
+    /// The placement in each region.
+    #[serde(flatten)]
+    pub regions: RingRegions,
+}
+
+impl RingView {
+    /// Returns the part of the ring that lies in `region`.
+    pub(crate) fn within(&self, region: &RingRegion) -> Self {
+        let mut part = self.clone();
+        part.members.retain(|it| region.members.contains(&it.id));
+        part.buckets.retain_mut(|bucket| {
+            bucket.n = region.buckets.get(&bucket.name).copied().unwrap_or(0);
+            bucket.n > 0
+        });
+        part.tables.clone_from(&region.tables);
+        part
+    }
 }
 
 /// The replica placement of all partitions for one replica count.
@@ -228,6 +255,7 @@ impl Routes {
         let member = |member: &RingMember| Member {
             id: member.id.parse().unwrap_or(NodeId(0)),
             name: member.name.clone(),
+            region: DEFAULT_REGION.to_owned(),
             zone: member.zone.clone(),
             weight: member.weight,
             peer: member.peer.clone(),
@@ -261,6 +289,8 @@ impl Routes {
             current,
             target: None,
             target_n: Vec::new(),
+            first_region: DEFAULT_REGION.to_owned(),
+            target_regions: Vec::new(),
             abandoned: Vec::new(),
             last_change: None,
             next_bucket: BucketId(u32::MAX),

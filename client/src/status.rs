@@ -2,13 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::{ClusterNode, ClusterView};
+use crate::api::{ClusterDetails, ClusterNode, ClusterView, Finding, RegionOverview, RegionStatus};
 use crate::change::ChangeView;
 use crate::quorums::{
     Names, RECOVERING, ReplicaSets, full_disks, impaired_node, lost_by_coordinator,
 };
-use crate::ring::RingView;
+use crate::ring::{RingReport, RingView};
 use crate::text::plural;
+
+/// The lag from which a region counts as behind. Writes in flight cause less.
+const BEHIND_SECONDS: u64 = 10;
 
 /// Whether the cluster does what it promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,8 +103,43 @@ pub struct NodeStatus {
     pub disk_bytes: Option<u64>,
 }
 
-impl Status {
+/// A status with the state of the regions.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StatusReport {
+    /// The verdict. A bucket that defaults to `local` is judged by its replicas in the responding node's region.
+    #[serde(flatten)]
+    pub status: Status,
+    /// The state of the regions.
+    #[serde(flatten)]
+    pub regions: RegionOverview,
+}
+
+impl StatusReport {
     /// Judges what a node shows.
+    #[must_use]
+    pub fn judge(
+        ring: &RingReport,
+        seen: ClusterDetails,
+        change: Option<&ChangeView>,
+        agreement_age_seconds: Option<f64>,
+    ) -> Self {
+        let ClusterDetails { cluster, regions } = seen;
+        let sets = ReplicaSets::of(&ring.ring, &ring.regions.regions, &regions.placement);
+        let status = Status::of(
+            &ring.ring,
+            sets,
+            &regions.regions,
+            &cluster,
+            change,
+            agreement_age_seconds,
+        );
+        Self { status, regions }
+    }
+}
+
+impl Status {
+    /// Judges what a node of a cluster without regions shows. [`StatusReport::judge`] works for any cluster.
     #[must_use]
     pub fn judge(
         ring: &RingView,
@@ -109,13 +147,22 @@ impl Status {
         change: Option<&ChangeView>,
         agreement_age_seconds: Option<f64>,
     ) -> Self {
+        let sets = ReplicaSets::of(ring, &[], &[]);
+        Self::of(ring, sets, &[], cluster, change, agreement_age_seconds)
+    }
+
+    fn of(
+        ring: &RingView,
+        sets: Option<ReplicaSets<'_>>,
+        regions: &[RegionStatus],
+        cluster: &ClusterView,
+        change: Option<&ChangeView>,
+        agreement_age_seconds: Option<f64>,
+    ) -> Self {
         let change = change.filter(|seen| !seen.is_idle()).map(Into::into);
         let nodes = nodes(ring, cluster);
-        let (spare, margin) = spare(ring, cluster, &nodes);
-        let mut reasons = Vec::new();
-        for node in nodes.iter().filter(|node| !node.alive) {
-            reasons.push(format!("{} ({}) is down.", node.name, node.http));
-        }
+        let (spare, margin) = sets.map_or((None, 0), |sets| spare(ring, &sets, cluster, &nodes));
+        let mut reasons = dead_nodes(&nodes, regions, &cluster.findings);
         let recovering = ring.members.iter().filter(|m| m.state == RECOVERING);
         for member in recovering {
             reasons.push(format!(
@@ -132,7 +179,8 @@ impl Status {
         let few = ring
             .buckets
             .iter()
-            .filter(|bucket| usize::from(bucket.n) > nodes.len());
+            // With regions, a finding names the one that is too small.
+.filter(|bucket| regions.is_empty() && usize::from(bucket.n) > nodes.len());
         for bucket in few {
             reasons.push(format!(
                 "Bucket `{}` needs {} replicas, but the cluster has {}.",
@@ -146,6 +194,7 @@ impl Status {
             let hints = plural(waiting, "hint");
             reasons.push(format!("{hints} pending for nodes that missed writes."));
         }
+        reasons.extend(regions.iter().filter_map(behind));
         let here = &cluster.seen_from.name;
         if let Some(reason) = &cluster.not_ready {
             reasons.push(format!("{here} is not ready: {reason}."));
@@ -232,6 +281,29 @@ fn nodes(ring: &RingView, cluster: &ClusterView) -> Vec<NodeStatus> {
     nodes
 }
 
+/// Returns a sentence about each dead node, unless a finding covers its whole region.
+fn dead_nodes(nodes: &[NodeStatus], regions: &[RegionStatus], findings: &[Finding]) -> Vec<String> {
+    let is_reported = findings
+        .iter()
+        .any(|it| it.kind == Finding::REGION_UNREACHABLE);
+    let is_covered = |name: &String| {
+        let mut unreachable = regions.iter().filter(|region| region.alive == 0);
+        is_reported && unreachable.any(|region| region.nodes.contains(name))
+    };
+    let dead = nodes
+        .iter()
+        .filter(|node| !node.alive && !is_covered(&node.name));
+    dead.map(|node| format!("{} ({}) is down.", node.name, node.http))
+        .collect()
+}
+
+/// Returns a sentence about a region that lacks writes, unless a dead node explains it.
+fn behind(region: &RegionStatus) -> Option<String> {
+    let (name, lag) = (&region.name, region.lag_seconds);
+    (lag >= BEHIND_SECONDS && region.alive == region.nodes.len())
+        .then(|| format!("Region {name} is {lag} s behind: its `local` reads may miss writes."))
+}
+
 /// One sentence about a change that is running.
 fn moving(change: Option<&ChangeStatus>) -> String {
     let Some(change) = change else {
@@ -255,12 +327,14 @@ fn moving(change: Option<&ChangeStatus>) -> String {
     )
 }
 
-/// Returns [`ReplicaSets::spare`] without the dead and impaired nodes, and how many more nodes may fail. The second
+/// Returns [`ReplicaSets::spare_through`] without the dead and impaired nodes, and how many more nodes may fail. The second
 /// also counts full disks, which still serve reads and deletes, and cut links, which affect only their two ends.
-fn spare(ring: &RingView, cluster: &ClusterView, nodes: &[NodeStatus]) -> (Option<i64>, u32) {
-    let Some(sets) = ReplicaSets::of(ring) else {
-        return (None, 0);
-    };
+fn spare(
+    ring: &RingView,
+    sets: &ReplicaSets<'_>,
+    cluster: &ClusterView,
+    nodes: &[NodeStatus],
+) -> (Option<i64>, u32) {
     // A joining node holds no replicas yet, and may have the name of the member that it replaces.
     let joining = ring.members.iter().filter(|m| m.state == "joining");
     let joining: Vec<&String> = joining.map(|m| &m.id).collect();
@@ -273,7 +347,7 @@ fn spare(ring: &RingView, cluster: &ClusterView, nodes: &[NodeStatus]) -> (Optio
     if cluster.not_ready.is_some() {
         lost.insert(&cluster.seen_from.name);
     }
-    let spare = sets.spare(&lost);
+    let spare = sets.spare_through(&cluster.seen_from.name, &lost);
     lost.extend(full_disks(cluster));
     let coordinators = lost_by_coordinator(&cluster.findings, &lost);
     let views = coordinators.values().chain([&lost]);
@@ -284,7 +358,7 @@ fn spare(ring: &RingView, cluster: &ClusterView, nodes: &[NodeStatus]) -> (Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::Finding;
+    use crate::api::{BucketPlacement, RingRegion, RingRegions};
     use crate::ring::tests::view;
 
     #[test]
@@ -343,6 +417,73 @@ mod tests {
             assert_eq!(status.verdict, without_node_2);
             assert!(!status.reasons.concat().contains("cannot reach"));
         }
+    }
+
+    /// Judges two regions of three nodes, as node-1 sees them.
+    fn two_regions(quorum: &str, dead: &[usize]) -> (Verdict, u32) {
+        let mut ring = view(6);
+        ring.buckets[0].n = 6;
+        for number in dead {
+            ring.members[number - 1].alive = false;
+        }
+        let regions = ring.members.chunks(3).map(|members| RingRegion {
+            members: members.iter().map(|m| m.id.clone()).collect(),
+            buckets: [("default".to_owned(), 3)].into(),
+            ..RingRegion::default()
+        });
+        let regions = RingRegions {
+            region: None,
+            regions: regions.collect(),
+        };
+        let mut seen = ClusterDetails::default();
+        seen.cluster.seen_from.name = "node-1".to_owned();
+        seen.regions.placement.push(BucketPlacement {
+            bucket: "default".to_owned(),
+            quorum: quorum.to_owned(),
+            ..BucketPlacement::default()
+        });
+        let status = StatusReport::judge(&RingReport { ring, regions }, seen, None, None).status;
+        (status.verdict, status.failures_survived)
+    }
+
+    #[test]
+    fn regions_are_judged_by_the_quorum_of_the_bucket() {
+        use Verdict::{Degraded, Healthy, Unavailable};
+        for (quorum, dead, expected) in [
+            ("local", &[][..], (Healthy, 1)),
+            ("local", &[4, 5, 6], (Degraded, 1)),
+            ("local", &[4, 5], (Degraded, 0)),
+            ("local", &[2, 3], (Unavailable, 0)),
+            ("quorum", &[], (Healthy, 2)),
+            ("quorum", &[2, 3], (Degraded, 0)),
+            ("quorum", &[4, 5, 6], (Unavailable, 0)),
+            ("each", &[2, 4], (Degraded, 0)),
+            ("each", &[4, 5], (Unavailable, 0)),
+        ] {
+            assert_eq!(
+                two_regions(quorum, dead),
+                expected,
+                "{quorum} without {dead:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_region_that_is_behind_degrades_the_cluster() {
+        let judge = |lag_seconds| {
+            let mut seen = ClusterDetails::default();
+            seen.regions.regions.push(RegionStatus {
+                name: "us".to_owned(),
+                lag_seconds,
+                ..RegionStatus::default()
+            });
+            let (ring, regions) = (view(3), RingRegions::default());
+            StatusReport::judge(&RingReport { ring, regions }, seen, None, None).status
+        };
+        assert_eq!(judge(BEHIND_SECONDS - 1).verdict, Verdict::Healthy);
+        let status = judge(20);
+        assert_eq!(status.verdict, Verdict::Degraded);
+        assert!(status.reasons[0].starts_with("Region us is 20 s behind"));
     }
 
     #[test]

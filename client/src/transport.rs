@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client as HyperClient;
@@ -137,6 +137,9 @@ impl Transport {
         response: Response<hyper::body::Incoming>,
     ) -> Result<Answer, Cause> {
         let (head, body) = response.into_parts();
+        if let Some(Ok(region)) = head.headers.get("x-torc-region").map(HeaderValue::to_str) {
+            node.set_region(region);
+        }
         let limit = self.answer_bytes_max;
         let body = Limited::new(body, limit).collect().await.map_err(|error| {
             if error.is::<LengthLimitError>() {

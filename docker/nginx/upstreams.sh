@@ -50,6 +50,12 @@ write() {
   for address in $1; do
     echo "server $address:$PORT max_fails=0;"
   done >"$into/servers-again.conf"
+  for address in $1; do
+    echo "server $address:6379 max_fails=1 fail_timeout=5s;"
+  done >"$into/servers-resp.conf"
+  for address in $1; do
+    echo "server $address:9081 max_fails=1 fail_timeout=5s;"
+  done >"$into/servers-admin.conf"
 }
 
 # When nobody has the name (all nodes are down, or the name server is), the last list stays.

@@ -25,7 +25,7 @@ use crate::pace::{Pace, Schedule, Ticker};
 use crate::record::{GapTracker, Record};
 use crate::target::{Connection, Connector, Done, Failure, Request, Target};
 use crate::usage::Usage;
-use crate::workload::{Drawn, Generator, Kind, Records, Workload};
+use crate::workload::{Drawn, Generator, Kind, OPENING_BALANCE, Records, Workload, account};
 
 /// Connections of one run.
 pub const CONNECTIONS_MAX: usize = 4_096;
@@ -70,10 +70,7 @@ impl Plan {
     /// # Errors
     /// Names the first that is not.
     pub fn check(&self) -> Result<(), Error> {
-        let range = |what, given: String, fits, least: &str, most: String| {
-            if fits {
-                return Ok(());
-            }
+        let out_of_range = |what, given: String, least: &str, most: String| {
             Err(Error::OutOfRange {
                 what,
                 given,
@@ -81,49 +78,29 @@ impl Plan {
                 most,
             })
         };
-        let connections = (1..=CONNECTIONS_MAX).contains(&self.connections);
-        range(
+        let count = |what, given: u64, most: u64| {
+            if (1..=most).contains(&given) {
+                return Ok(());
+            }
+            out_of_range(what, given.to_string(), "1", most.to_string())
+        };
+        let (connections, workers) = (self.connections as u64, self.workers as u64);
+        count(
             "the number of connections",
-            self.connections.to_string(),
             connections,
-            "1",
-            CONNECTIONS_MAX.to_string(),
+            CONNECTIONS_MAX as u64,
         )?;
-        let workers = (1..=WORKERS_MAX).contains(&self.workers);
-        range(
-            "the number of workers",
-            self.workers.to_string(),
-            workers,
-            "1",
-            WORKERS_MAX.to_string(),
-        )?;
-        let time = !self.duration.is_zero()
-            && self.duration <= DURATION_MAX
-            && self.warm_up <= DURATION_MAX;
-        range(
-            "the duration",
-            format!("{:?}", self.duration),
-            time,
-            "1ms",
-            format!("{DURATION_MAX:?}"),
-        )?;
-        let operations = (1..=OPERATIONS_MAX).contains(&self.operations);
-        range(
-            "the number of operations",
-            self.operations.to_string(),
-            operations,
-            "1",
-            OPERATIONS_MAX.to_string(),
-        )?;
-        if let Pace::Open { per_second, .. } = self.pace {
-            let rate = per_second > 0.0 && per_second <= RATE_MAX;
-            range(
-                "the rate",
-                per_second.to_string(),
-                rate,
-                "above 0",
-                RATE_MAX.to_string(),
-            )?;
+        count("the number of workers", workers, WORKERS_MAX as u64)?;
+        if self.duration.is_zero() || self.duration.max(self.warm_up) > DURATION_MAX {
+            let [given, most] = [self.duration, DURATION_MAX].map(|time| format!("{time:?}"));
+            return out_of_range("the duration", given, "1ms", most);
+        }
+        count("the number of operations", self.operations, OPERATIONS_MAX)?;
+        if let Pace::Open { per_second, .. } = self.pace
+            && !(per_second > 0.0 && per_second <= RATE_MAX)
+        {
+            let [given, most] = [per_second, RATE_MAX].map(|rate| rate.to_string());
+            return out_of_range("the rate", given, "above 0", most);
         }
         Ok(())
     }
@@ -193,7 +170,35 @@ enum Phase {
     Run,
 }
 
-impl Shared<'_> {
+impl<'a> Shared<'a> {
+    fn new(
+        phase: Phase,
+        plan: &'a Plan,
+        target: &'a Target,
+        workload: &Arc<Workload>,
+        progress: &'a Progress,
+    ) -> Self {
+        let (records, lead, warm_up, duration) = match phase {
+            Phase::Load => (0, Duration::ZERO, Duration::ZERO, DURATION_MAX),
+            Phase::Run => (workload.records, LEAD, plan.warm_up, plan.duration),
+        };
+        let start = Instant::now() + lead;
+        Self {
+            plan,
+            target,
+            workload: Arc::clone(workload),
+            records: Arc::new(Records::new(records)),
+            progress,
+            phase,
+            start,
+            begin: start + warm_up,
+            end: start + warm_up + duration,
+            claimed: AtomicU64::new(0),
+            failed: AtomicU64::new(0),
+            gaps: GapTracker::default(),
+        }
+    }
+
     /// How long it lasted, if the last operation ended after that time. What ends after the planned end is late,
     /// and makes nothing longer.
     fn lasted(&self, last: Duration) -> Duration {
@@ -220,21 +225,7 @@ pub fn load(
     progress: &Progress,
 ) -> Result<Measured, Error> {
     plan.check()?;
-    let begin = Instant::now();
-    let shared = Shared {
-        plan,
-        target,
-        workload: Arc::clone(workload),
-        records: Arc::new(Records::new(0)),
-        progress,
-        phase: Phase::Load,
-        start: begin,
-        begin,
-        end: begin + DURATION_MAX,
-        claimed: AtomicU64::new(0),
-        failed: AtomicU64::new(0),
-        gaps: GapTracker::default(),
-    };
+    let shared = Shared::new(Phase::Load, plan, target, workload, progress);
     let measured = work(&shared)?;
     let failed = shared.failed.load(Ordering::Relaxed);
     if failed > 0 {
@@ -263,23 +254,7 @@ pub fn run(
     progress: &Progress,
 ) -> Result<Measured, Error> {
     plan.check()?;
-    let start = Instant::now() + LEAD;
-    let begin = start + plan.warm_up;
-    let shared = Shared {
-        plan,
-        target,
-        workload: Arc::clone(workload),
-        records: Arc::new(Records::new(workload.records)),
-        progress,
-        phase: Phase::Run,
-        start,
-        begin,
-        end: begin + plan.duration,
-        claimed: AtomicU64::new(0),
-        failed: AtomicU64::new(0),
-        gaps: GapTracker::default(),
-    };
-    work(&shared)
+    work(&Shared::new(Phase::Run, plan, target, workload, progress))
 }
 
 fn work(shared: &Shared<'_>) -> Result<Measured, Error> {
@@ -424,11 +399,11 @@ fn schedule(shared: &Shared<'_>, number: usize, workers: usize) -> Option<Peekab
         return None;
     }
     // The warm-up has the same rate.
-    let span = (shared.start, shared.end);
+    let span = shared.start..shared.end;
     let phase = number as f64 / workers as f64;
     let rng = SmallRng::seed_from_u64(shared.plan.seed ^ number as u64);
     let each = per_second / workers as f64;
-    Some(Schedule::new(span, each, (arrivals, phase), rng).peekable())
+    Some(Schedule::new(span, each, arrivals, phase, rng).peekable())
 }
 
 impl Lane<'_> {
@@ -576,8 +551,12 @@ impl Lane<'_> {
             if record >= self.shared.workload.records {
                 return;
             }
-            let key = self.shared.workload.key(record);
-            let value = self.generator.borrow_mut().value();
+            let workload = &self.shared.workload;
+            let (key, value) = if workload.mix.has_only(Kind::Transfer) {
+                (account(record), OPENING_BALANCE.to_string().into())
+            } else {
+                (workload.key(record), self.generator.borrow_mut().value())
+            };
             let mut attempt = 1;
             loop {
                 let begin = Instant::now();
@@ -653,6 +632,10 @@ async fn perform(
             .increment(&format!("counter{}", drawn.record))
             .await
             .map(|()| false),
+        Kind::Transfer => {
+            let [from, to] = [drawn.record, drawn.payee].map(account);
+            connection.transfer([&from, &to]).await
+        }
         Kind::Scan | Kind::Prefix => {
             let records = drawn.record..drawn.record + drawn.count;
             keys.clear();

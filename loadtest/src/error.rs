@@ -16,7 +16,7 @@ pub enum Error {
     },
     /// A mix that is none.
     #[error(
-        "invalid operation mix `{given}`; expected weights such as get=95,put=5 (operations: get, put, insert, scan, prefix, rmw, delete, cas, incr)"
+        "invalid operation mix `{given}`; expected weights such as get=95,put=5 (operations: get, put, insert, scan, prefix, rmw, delete, cas, incr, transfer)"
     )]
     BadMix {
         /// What was given.
@@ -77,6 +77,18 @@ pub enum Error {
         /// Where.
         address: String,
         /// What the attempt ended with.
+        reason: String,
+    },
+    /// The target is there, but fails the first request.
+    #[error("{target} at {address} refused the first request: {reason}")]
+    Refused {
+        /// Which target.
+        target: &'static str,
+        /// The address that responded.
+        address: String,
+        /// The HTTP status.
+        status: u16,
+        /// The status, and the server's explanation if it gave one.
         reason: String,
     },
     /// The load phase left records unwritten.

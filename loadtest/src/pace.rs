@@ -4,6 +4,7 @@
 //! kernel wakes within some ten microseconds.
 
 use std::io;
+use std::ops::Range;
 #[cfg(target_os = "linux")]
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
@@ -74,15 +75,16 @@ pub(crate) struct Schedule {
 impl Schedule {
     /// Between two times, so many in a second; `phase` from 0 to 1 shifts it by that part of a distance.
     pub(crate) fn new(
-        (begin, end): (Instant, Instant),
+        span: Range<Instant>,
         per_second: f64,
-        (arrivals, phase): (Arrivals, f64),
+        arrivals: Arrivals,
+        phase: f64,
         rng: SmallRng,
     ) -> Self {
         let distance = 1.0 / per_second;
         Self {
-            next: begin + Duration::from_secs_f64(distance * phase),
-            end,
+            next: span.start + Duration::from_secs_f64(distance * phase),
+            end: span.end,
             distance,
             arrivals,
             rng,
@@ -172,8 +174,8 @@ mod tests {
 
     fn count(arrivals: Arrivals) -> usize {
         let begin = Instant::now();
-        let span = (begin, begin + Duration::from_secs(10));
-        Schedule::new(span, 1_000.0, (arrivals, 0.5), SmallRng::seed_from_u64(5)).count()
+        let span = begin..begin + Duration::from_secs(10);
+        Schedule::new(span, 1_000.0, arrivals, 0.5, SmallRng::seed_from_u64(5)).count()
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! Invariant: each key has one writer, which waits for each probe before it writes again; so the last
 //! acknowledged write is known without a doubt.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -255,7 +255,7 @@ impl Probing<'_> {
             .map_err(Error::Worker)?;
         let connector = Connector::new(self.target)?;
         let seen = RefCell::new(Seen::new());
-        let fault = Cell::new(None);
+        let mut fault = None;
         runtime.block_on(async {
             let (connector, seen) = (&connector, &seen);
             let lanes = (number..self.plan.lanes).step_by(workers);
@@ -275,15 +275,12 @@ impl Probing<'_> {
                 .collect();
             while let Some(done) = lanes.next().await {
                 if let Err(error) = done {
-                    fault.set(Some(error));
+                    fault = Some(error);
                     self.progress.stop();
                 }
             }
         });
-        match fault.into_inner() {
-            Some(error) => Err(error),
-            None => Ok(seen.into_inner()),
-        }
+        fault.map_or(Ok(seen.into_inner()), Err)
     }
 
     async fn probe(self, mut lane: Lane, seen: &RefCell<Seen>) -> Result<(), Error> {

@@ -1,23 +1,35 @@
 // The key list. In a bucket without an index, folders and sorting cover only the keys loaded so far.
 
-import { $, base64, button, decoded, describe, json, make, named, onSubmit, readable, size, unbase64, utf8 } from "./common.js";
-import { openKey } from "./key.js";
+import { describe, getJson, query } from "./api.js";
+import { $, button, make, offer, onSubmit, patch, span } from "./dom.js";
+import { base64, compare, decoded, keyText, marked, named, plural, readable, size, unbase64, utf8 } from "./format.js";
+import { askToDeleteFolder, newKey, onBucketChange, openKey, showControls } from "./key.js";
+import { bucketPath } from "./kv.js";
+import { address, bucketNamed, bucketNames, can, remember, withinScope } from "./session.js";
 
 const PAGE_KEYS = 1000;
 const KEYS_MAX = 10000;
-const compare = new Intl.Collator(undefined, { numeric: true }).compare;
+const FILTER_DELAY_MS = 250;
+const BASE64 = /^(?:[A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2}(?:[A-Za-z0-9+/]{2}|[A-Za-z0-9+/]=|==)$/;
 
 let listing = null;
+/** The bucket and key in the editor. */
+let opened = null;
+let filterTimer;
+
+const parentOf = (name) => name.slice(0, name.lastIndexOf("/") + 1);
 
 function list(prefix) {
-  $("prefix").value = prefix;
-  listing = { bucket: $("bucket").value, prefix, keys: new Map(), folders: new Set(), cursor: null, delimited: $("folders").checked };
+  clearTimeout(filterTimer);
+  const bucket = $("bucket").value;
+  if ($("prefix").value !== prefix) $("prefix").value = prefix;
+  listing = { bucket, prefix, keys: new Map(), folders: new Set(), cursor: null, delimited: $("folders").checked && bucketNamed(bucket)?.ordered };
   render();
   loadPage();
 }
 
-function navigate(prefix) {
-  history.pushState(null, "", `#${new URLSearchParams({ bucket: $("bucket").value, prefix })}`);
+function navigate(prefix, replace = false) {
+  remember(address({ bucket: $("bucket").value, prefix }), replace);
   list(prefix);
 }
 
@@ -26,14 +38,12 @@ function note(text, mood = "") {
 }
 
 async function fetchPage(own) {
-  const query = new URLSearchParams({ prefix: own.prefix, limit: PAGE_KEYS, deadline: "10s" });
-  if (own.cursor) query.set("cursor", own.cursor);
-  if (own.delimited) query.set("delimiter", "/");
+  const { bucket, prefix, cursor, delimited } = own;
   try {
-    return await json(`/kv/${encodeURIComponent(own.bucket)}?${query}`);
+    return await getJson(`${bucketPath(bucket)}?${query({ prefix, cursor, limit: PAGE_KEYS, deadline: "10s", delimiter: delimited && "/" })}`);
   } catch (error) {
-    if (!own.delimited || own.loaded) throw error;
-    // The bucket may have no index. Any other error will repeat.
+    if (!delimited || own.loaded || error.status !== 503) throw error;
+    // The index may still be building. Any other error will repeat.
     own.delimited = false;
     return fetchPage(own);
   }
@@ -48,6 +58,7 @@ async function loadPage() {
     for (const prefix of page.prefixes ?? []) {
       const name = readable(decoded({ prefix, encoding: page.prefixes_encoding }, "prefix"));
       if (name) own.folders.add(name);
+      else own.hasBinaryFolders = true;
     }
     for (const entry of page.keys) {
       const key = decoded(entry, "key");
@@ -62,8 +73,10 @@ async function loadPage() {
   }
 }
 
-const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
-const parentOf = (name) => name.slice(0, name.lastIndexOf("/") + 1);
+function markOpened() {
+  const id = opened?.bucket === listing?.bucket && opened && base64(opened.key);
+  for (const row of $("keys").querySelectorAll(".file")) row.ariaCurrent = row.value === id ? "true" : null;
+}
 
 function render() {
   const { bucket, prefix, keys, cursor } = listing;
@@ -71,39 +84,55 @@ function render() {
   const parent = parentOf(prefix);
   const folders = new Set([...listing.folders].map((name) => name.slice(parent.length)));
   const files = [];
-  for (const entry of keys.values()) {
-    const rest = grouped ? readable(entry.key)?.slice(parent.length) : "";
+  for (const [id, entry] of keys) {
+    const rest = grouped ? keyText(entry.key)?.slice(parent.length) : "";
     const folder = rest?.slice(0, rest.indexOf("/") + 1);
     if (folder) folders.add(folder);
-    else files.push([rest || named(entry.key), entry]);
+    else files.push({ ...entry, id, name: rest ? marked(rest) : named(entry.key) });
   }
-  const sorted = (entries) => [...entries].sort(([a], [b]) => compare(a, b));
-  const row = (control, detail) => make("li", {}, control, make("span", {}, detail));
-  $("keys").replaceChildren(
-    ...[...folders].sort(compare).map((name) => row(button(name, () => navigate(parent + name), "folder"), "")),
-    ...sorted(files).map(([name, entry]) => row(button(name, () => openKey(entry.key), "file"), size(entry.size))));
+  const row = (className, name, onclick, detail, value = "") => make("li", {},
+    make("button", { type: "button", className, onclick, value, title: name, tabIndex: -1 }, span("name", name), span("hint", detail)));
+  patch($("keys"),
+    [...folders].sort(compare).map((name) => row("folder", marked(name), () => navigate(parent + name))),
+    files.sort((a, b) => compare(a.name, b.name)).map((file) => row("file", file.name, () => openKey(file.key), size(file.size), file.id)));
+  // The list is one stop of the Tab key; the arrow keys move within it.
+  $("keys").querySelector("button")?.setAttribute("tabindex", 0);
+  markOpened();
   const steps = parent.match(/[^/]*\//g) ?? [];
-  $("crumbs").replaceChildren(...[bucket, ...steps].map((name, depth) => button(name, () => navigate(steps.slice(0, depth).join("")))));
-  $("more").hidden = !cursor || keys.size >= KEYS_MAX;
-  const bytes = files.reduce((sum, [, entry]) => sum + entry.size, 0);
-  const total = `${folders.size ? `${counted(folders.size, "folder")}, ` : ""}${counted(files.length, "key")}, ${size(bytes)}`;
+  patch($("crumbs"), [bucket, ...steps].map((name, depth) => button(marked(name), () => navigate(withinScope(steps.slice(0, depth).join(""))), "crumb")));
+  $("more").hidden = !cursor || keys.size + listing.folders.size >= KEYS_MAX;
+  $("delete-folder").hidden = !prefix.endsWith("/") || !can("write");
+  $("follow").href = address({ page: "changes", bucket, prefix });
+  const bytes = files.reduce((sum, file) => sum + file.size, 0);
+  const total = `${folders.size ? `${plural(folders.size, "folder")}, ` : ""}${plural(files.length, "key")}, ${size(bytes)}`;
   if (cursor) note(`Incomplete: ${total} loaded. Load more, or use a longer prefix.`, "warn");
+  else if (listing.hasBinaryFolders) note(`${total}. Turn folders off to see those with binary names.`, "warn");
   else note(folders.size + files.length ? `${total}.` : "No matching keys.");
 }
 
+function refresh() {
+  // A deleted bucket stays selected, so that a Put cannot go to another one.
+  offer($("bucket"), [...new Set([...bucketNames(), $("bucket").value].filter(Boolean))]);
+  showControls();
+}
+
 /** Shows what the address names, or else the token's scope. */
-export function followAddress(token) {
-  const address = new URLSearchParams(location.hash.slice(1));
-  const bucket = address.get("bucket") ?? token?.bucket ?? $("bucket").value;
-  if (!Array.from($("bucket").options).some((option) => option.value === bucket)) {
-    note(`Bucket “${bucket}” does not exist.`, "bad");
+function enter(parameters) {
+  const names = bucketNames();
+  const bucket = parameters.get("bucket") ?? listing?.bucket ?? (names.includes("default") ? "default" : names[0]);
+  refresh();
+  if (!names.includes(bucket)) {
+    listing = null;
+    patch($("keys"));
+    note(bucket ? `The bucket “${bucket}” does not exist, or the token has no access to it.` : "There is no bucket to show.", "bad");
     return;
   }
   $("bucket").value = bucket;
-  const prefix = address.get("prefix") ?? parentOf(address.get("key") ?? "");
-  list(prefix.startsWith(token?.prefix ?? "") ? prefix : token.prefix);
-  if (address.has("key")) openKey(utf8(address.get("key")));
-  else if (address.has("base64")) openKey(unbase64(address.get("base64")));
+  if (bucket !== listing?.bucket) onBucketChange();
+  const isBare = ["bucket", "prefix", "key", "base64"].every((name) => !parameters.has(name));
+  list(withinScope(isBare ? listing?.prefix ?? "" : parameters.get("prefix") ?? parentOf(parameters.get("key") ?? "")));
+  if (parameters.has("key")) openKey(utf8(parameters.get("key")));
+  else if (BASE64.test(parameters.get("base64") ?? "")) openKey(unbase64(parameters.get("base64")));
 }
 
 // Without an index, a new listing would read the whole bucket again.
@@ -113,7 +142,29 @@ document.addEventListener("written", ({ detail }) => {
   else listing.keys.set(base64(detail.key), detail);
   render();
 });
+document.addEventListener("folder-deleted", ({ detail }) => { if (listing?.bucket === detail.bucket) list(listing.prefix); });
+document.addEventListener("key-opened", ({ detail }) => { opened = detail; markOpened(); });
+document.addEventListener("keydown", (event) => {
+  if (event.key !== "/" || $("page-keys").hidden || event.target.closest("input, textarea, select, dialog")) return;
+  event.preventDefault();
+  $("prefix").focus();
+});
+$("keys").addEventListener("keydown", (event) => {
+  const row = event.target.closest("li");
+  const next = { ArrowDown: row?.nextSibling, ArrowUp: row?.previousSibling, Home: $("keys").firstChild, End: $("keys").lastChild }[event.key];
+  if (!next) return;
+  event.preventDefault();
+  next.firstChild.focus();
+});
 onSubmit("list-form", () => navigate($("prefix").value));
-$("bucket").addEventListener("change", () => navigate(""));
+$("prefix").addEventListener("input", () => {
+  clearTimeout(filterTimer);
+  if (bucketNamed($("bucket").value)?.ordered) filterTimer = setTimeout(() => navigate($("prefix").value, true), FILTER_DELAY_MS);
+});
+$("bucket").addEventListener("change", () => navigate(withinScope("")));
 $("folders").addEventListener("change", () => { if (listing) list(listing.prefix); });
 $("more").addEventListener("click", loadPage);
+$("new-key").addEventListener("click", () => newKey(parentOf(listing?.prefix ?? "")));
+$("delete-folder").addEventListener("click", () => { if (listing) askToDeleteFolder(listing.bucket, listing.prefix); });
+
+export const keysPage = { title: "Keys", role: "read", enter, refresh, leave: () => clearTimeout(filterTimer) };

@@ -1,80 +1,151 @@
-// The console of a torc node. Keys, values and names come from anywhere: all of it enters the page as
-// text (textContent, values of fields), never as markup, and the policy of the page allows no other script.
+// The console's shell: signing in, navigation and periodic refreshes.
+//
+// A page has a `title`, may need a `role` and the `admin` listener, and may define `enter(parameters)`, `refresh()`
+// and `leave()`. Its element is `#page-NAME`.
 
-import { refreshAdmin } from "./admin.js";
-import { followAddress } from "./browse.js";
-import { refreshCharts } from "./charts.js";
-import { showCluster, showHealth, showStatus } from "./cluster.js";
-import { $, TOKEN, ask, describe, json, onAdmin, onSubmit } from "./common.js";
+import { TOKEN, describe } from "./api.js";
+import { keysPage } from "./browse.js";
+import { bucketsPage } from "./buckets.js";
+import { changesPage } from "./changes.js";
+import { $, code, link, onSubmit, patch } from "./dom.js";
+import { clock } from "./format.js";
+import { forgetKey } from "./key.js";
+import { metricsPage } from "./metrics.js";
+import { MOODS, overviewPage } from "./overview.js";
+import { ringPage } from "./ring.js";
+import { address, can, identify, observe, onAdmin, session } from "./session.js";
+import { tokensPage } from "./tokens.js";
+import { topPage } from "./top.js";
 
 const REFRESH_MS = 2000;
+const PAGES = new Map(Object.entries({
+  overview: overviewPage, metrics: metricsPage, top: topPage, keys: keysPage,
+  changes: changesPage, buckets: bucketsPage, ring: ringPage, tokens: tokensPage,
+}));
 
-/** The name, role and scope of the token in use. */
-let token = null;
-let started = false;
+const isServed = (page) => onAdmin || !page.admin;
+const isAllowed = (page) => !page.role || can(page.role);
+
+/** The open page; null if there is none, or the caller may not use it. */
+let current = null;
+/** The token for which the address was opened. */
+let openedFor;
+
+function pageName(parameters) {
+  if (PAGES.has(parameters.get("page"))) return parameters.get("page");
+  if (["bucket", "prefix", "key", "base64"].some((name) => parameters.has(name))) return "keys";
+  return can("read") && !(onAdmin && can("metrics")) ? "keys" : "overview";
+}
+
+function explainDenial(page) {
+  if (!isServed(page)) return ["This page is on the admin listener, which has port 9081 by default and 9080 under ", code("make up"), "."];
+  const { name, role } = session.token;
+  return ["This page needs a token with the ", code(page.role), " role. The token ", code(name), " has the role ", code(role), "."];
+}
+
+function openAddress() {
+  const parameters = new URLSearchParams(location.hash.slice(1));
+  const name = pageName(parameters);
+  const page = PAGES.get(name);
+  current?.leave?.();
+  current = isServed(page) && isAllowed(page) ? page : null;
+  patch($("pages"), [...PAGES].filter(([, other]) => isServed(other)).map(([id, other]) => Object.assign(
+    link(other.title, address({ page: id }), isAllowed(other) ? "" : "locked"), { ariaCurrent: other === page ? "page" : null })));
+  $("title").textContent = page.title;
+  document.title = `${page.title} · torc · ${$("node").textContent}`;
+  for (const [id, other] of PAGES) $(`page-${id}`).hidden = other !== current;
+  $("denied").hidden = Boolean(current);
+  patch($("denied"), !current && explainDenial(page));
+  current?.enter?.(parameters);
+}
+
+function showHealth(text, mood = "") {
+  $("health").className = `pill ${mood}`;
+  patch($("health"), text);
+}
+
+function showSession() {
+  const { token, status, health } = session;
+  const verdict = status?.verdict ?? (health.status === "ok" ? "healthy" : health.status);
+  showHealth(verdict, MOODS[verdict]);
+  $("sign-in").hidden = true;
+  $("main").hidden = $("pages").hidden = false;
+  $("account").hidden = !token;
+  if (token) patch($("who"), `${token.name} (${token.role})`);
+}
 
 function askForToken() {
   $("sign-in-note").textContent = sessionStorage.getItem(TOKEN) ? "The token is unknown, expired or revoked." : "";
   sessionStorage.removeItem(TOKEN);
-  Object.assign($("health"), { textContent: "signed out", className: "pill" });
-  $("main").hidden = $("sign-out").hidden = $("offline").hidden = true;
+  current?.leave?.();
+  current = null;
+  if (openedFor) forgetKey();
+  openedFor = undefined;
+  showHealth("signed out");
+  $("title").textContent = "Sign in";
+  $("main").hidden = $("pages").hidden = $("account").hidden = $("offline").hidden = true;
   $("sign-in").hidden = false;
   $("token").focus();
 }
 
 async function update() {
-  ({ token } = await json("/auth"));
-  $("main").hidden = false;
-  $("sign-in").hidden = true;
-  $("sign-out").hidden = !token;
-  if (token) $("sign-out").textContent = `Sign out ${token.name} (${token.role})`;
-  // A link cannot carry the token.
-  for (const link of document.querySelectorAll("nav .raw")) link.hidden = Boolean(token);
-  // 503 has the components too.
-  const health = await (await ask("/health")).json();
-  // Other roles see this node's health in place of the cluster's verdict.
-  const monitors = !token || ["admin", "metrics"].includes(token.role);
-  const [cluster, status] = await Promise.all([json(onAdmin ? "/cluster" : "/ring"), monitors && json("/status")])
-    .finally(() => showHealth(health));
-  showCluster(cluster);
-  if (status) showStatus(status);
-  if (onAdmin) {
-    await Promise.all([refreshCharts(cluster.nodes), refreshAdmin(cluster, status)]);
-  } else if (!started) {
-    started = true;
-    followAddress(token);
-  }
-}
-
-async function refresh() {
-  const offline = $("offline");
+  const secret = sessionStorage.getItem(TOKEN);
+  let isReachable = false;
   try {
-    await update();
-    offline.hidden = true;
-    $("seen").textContent = `Updated ${new Date().toLocaleTimeString()}`;
+    await identify();
+    await observe();
+    isReachable = true;
+    showSession();
+    const caller = JSON.stringify([session.enforced, session.token]);
+    if (openedFor !== caller) openAddress();
+    openedFor = caller;
+    await current?.refresh?.();
+    $("offline").hidden = true;
+    $("main").classList.remove("stale");
+    $("seen").textContent = `Updated ${clock(Date.now())}`;
   } catch (error) {
-    if (error.status === 401) { askForToken(); return; }
-    const said = `${describe(error)} Retrying.`;
-    // Said once: a screen reader reads out every change.
-    if (offline.hidden || offline.textContent !== said) offline.textContent = said;
-    offline.hidden = false;
-    if (!error.status) { $("health").textContent = "unreachable"; $("health").className = "pill bad"; }
+    if (error.status === 401) {
+      // A request with the previous secret says nothing about the present one.
+      if (secret === sessionStorage.getItem(TOKEN)) askForToken();
+      return;
+    }
+    patch($("offline"), describe(error), error.status === 403 ? "" : " Retrying.");
+    $("offline").hidden = false;
+    $("main").classList.add("stale");
+    if (!isReachable) showHealth(error.status && error.facts.type ? "not ready" : "unreachable", "bad");
   }
 }
 
+let wake = () => {};
+let isDue = true;
+
+function refreshNow() {
+  isDue = true;
+  wake();
+}
+
+/** Runs one update at a time, so that an old response never replaces a newer one. */
 async function keepFresh() {
-  await refresh();
   for (;;) {
-    await new Promise((done) => setTimeout(done, REFRESH_MS));
-    if (!document.hidden && $("sign-in").hidden) await refresh();
+    const isWanted = isDue || (!document.hidden && $("sign-in").hidden);
+    isDue = false;
+    if (isWanted) await update();
+    if (!isDue) await new Promise((done) => { wake = done; setTimeout(done, REFRESH_MS); });
   }
 }
 
 onSubmit("sign-in", () => {
   sessionStorage.setItem(TOKEN, $("token").value.trim());
   $("token").value = "";
-  refresh();
+  refreshNow();
 });
 $("sign-out").addEventListener("click", () => { sessionStorage.removeItem(TOKEN); location.reload(); });
-window.addEventListener("hashchange", () => { if (started && location.hash !== "#main") followAddress(token); });
+$("skip").addEventListener("click", (event) => { event.preventDefault(); $("main").focus(); });
+window.addEventListener("hashchange", () => {
+  if (openedFor === undefined) return;
+  openAddress();
+  refreshNow();
+});
+document.addEventListener("changed", refreshNow);
+document.addEventListener("visibilitychange", () => { if (!document.hidden && $("sign-in").hidden) refreshNow(); });
 keepFresh();

@@ -1,23 +1,58 @@
 // The value editor. It returns the bytes that it was given, except where the user changed them.
 
-import { $, readable, size, utf8 } from "./common.js";
+import { $, button, hint, make, patch, state } from "./dom.js";
+import { hexDump, plural, readable, size, utf8 } from "./format.js";
 
 const EDITABLE_MAX = 1 << 20;
-const PLACEHOLDER = $("value").placeholder;
+const TEXT_SHOWN_MAX = 64 * 1024;
+const HEX_SHOWN_MAX = 1024;
+const CHECK_DELAY_MS = 150;
+/** Indentation grows with the square of the depth. */
+const FORMAT_DEPTH_MAX = 100;
+const PICTURES = ["image/png", "image/jpeg", "image/gif", "image/webp"];
 
-/** `text` is what the text area showed for `bytes`. */
-let original = { bytes: new Uint8Array(), text: "" };
+/** The editor's content before the user typed: `text` is what the text area showed for `bytes`. */
+let original = { bytes: new Uint8Array(), text: "", isSaved: true };
+let blobUrls = [];
 
-export function load(bytes, type) {
-  const text = bytes.length <= EDITABLE_MAX ? readable(bytes) : null;
-  $("value").value = text ?? "";
-  $("value").placeholder = text === null ? `${size(bytes.length)} that cannot be edited as text. Put keeps them; typing replaces them.` : PLACEHOLDER;
-  $("type").value = type;
-  $("file").value = "";
-  original = { bytes, text: $("value").value };
+/** Returns a URL of the bytes, valid until the next `load`. Only images keep their type: a stored page must not run on this origin. */
+export function blobUrl(bytes, type) {
+  blobUrls.push(URL.createObjectURL(new Blob([bytes], { type: PICTURES.includes(type) ? type : "application/octet-stream" })));
+  return blobUrls.at(-1);
 }
 
-export const isChanged = () => $("file").files.length > 0 || $("value").value !== original.text;
+/** Shows a value that is not being edited. */
+export function preview(bytes, type) {
+  const text = readable(bytes);
+  const block = (className, content) => make("pre", { className, tabIndex: 0 }, content);
+  if (bytes.length === 0) return [hint("The value is empty.")];
+  if (text !== null) return [text.length > TEXT_SHOWN_MAX && hint("Only the beginning is shown."), block("shown", text.slice(0, TEXT_SHOWN_MAX))];
+  return [PICTURES.includes(type) && make("img", { className: "picture", alt: "The value as an image", src: blobUrl(bytes, type) }),
+    hint(bytes.length > HEX_SHOWN_MAX ? `Binary; the first ${size(HEX_SHOWN_MAX)} is shown.` : "Binary."), block("shown hex", hexDump(bytes.subarray(0, HEX_SHOWN_MAX)))];
+}
+
+/** Puts a value into the editor. One that is not `isSaved` counts as an edit. */
+export function set(bytes, type, isSaved = false) {
+  const text = bytes.length <= EDITABLE_MAX ? readable(bytes) : null;
+  $("value").value = text ?? "";
+  $("value").hidden = text === null;
+  $("preview").hidden = text !== null;
+  $("preview").replaceChildren(make("div", {}, text === null && [
+    button("Replace with text", () => { set(new Uint8Array(), ""); $("value").focus(); }, "small"), preview(bytes, type)]));
+  $("type").value = type ?? "";
+  original = { bytes, text: $("value").value, isSaved };
+  check();
+}
+
+/** Shows a stored value, or with no arguments nothing. */
+export function load(bytes = new Uint8Array(), type = "") {
+  for (const url of blobUrls) URL.revokeObjectURL(url);
+  blobUrls = [];
+  set(bytes, type, true);
+}
+
+const isTyped = () => $("value").value !== original.text;
+export const isChanged = () => !original.isSaved || isTyped();
 
 /** A text area turns CR and CRLF into LF. Unchanged lines get their ending back, others that of the first line. */
 function restoreLineEndings(before, after) {
@@ -32,13 +67,57 @@ function restoreLineEndings(before, after) {
   return lines.map((line) => line + (endings.get(line)?.pop() ?? parts[1] ?? "\n")).join("") + last;
 }
 
-export async function content() {
-  const file = $("file").files[0];
-  const type = $("type").value.trim() || (file ? "application/octet-stream" : "text/plain; charset=utf-8");
-  if (file) return { type, bytes: new Uint8Array(await file.arrayBuffer()) };
-  if (!isChanged()) return { type, bytes: original.bytes };
+const isJsonType = () => /^[^;]*[/+]json\s*(;|$)/i.test($("type").value);
+const looksLikeJson = () => /^\s*[[{]/.test($("value").value);
+
+function parseError() {
+  try {
+    JSON.parse($("value").value);
+    return null;
+  } catch (error) {
+    return error.message;
+  }
+}
+
+/** Returns why the text is not the JSON that its content type promises, or null. */
+export const jsonError = () => (isJsonType() && !$("value").hidden ? parseError() : null);
+
+export function content() {
+  const type = $("type").value.trim() || (looksLikeJson() && !parseError() ? "application/json" : "text/plain; charset=utf-8");
+  if (!isTyped()) return { type, bytes: original.bytes };
   return { type, bytes: utf8(restoreLineEndings(readable(original.bytes) ?? "", $("value").value)) };
 }
 
-$("value").addEventListener("input", () => { $("file").value = ""; });
-$("file").addEventListener("change", () => { $("type").value = $("file").files[0]?.type || $("type").value; });
+/** Indents valid JSON. It changes only white space: parsing would round large numbers, and drop or reorder members. */
+function formatJson(text) {
+  let depth = 0;
+  const newline = () => `\n${"  ".repeat(Math.min(depth, FORMAT_DEPTH_MAX))}`;
+  return text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token[0] === '"') return token;
+    if (token === "{" || token === "[") { depth += 1; return token + newline(); }
+    if (token === "}" || token === "]") { depth -= 1; return newline() + token; }
+    return { ",": `,${newline()}`, ":": ": " }[token] ?? token.replace(/\s/g, "");
+  });
+}
+
+function check() {
+  const text = $("value").value;
+  const isJson = text !== "" && (isJsonType() || looksLikeJson());
+  const error = isJson && parseError();
+  $("format").disabled = !isJson || Boolean(error);
+  patch($("syntax"), isJson && (error ? state(isJsonType() ? "bad" : "warn", `Invalid JSON: ${error}`) : state("good", "Valid JSON")));
+  patch($("extent"), isChanged() && "Unsaved · ", text && `${plural(text.split("\n").length, "line")} · `, size(isTyped() ? utf8(text).length : original.bytes.length));
+}
+
+let checkTimer;
+for (const id of ["value", "type"]) {
+  $(id).addEventListener("input", () => {
+    clearTimeout(checkTimer);
+    checkTimer = setTimeout(check, CHECK_DELAY_MS);
+  });
+}
+$("format").addEventListener("click", () => {
+  if (!parseError()) $("value").value = formatJson($("value").value);
+  $("value").dispatchEvent(new Event("input"));
+});
+window.addEventListener("beforeunload", (event) => { if (isChanged()) event.preventDefault(); });

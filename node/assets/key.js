@@ -1,21 +1,27 @@
-// Reading, writing and deleting one key.
+// The form that reads, writes and deletes one key.
 
-import { $, Refused, ask, base64, button, confirmed, decoded, hexDump, json, make, named, onSubmit, readable, refusal, size, unbase64 } from "./common.js";
+import { Refused, getJson, sleep } from "./api.js";
+import { $, button, code, confirmed, facts, hint, make, onSubmit, patch } from "./dom.js";
 import * as editor from "./editor.js";
+import { deleteFolder } from "./folder.js";
+import { base64, date, decoded, keyText, named, plural, size, unbase64, utf8 } from "./format.js";
+import { isLinearizable, keyPath, read, write } from "./kv.js";
+import { compareReplicas } from "./replicas.js";
+import { can, keyAddress, onAdmin, remember, session } from "./session.js";
 
 /** For how long a queued write is followed. */
 const FOLLOW_MS = 60000;
-const TEXT_SHOWN_MAX = 64 * 1024;
-const HEX_SHOWN_MAX = 1024;
-const PICTURES = ["image/png", "image/jpeg", "image/gif", "image/webp"];
+/** No node accepts a larger value. */
+const UPLOAD_MAX = 64 << 20;
+const SUPERSEDED = "A newer version already exists and is kept.";
 
-/** The last state seen of one key: `path`, `context`, `expires`, and `etag` in a linearizable bucket. */
+/** The last state seen of one key: its `path`, whether it `exists`, and its `etag`, `context` and `expires` (0 for never, absent if unknown). */
 let seen = {};
 
 function chosenKey() {
   const text = $("key").value;
   if (text === "") throw new Refused("Key required", "A key must be 1 to 1024 bytes.");
-  if ($("key-form-of").value === "text") return new TextEncoder().encode(text);
+  if ($("key-form-of").value === "text") return utf8(text);
   try {
     return unbase64(text);
   } catch {
@@ -23,82 +29,47 @@ function chosenKey() {
   }
 }
 
-function target(bucket, key) {
-  const escape = (byte) => {
-    const letter = String.fromCharCode(byte);
-    return /[A-Za-z0-9_~-]/.test(letter) ? letter : `%${byte.toString(16).toUpperCase().padStart(2, "0")}`;
-  };
-  return `/kv/${encodeURIComponent(bucket)}/${Array.from(key, escape).join("")}`;
-}
+const chosen = () => ({ bucket: $("bucket").value, key: chosenKey() });
+const knownOf = (at) => (seen.path === keyPath(at) ? seen : {});
 
-/** Browsers take these keys for steps through folders, also when escaped; a batch names them in its body. */
-const isDots = (key) => [".", ".."].includes(readable(key));
-
-/** The key in the form, and what is known of it. */
-function chosen() {
-  const bucket = $("bucket").value;
-  const key = chosenKey();
-  const path = target(bucket, key);
-  return { bucket, key, path, known: seen.path === path ? seen : {} };
-}
-
-function remember({ bucket, key, path }, reply) {
-  const etag = reply.revision && reply.status !== 404 ? reply.etag : undefined;
-  seen = { path, etag, context: reply.context ?? undefined, expires: reply.expires_ms };
+function see(at, { exists, etag, context, siblings, expires_ms: expires }) {
+  seen = { path: keyPath(at), exists, etag, context: context ?? undefined, expires: siblings ? undefined : expires };
   $("ttl").placeholder = seen.expires ? "unchanged" : "default";
-  const hash = `#${new URLSearchParams(keyText(key) === null ? { bucket, base64: base64(key) } : { bucket, key: keyText(key) })}`;
-  if (location.hash !== hash) history.pushState(null, "", hash);
+  // The user may have gone to another page meanwhile.
+  if (!$("page-keys").hidden) remember(keyAddress(at.bucket, at.key));
+  document.dispatchEvent(new CustomEvent("key-opened", { detail: at }));
 }
 
-/** An input field would drop line breaks. */
-const keyText = (key) => (key.includes(10) || key.includes(13) ? null : readable(key));
+const show = (...children) => $("result").replaceChildren(make("div", {}, children));
 
-async function byBatch({ bucket, key }, line) {
-  const response = await ask(`/kv/${encodeURIComponent(bucket)}/_batch`, {
-    method: "POST", headers: { "Content-Type": "application/x-ndjson" },
-    body: JSON.stringify({ ...line, key: base64(key), encoding: "base64" }),
-  });
-  if (!response.ok) throw await refusal(response);
-  const reply = await response.json();
-  reply.etag &&= `"${reply.etag}"`;
-  reply.error &&= new Refused(reply.error.title, reply.error.detail, reply.status, reply.error);
-  if (reply.status === 200) reply.bytes = decoded(reply, "value");
-  return reply;
+function say(mood, title, detail = "", ...more) {
+  show(make("p", { className: `notice ${mood}` }, make("b", { className: "outcome" }, title), detail && ` ${detail}`), more);
 }
 
-/** Sends a request, and returns the response in the shape of a batch result. */
-async function byPath(path, options) {
-  const response = await ask(path, options);
-  const header = (name) => response.headers.get(name);
-  const reply = {
-    response, status: response.status, etag: header("ETag"), context: header("X-Torc-Context"),
-    revision: header("X-Torc-Revision"), content_type: header("Content-Type"), written: header("Last-Modified"),
-    expires_ms: Number(header("X-Torc-Expires")), superseded: header("X-Torc-Superseded") === "true",
-  };
-  if (response.status === 300) return { ...reply, ...await response.json() };
-  if (!response.ok) return { ...reply, error: await refusal(response) };
-  return { ...reply, bytes: new Uint8Array(await response.arrayBuffer()) };
+function download(key, bytes, type) {
+  return make("a", { href: editor.blobUrl(bytes, type), download: (keyText(key) ?? named(key)).split("/").pop() || "value" }, "Download");
 }
 
-function read(at, query = "") {
-  return isDots(at.key) ? byBatch(at, { op: "get" }) : byPath(at.path + query, { headers: { Accept: "application/json" } });
+const expiry = (ms) => (ms ? date(ms) : "never");
+
+function showFacts(at, reply, { bytes, type }) {
+  const written = reply.written && date(Date.parse(reply.written));
+  $("key-facts").replaceChildren(facts({
+    Written: written, Expires: reply.expires_ms === undefined ? "" : expiry(reply.expires_ms), Revision: reply.revision, ETag: reply.etag && code(reply.etag),
+  }), download(at.key, bytes, type));
 }
 
-async function getKey() {
-  const at = chosen();
-  const reply = await read(at, $("one").checked ? "?r=one" : "");
-  if (reply.status === 404) {
-    remember(at, reply);
-    if (reply.context) reply.error.detail = "It was deleted, or has expired.";
-  }
-  if (reply.error) throw reply.error;
-  if (editor.isChanged() && !await confirmed("The editor has unsaved changes.", "Discard")) return restoreKey();
-  remember(at, reply);
-  holdKey();
-  $("ttl").value = "";
-  editor.load(reply.bytes ?? new Uint8Array(), reply.siblings ? "" : reply.content_type);
-  return (reply.siblings ? showSiblings : showValue)(at.key, reply);
+function showSiblings(key, siblings) {
+  say("warn", `${named(key)} has ${siblings.length} values.`, "They were written concurrently. Put replaces all that are shown here.",
+    make("div", { className: "siblings" }, siblings.map((sibling) => {
+      const [bytes, type] = [decoded(sibling, "value"), sibling.content_type];
+      const copy = () => { editor.set(bytes, type); seen.expires = sibling.expires_ms ?? 0; };
+      return make("div", {}, hint(`${size(bytes.length)} · ${type || "no content type"} · expires ${expiry(sibling.expires_ms)} · `, download(key, bytes, type)),
+        editor.preview(bytes, type), button("Copy to the editor", copy, "small"));
+    })));
 }
+
+const mayDiscard = () => !editor.isChanged() || confirmed("Discard your changes?", "Discard", hint("The editor has a value that is not stored."));
 
 /** The key that the editor's content belongs to, so that a cancelled read does not redirect the next Put. */
 let held = [];
@@ -110,150 +81,169 @@ function restoreKey() {
   if ($("bucket").value !== bucket) $("bucket").dispatchEvent(new Event("change"));
 }
 
+function clear() {
+  editor.load();
+  $("ttl").value = "";
+  patch($("key-facts"));
+  show();
+}
+
+/** Leaves nothing for the next person who signs in. */
+export function forgetKey() {
+  seen = {};
+  clear();
+}
+
+async function getKey() {
+  const at = chosen();
+  const isHeld = held.every(([id, value]) => !value || $(id).value === value);
+  const reply = await read(at, $("one").checked).catch((error) => {
+    // Otherwise Put would store the previous key's value under this one.
+    if (!isHeld) (editor.isChanged() ? restoreKey : clear)();
+    throw error;
+  });
+  // A value that was typed for this key stays, if there is no other to show.
+  const keepsEdit = !reply.exists && editor.isChanged() && isHeld;
+  if (!keepsEdit && !await mayDiscard()) return restoreKey();
+  see(at, reply);
+  holdKey();
+  if (!keepsEdit) clear();
+  if (!reply.exists) return say("", `${named(at.key)} does not exist.`, reply.context ? "It was deleted, or has expired." : "");
+  if (reply.siblings) return showSiblings(at.key, reply.siblings);
+  editor.load(reply.bytes, reply.content_type);
+  return showFacts(at, reply, { bytes: reply.bytes, type: reply.content_type });
+}
+
+/** Explains a failed condition, with the value that is stored now. The edit stays in the editor. */
+async function showConflict(at, title, isPut = false) {
+  const now = await read(at);
+  const existed = knownOf(at).exists;
+  const change = now.exists && existed === undefined ? "already exists" : `was ${!now.exists ? "deleted" : existed ? "changed" : "created"} since you read it`;
+  const insist = () => run(() => { see(at, now); return putKey(); });
+  say("bad", title, `${named(at.key)} ${change}.${now.exists ? " Its value is now:" : ""}`,
+    now.exists && editor.preview(now.bytes, now.content_type), isPut && button(now.exists ? "Replace it with mine" : "Create it again", insist, "small danger"));
+}
+
 /** Stores a value, or deletes the key if there is none. */
-async function write(at, value) {
-  const { context, etag, expires } = at.known;
-  let ttl = value ? $("ttl").value.trim() : "";
-  const kept = value && !ttl && expires ? expires : undefined;
-  if (kept < Date.now()) throw new Refused("The value has expired", "Enter a new TTL, or “never”.");
-  const queued = $("queued").checked;
+async function change(at, known, value) {
+  const ttl = value ? $("ttl").value.trim() : "";
+  const expires = value && !ttl ? known.expires : undefined;
+  if (expires && expires < Date.now()) throw new Refused("The value has expired", "Enter a new TTL, or “never”.");
   let reply;
-  // Only a batch can set an absolute expiry.
-  if (isDots(at.key) || ttl === "never" || (kept && !queued)) {
-    const expiry = ttl === "never" ? { expires_ms: 0 } : { ttl: ttl || undefined, expires_ms: kept };
-    const line = value ? { op: "put", value: base64(value.bytes), content_type: value.type, ...expiry } : { op: "delete" };
-    const hasSiblings = $("bucket").selectedOptions[0].dataset.conflict === "siblings";
-    reply = await byBatch(at, { ...line, if_match: etag, context: hasSiblings ? context : undefined });
+  try {
+    reply = await write(at, known, value, { ttl, expires: expires || undefined, queued: $("queued").checked && !isLinearizable(at.bucket) });
+  } catch (error) {
+    if (error.status !== 412) throw error;
+    return showConflict(at, `Nothing was ${value ? "stored" : "deleted"} (412).`, Boolean(value)).catch(() => { throw error; });
+  }
+  see(at, value ? { ...reply, exists: true, expires_ms: expires } : { exists: false, context: reply.context });
+  holdKey();
+  if (value) {
+    editor.load(value.bytes, value.type);
+    showFacts(at, { etag: reply.etag, revision: reply.revision }, value);
   } else {
-    if (kept) ttl = `${kept - Date.now()}ms`;
-    const headers = Object.entries({ "Content-Type": value?.type, "X-Torc-Context": context, "If-Match": etag, Prefer: queued && "respond-async" });
-    reply = await byPath(ttl ? `${at.path}?ttl=${encodeURIComponent(ttl)}` : at.path,
-      { method: value ? "PUT" : "DELETE", headers: headers.filter(([, text]) => text), body: value?.bytes });
+    clear();
   }
-  if (reply.error) throw reply.error;
-  if (value) editor.load(value.bytes, value.type);
-  if (value && !reply.context) {
-    // Without a new context, the next Put would add a sibling. It may cover only the value just written.
-    const now = await read(at).catch(() => ({}));
-    if (now.status === 200 && now.etag === reply.etag) reply.context = now.context;
-  }
-  remember(at, value ? { ...reply, expires_ms: kept } : { context: reply.context });
-  document.dispatchEvent(new CustomEvent("written", { detail: { ...at, size: value?.bytes.length } }));
   const what = value ? `Stored ${size(value.bytes.length)} as ${named(at.key)}` : `Deleted ${named(at.key)}`;
-  if (reply.status === 202) return follow(what, reply.response);
-  return say(reply.superseded ? "warn" : "good", what, reply.superseded ? "A newer version already exists and is kept." : "", { ETag: reply.etag });
+  if (reply.status === 202 && !await isApplied(reply.location)) return undefined;
+  document.dispatchEvent(new CustomEvent("written", { detail: { ...at, size: value?.bytes.length } }));
+  const actual = value && !expires ? await learnExpiry(at, reply.etag) : undefined;
+  const gained = expires === 0 && actual;
+  if (gained) return say("warn", `${what}, with the bucket's TTL.`, `It had no expiry, and now expires at ${date(gained)}. To undo that, Put it with the TTL “never”.`);
+  return reply.status === 202 ? say("good", `${what}, by a worker`) : say(reply.superseded ? "warn" : "good", what, reply.superseded ? SUPERSEDED : "");
+}
+
+/** Reads the expiry that a write got from its TTL or from the bucket, so that the next Put can keep it. */
+async function learnExpiry(at, etag) {
+  const now = await read(at).catch(() => ({}));
+  if (!now.exists || now.siblings || now.etag !== etag) return undefined;
+  seen.expires = now.expires_ms;
+  $("ttl").placeholder = seen.expires ? "unchanged" : "default";
+  return now.expires_ms;
+}
+
+/** Follows a queued write. Says what became of it unless it took effect. */
+async function isApplied(location) {
+  const until = Date.now() + FOLLOW_MS;
+  say("", "Accepted; waiting for a worker");
+  while (Date.now() < until) {
+    const { state, superseded, reason } = await getJson(location);
+    if (state === "applied") return !superseded || say("warn", "The queued write had no effect.", SUPERSEDED);
+    if (state === "failed") return say("bad", "The queued write failed.", reason);
+    await sleep(500);
+  }
+  return say("warn", "Accepted; still waiting for a worker.", `Its status is at ${location}.`);
 }
 
 async function putKey() {
   const at = chosen();
-  const value = await editor.content();
-  if (value.bytes.length > 0 || await confirmed(`Store an empty value as ${named(at.key)}?`, "Store")) await write(at, value);
+  const value = editor.content();
+  if (value.bytes.length === 0) {
+    if (!await confirmed(`Store an empty value as ${named(at.key)}?`, "Store")) return;
+  } else if (editor.jsonError() && !await confirmed("Store invalid JSON?", "Store", hint(editor.jsonError()))) return;
+  await change(at, knownOf(at), value);
 }
 
+async function removeFolder(bucket, prefix) {
+  const deleted = await deleteFolder(bucket, prefix, (text) => say("", text));
+  if (deleted === null) return show();
+  if (seen.path?.startsWith(keyPath({ bucket, key: utf8(prefix) })) && !editor.isChanged()) {
+    seen = {};
+    clear();
+  }
+  return say("good", `Deleted ${plural(deleted, "key")} in ${prefix}`);
+}
+
+/** A delete succeeds whether or not the key exists, so this checks first. */
 async function deleteKey() {
   const at = chosen();
-  if (await confirmed(`Delete ${named(at.key)} from the bucket ${at.bucket}?`, "Delete")) await write(at);
+  const known = knownOf(at).exists ? knownOf(at) : await read(at);
+  const folder = keyText(at.key)?.endsWith("/") && keyText(at.key);
+  if (!known.exists && folder) return removeFolder(at.bucket, folder);
+  if (!known.exists) return say("warn", "Nothing was deleted.", `${named(at.key)} does not exist.`);
+  if (isLinearizable(at.bucket) && knownOf(at).exists === false) return showConflict(at, "Nothing was deleted.");
+  const agreed = await confirmed(`Delete ${named(at.key)}?`, "Delete",
+    hint(`This deletes one key from the bucket ${at.bucket}.`, folder && " The keys in the folder of that name stay."));
+  return agreed && change(at, known);
 }
 
-/** A write that was accepted: looks every half second what has become of it, and says so. */
-async function follow(what, response) {
-  const write = response.headers.get("Location");
-  const more = { ETag: response.headers.get("ETag"), Write: write };
-  const until = Date.now() + FOLLOW_MS;
-  say("good", "Accepted; waiting for a worker", what, more);
-  while (Date.now() < until) {
-    const { state, superseded, reason } = await json(write);
-    if (state === "applied") {
-      return say(superseded ? "warn" : "good", `${what}, by a worker`, superseded ? "A newer version already exists and is kept." : "", more);
-    }
-    if (state === "failed") return say("bad", "The queued write failed", reason ?? "", more);
-    await new Promise((done) => setTimeout(done, 500));
-  }
-  return say("warn", "Accepted; still waiting for a worker", what, more);
+async function upload(file) {
+  if (file.size > UPLOAD_MAX) throw new Refused("File too large", `A value can have at most ${size(UPLOAD_MAX)}.`);
+  if (!await mayDiscard()) return;
+  editor.set(new Uint8Array(await file.arrayBuffer()), file.type || "application/octet-stream");
+  $("key").value ||= file.name;
+  holdKey();
 }
 
-const blobUrls = [];
-
-function clearResult() {
-  for (const url of blobUrls.splice(0)) URL.revokeObjectURL(url);
-  $("result").replaceChildren();
-}
-
-function facts(entries) {
-  const list = make("dl");
-  for (const [name, value] of Object.entries(entries)) {
-    if (value !== null && value !== undefined) list.append(make("dt", {}, name), make("dd", {}, String(value)));
-  }
-  return list.childElementCount ? [list] : [];
-}
-
-function say(mood, title, detail = "", more = {}) {
-  clearResult();
-  $("result").append(make("p", { className: `outcome ${mood}` }, title));
-  if (detail) $("result").append(make("p", { className: "detail" }, detail));
-  $("result").append(...facts(more));
-}
-
-function shown(bytes, type, blobUrl) {
-  const text = readable(bytes);
-  if (bytes.length === 0) return [make("p", { className: "detail" }, "The value is empty.")];
-  if (text !== null) {
-    const parts = [make("pre", { className: "shown", tabIndex: 0 }, text.slice(0, TEXT_SHOWN_MAX))];
-    if (text.length > TEXT_SHOWN_MAX) parts.push(make("p", { className: "hint" }, "Only the beginning is shown; the download has the full value."));
-    return parts;
-  }
-  const hex = make("pre", { className: "shown hex", tabIndex: 0 }, hexDump(bytes.subarray(0, HEX_SHOWN_MAX)));
-  const note = bytes.length > HEX_SHOWN_MAX ? `Binary; the first ${HEX_SHOWN_MAX} bytes are shown.` : "Binary.";
-  const parts = [make("p", { className: "hint" }, note), hex];
-  if (PICTURES.includes(type)) parts.unshift(make("img", { className: "picture", alt: "Image preview of the value", src: blobUrl }));
-  return parts;
-}
-
-function preview(key, bytes, { content_type: type, expires_ms: expires }) {
-  // Offered as bytes, whatever its type: a stored page must not run on this origin.
-  const href = URL.createObjectURL(new Blob([bytes], { type: PICTURES.includes(type) ? type : "application/octet-stream" }));
-  blobUrls.push(href);
-  const expiry = expires ? `expires ${new Date(expires).toLocaleString()}` : "never expires";
-  const download = make("a", { href, download: named(key).split("/").pop() || "value" }, "Download");
-  return [make("p", { className: "hint" }, `${size(bytes.length)} · ${type || "no content type"} · ${expiry} · `, download), ...shown(bytes, type, href)];
-}
-
-function showValue(key, reply) {
-  say("good", named(key));
-  $("result").append(...preview(key, reply.bytes, reply), ...facts({ ETag: reply.etag, Revision: reply.revision, Written: reply.written }));
-}
-
-function showSiblings(key, { siblings }) {
-  say("warn", `${named(key)} has ${siblings.length} values`, "They were written concurrently. Put replaces all that are shown here.");
-  $("result").append(make("div", { className: "columns siblings" }, ...siblings.map((sibling) => {
-    const bytes = decoded(sibling, "value");
-    return make("div", {}, ...preview(key, bytes, sibling), button("Copy to the editor", () => {
-      editor.load(bytes, sibling.content_type);
-      seen.expires = sibling.expires_ms;
-    }));
-  })));
-}
+let isBusy = false;
+/** The key to open once the running action has ended. */
+let nextKey = null;
 
 /** Runs one action at a time. The form is locked meanwhile, so that a late response cannot land on another key. */
 async function run(work) {
-  if ($("get").disabled) return;
-  lock(true);
+  if (isBusy) return;
+  setBusy(true);
   try {
     await work();
   } catch (error) {
     const { outcome, required, received, limit } = error.facts ?? {};
-    say("bad", error.message, error.detail ?? "", { Status: error.status || null, Outcome: outcome, Required: required, Received: received, Limit: limit });
+    say("bad", `${error.message}.`, error.detail, facts({ Status: error.status || null, Outcome: outcome, Required: required, Received: received, Limit: limit }));
   } finally {
-    lock(false);
+    setBusy(false);
   }
+  if (nextKey) openKey(nextKey);
 }
 
-function lock(locked) {
-  for (const control of $("key-form").querySelectorAll("button, select")) control.disabled = locked;
-  for (const field of $("key-form").querySelectorAll("input, textarea")) field.readOnly = locked;
+/** Buttons are not disabled, because they would lose the focus. */
+function setBusy(busy) {
+  isBusy = busy;
+  $("key-form").ariaBusy = String(busy);
+  for (const control of $("key-form").querySelectorAll("input, textarea")) control.readOnly = busy;
+  for (const id of ["bucket", "key-form-of"]) $(id).disabled = busy;
 }
 
 export function openKey(key) {
+  nextKey = isBusy ? key : null;
   run(() => {
     $("key-form-of").value = keyText(key) === null ? "base64" : "text";
     $("key").value = keyText(key) ?? base64(key);
@@ -261,10 +251,45 @@ export function openKey(key) {
   });
 }
 
+export const newKey = (prefix) => run(async () => {
+  if (!await mayDiscard()) return;
+  seen = {};
+  clear();
+  $("ttl").placeholder = "default";
+  $("key-form-of").value = "text";
+  $("key").value = prefix;
+  $("key").focus();
+});
+
+export const askToDeleteFolder = (bucket, prefix) => run(() => removeFolder(bucket, prefix));
+
+/** Offers only what the token, the listener and the bucket allow. */
+export function showControls() {
+  for (const control of document.querySelectorAll("#page-keys .writes")) control.hidden = !can("write");
+  $("compare").hidden = !onAdmin || !can("admin");
+  $("queued").parentNode.hidden = !can("write") || isLinearizable($("bucket").value) || (session.health.components?.queue?.status ?? "absent") === "absent";
+}
+
+/** Drops what is shown of the previous bucket, except an edit. */
+export function onBucketChange() {
+  if (!editor.isChanged()) clear();
+  showControls();
+}
+
 onSubmit("key-form", () => run(getKey));
 $("put").addEventListener("click", () => run(putKey));
 $("delete").addEventListener("click", () => run(deleteKey));
+$("compare").addEventListener("click", () => run(async () => show(await compareReplicas(chosen()))));
+$("upload").addEventListener("click", () => $("file").click());
+$("file").addEventListener("change", () => {
+  const [file] = $("file").files;
+  $("file").value = "";
+  if (file) run(() => upload(file));
+});
 $("value").addEventListener("keydown", (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) { event.preventDefault(); run(putKey); }
 });
-for (const id of ["value", "file"]) $(id).addEventListener("input", holdKey);
+$("value").addEventListener("input", holdKey);
+// What is shown belongs to the previous key.
+$("key").addEventListener("input", () => { patch($("key-facts")); show(); });
+$("bucket").addEventListener("change", onBucketChange);

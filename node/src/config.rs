@@ -47,12 +47,18 @@ pub struct Settings {
     pub http: SocketAddr,
     /// Admin listener: ring, buckets, metrics.
     pub admin: SocketAddr,
+    /// Redis protocol listener, if there is one.
+    pub resp: Option<SocketAddr>,
+    /// The bucket of each Redis database number; never empty.
+    pub resp_buckets: Vec<String>,
     /// Peer listener: QUIC over UDP.
     pub peer: SocketAddr,
     /// Address that other nodes reach `peer` at, `host:port`.
     pub advertise_peer: String,
     /// Address that clients reach `http` at, `host:port`.
     pub advertise_http: String,
+    /// The region to join in; `None` for the recorded one, or else `default`.
+    pub region: Option<String>,
     /// Failure domain.
     pub zone: String,
     /// Relative share of the ring.
@@ -67,6 +73,8 @@ pub struct Settings {
     pub insecure: bool,
     /// The data listener responds as the legacy service did.
     pub legacy_api: bool,
+    /// Record hot keys and slow operations.
+    pub top: bool,
     /// Tokens, TLS, CORS and rate limits.
     pub security: Security,
     /// Name or id of the dead member that this node replaces when it joins.

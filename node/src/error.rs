@@ -56,6 +56,17 @@ pub enum NodeError {
         /// Name given.
         given: String,
     },
+    /// The node has joined in another region.
+    #[error(
+        "this node is a member in region `{found}`, not `{given}`, and a region is fixed: start it with `--region {found}`, \
+         or let it leave (`torc ring leave`) and join again with an empty data directory"
+    )]
+    OtherRegion {
+        /// Region in the config.
+        found: String,
+        /// Region given.
+        given: String,
+    },
     /// The stored identity cannot be read.
     #[error(
         "cannot read the node identity: the data directory is corrupt or was written by a newer version"

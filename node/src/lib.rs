@@ -2,7 +2,7 @@
 //!
 //! This crate makes no decisions about keys or membership; it moves bytes between the core, the network and the disk.
 //!
-//! Imports run one way: `http` uses `service`, which uses `side`, `runtime` and `transport`, in that order.
+//! Imports run one way: the front ends `http` and `resp` use only `service`, which uses `side`, `runtime` and `transport`, in that order.
 
 pub mod config;
 mod error;
@@ -11,8 +11,11 @@ mod log_rate_limiter;
 pub mod logs;
 mod memory_budget;
 pub mod metrics;
+mod monitor;
 pub mod node;
 pub mod pki;
+mod regions;
+mod resp;
 mod runtime;
 mod service;
 pub mod side;

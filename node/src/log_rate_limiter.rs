@@ -5,20 +5,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Limits one kind of warning. If threads share it, a few extra may be logged at the start of a second.
 #[derive(Debug)]
 pub(crate) struct LogRateLimiter {
-    a_second: u64,
+    per_second: u64,
     second: AtomicU64,
-    said: AtomicU64,
-    left_out: AtomicU64,
+    logged: AtomicU64,
+    suppressed: AtomicU64,
 }
 
 impl LogRateLimiter {
-    /// Allows at most `a_second` warnings per second.
-    pub(crate) fn of(a_second: u64) -> Self {
+    /// Allows at most `per_second` warnings per second.
+    pub(crate) fn new(per_second: u64) -> Self {
         Self {
-            a_second,
+            per_second,
             second: AtomicU64::new(0),
-            said: AtomicU64::new(0),
-            left_out: AtomicU64::new(0),
+            logged: AtomicU64::new(0),
+            suppressed: AtomicU64::new(0),
         }
     }
 
@@ -26,12 +26,12 @@ impl LogRateLimiter {
     /// otherwise. `second` is the current second, from any epoch.
     pub(crate) fn admits(&self, second: u64) -> Option<u64> {
         if self.second.swap(second, Ordering::Relaxed) != second {
-            self.said.store(0, Ordering::Relaxed);
+            self.logged.store(0, Ordering::Relaxed);
         }
-        if self.said.fetch_add(1, Ordering::Relaxed) < self.a_second {
-            return Some(self.left_out.swap(0, Ordering::Relaxed));
+        if self.logged.fetch_add(1, Ordering::Relaxed) < self.per_second {
+            return Some(self.suppressed.swap(0, Ordering::Relaxed));
         }
-        self.left_out.fetch_add(1, Ordering::Relaxed);
+        self.suppressed.fetch_add(1, Ordering::Relaxed);
         None
     }
 }
@@ -42,14 +42,14 @@ mod tests {
 
     #[test]
     fn excess_warnings_are_suppressed_and_counted() {
-        let quiet = LogRateLimiter::of(2);
-        let said = |second| {
+        let limiter = LogRateLimiter::new(2);
+        let logged = |second| {
             (0..1000)
-                .filter_map(|_| quiet.admits(second))
+                .filter_map(|_| limiter.admits(second))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(said(7), [0, 0]);
-        assert_eq!(said(8), [998, 0], "the next reports the suppressed count");
-        assert_eq!(quiet.admits(20), Some(998));
+        assert_eq!(logged(7), [0, 0]);
+        assert_eq!(logged(8), [998, 0], "the next reports the suppressed count");
+        assert_eq!(limiter.admits(20), Some(998));
     }
 }

@@ -5,16 +5,21 @@
 //! itself: it returns events, which [`Metrics::on_event`] counts. There are no per-key labels.
 
 mod backups;
+mod change_logs;
 mod process;
+mod regions;
 mod scrape;
 mod series;
 mod side;
 mod text;
+mod totals;
+mod transactions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus_client::metrics::gauge::Gauge;
 use torc_protocol::shard_io::Event;
 use torc_ring::{NodeId, ReadRepair};
 
@@ -25,8 +30,10 @@ pub use self::series::{Counter, Histogram, Tally};
 pub use self::side::CacheResult;
 pub(crate) use self::side::SideGauges;
 pub(crate) use self::text::prometheus;
+pub(crate) use self::totals::{Totals, latency_quantile};
 
-use self::series::{BATCH_BOUNDS, ByName, ByPeer, Gauge, HttpCounts, TIME_BOUNDS};
+use self::series::{BATCH_BOUNDS, ByPeer, ByReason, HttpCounts, TIME_BOUNDS};
+use self::transactions::TransactionCounts;
 
 /// A `route` label for [`Metrics::on_http`]. The server takes its labels from its route table, so new routes need
 /// no variant.
@@ -137,10 +144,20 @@ pub struct Metrics {
     /// `torc_http_requests_total{method,route,status}`: responses started on both listeners. Compare with the count of
     /// `torc_http_request_seconds`, which excludes watches. Input that hyper rejects while parsing is not counted.
     http: HttpCounts,
-    /// `torc_http_request_seconds`: time from request headers to response headers, excluding watches.
+    /// `torc_http_request_seconds`: time from request headers to response headers, excluding watches. This part
+    /// has the requests on keys.
     http_seconds: Histogram,
+    /// The rest of `torc_http_request_seconds`, such as health checks and scrapes.
+    other_seconds: Histogram,
+    /// The requests in `http_seconds` that failed with 429 or 5xx.
+    key_errors: Counter,
     /// `torc_http_connections{listener}`: open connections: data, admin. Compare with `limits.connections`.
     connections: [Gauge; 2],
+    /// `torc_resp_commands_total{command,outcome}`: Redis commands. Those on keys also count as requests of the route
+    /// `resp`.
+    resp_commands: Tally,
+    /// `torc_resp_connections`: open connections of Redis clients. Compare with `limits.connections`.
+    resp_connections: Gauge,
     /// `torc_coordinator_ops_total{op,consistency,outcome}`: operations that this node coordinated; `consistency` is
     /// the number of replicas awaited. Compare with `torc_coordinator_seconds`.
     coordinated: Tally,
@@ -161,7 +178,7 @@ pub struct Metrics {
     /// `torc_peer_bytes_total` of all non-members together, since their number is unbounded: peer `guests`.
     guest_bytes: [Counter; 2],
     /// `torc_peer_refused_total{reason}`: connections, frames and messages of peers that were not accepted.
-    peer_refused: ByName,
+    peer_refused: ByReason,
     /// `torc_hedged_reads_total`: reads sent to an additional replica because another was slow. Compare with
     /// `torc_coordinator_ops_total{op="get"}`.
     hedged: Counter,
@@ -169,6 +186,8 @@ pub struct Metrics {
     siblings: Histogram,
     /// `torc_consensus_steps_total{step}`, in the order of [`CONSENSUS_STEPS`].
     consensus: [Counter; CONSENSUS_STEPS.len()],
+    /// `torc_transactions_total{result}` and the other counters of transactions.
+    transactions: TransactionCounts,
     /// `torc_read_repairs_total{mode}`: reads that found differing replicas. Compare with the number of gets.
     read_repairs: [Counter; 3],
     /// `torc_hints_stored_total`: hints written. Compare with delivered, dropped and pending hints.
@@ -176,12 +195,12 @@ pub struct Metrics {
     /// `torc_hints_delivered_total`: hints that their targets have acknowledged.
     hints_delivered: Counter,
     /// `torc_hints_dropped_total{reason}`: hints dropped at a limit; their keys are left to anti-entropy.
-    hints_dropped: ByName,
+    hints_dropped: ByReason,
     /// `torc_antientropy_keys_repaired_total`: keys fetched from another replica, excluding ring changes.
     keys_repaired: Counter,
     /// `torc_antientropy_sessions_failed_total{reason}`: sessions that were aborted and will be retried, including
     /// those of ring changes.
-    sessions_failed: ByName,
+    sessions_failed: ByReason,
     /// `torc_transfer_bytes_total`: bytes of keys and values received in ring changes.
     transfer_bytes: Counter,
     /// `torc_tombstones_collected_total`: dead records below their floor that were dropped from disk.
@@ -190,12 +209,12 @@ pub struct Metrics {
     /// `torc_floor_raises_total`: partition floors raised on this replica.
     raises: Counter,
     /// `torc_floor_raises_failed_total{reason}`: raises that this node led and aborted.
-    raises_failed: ByName,
+    raises_failed: ByReason,
     /// `torc_version_collisions_total`: merges of different values with the same version. Anything but 0 indicates a
     /// fault.
     collisions: Counter,
     /// `torc_shed_total{reason}`: work shed by the HTTP server or a shard.
-    shed: ByName,
+    shed: ByReason,
     /// `torc_cache_requests_total{result}`: cacheable reads: hits, misses, and bypasses because the cache was down or
     /// slow.
     cache: [Counter; 3],
@@ -209,7 +228,11 @@ impl Default for Metrics {
         Self {
             http: HttpCounts::default(),
             http_seconds: times(),
+            other_seconds: times(),
+            key_errors: Counter::default(),
             connections: Default::default(),
+            resp_commands: Tally::new(&["get", "set"]),
+            resp_connections: Gauge::default(),
             coordinated: Tally::new(&[
                 "put", "delete", "prepare", "store", "get", "watch", "list", "update",
             ]),
@@ -223,22 +246,23 @@ impl Default for Metrics {
             peer_reply: ByPeer::new(|| Histogram::new(TIME_BOUNDS)),
             peer_bytes: ByPeer::new(Default::default),
             guest_bytes: Default::default(),
-            peer_refused: ByName::default(),
+            peer_refused: ByReason::default(),
             hedged: Counter::default(),
             siblings: Histogram::new(&[1, 2, 4, 9, 24, 49, 99]),
             consensus: Default::default(),
+            transactions: TransactionCounts::default(),
             read_repairs: Default::default(),
             hints_stored: Counter::default(),
             hints_delivered: Counter::default(),
-            hints_dropped: ByName::default(),
+            hints_dropped: ByReason::default(),
             keys_repaired: Counter::default(),
-            sessions_failed: ByName::default(),
+            sessions_failed: ByReason::default(),
             transfer_bytes: Counter::default(),
             collected: Counter::default(),
             raises: Counter::default(),
-            raises_failed: ByName::default(),
+            raises_failed: ByReason::default(),
             collisions: Counter::default(),
-            shed: ByName::default(),
+            shed: ByReason::default(),
             cache: Default::default(),
             changes: Default::default(),
         }
@@ -247,12 +271,13 @@ impl Default for Metrics {
 
 /// Operations timed by `torc_coordinator_seconds`. Watches wait by design and would skew the histogram.
 const TIMED: [&str; 5] = ["put", "delete", "get", "list", "update"];
-const CONSENSUS_STEPS: [&str; 7] = [
+const CONSENSUS_STEPS: [&str; 8] = [
     "fast_read",
     "slow_read",
     "prepare",
     "accept",
     "confirm",
+    "archive",
     "conflict",
     "failover",
 ];
@@ -275,7 +300,7 @@ impl Metrics {
         self.http.of(label)
     }
 
-    /// Counts a request as [`Self::on_http`] does.
+    /// Counts a request on keys as [`Self::on_http`] does.
     pub(crate) fn on_request(
         &self,
         route: &RouteCounts,
@@ -286,17 +311,44 @@ impl Metrics {
         route.add(method, status);
         if let Some(took) = took {
             self.http_seconds.observe(took.as_micros() as u64);
+            if status >= 500 || status == 429 {
+                self.key_errors.add(1);
+            }
         }
+    }
+
+    /// Counts a request that touches no keys.
+    pub(crate) fn on_other_request(
+        &self,
+        route: &RouteCounts,
+        method: &http::Method,
+        status: u16,
+        took: Duration,
+    ) {
+        route.add(method, status);
+        self.other_seconds.observe(took.as_micros() as u64);
     }
 
     /// Returns the number of requests served, excluding watches.
     pub fn requests(&self) -> u64 {
-        self.http_seconds.count()
+        self.http_seconds.count() + self.other_seconds.count()
     }
 
     /// Adds `change` to a listener's open connections; it is negative for closed ones.
     pub fn on_connections(&self, admin: bool, change: i64) {
-        self.connections[usize::from(admin)].add(change);
+        self.connections[usize::from(admin)].inc_by(change);
+    }
+
+    pub(crate) fn on_resp_command(&self, command: &'static str, outcome: &'static str) {
+        self.resp_commands.add(command, 0, outcome);
+    }
+
+    pub(crate) fn on_resp_connections(&self, change: i64) {
+        self.resp_connections.inc_by(change);
+    }
+
+    pub(crate) fn resp_connections(&self) -> i64 {
+        self.resp_connections.get()
     }
 
     /// Counts one item shed by the HTTP server.
@@ -363,6 +415,7 @@ impl Metrics {
                     self.consensus[at].add(1);
                 }
             }
+            Event::Transaction(event) => self.transactions.on_event(*event),
             Event::SiblingsWritten { count, .. } => self.siblings.observe(*count as u64),
             Event::Hedged => self.hedged.add(1),
             Event::ReadRepair { mode } => {
@@ -393,11 +446,14 @@ impl Metrics {
             | Event::Rebuilt { .. }
             | Event::RebuildFailed { .. }
             | Event::Floors { .. }
+            | Event::Intents(_)
+            | Event::RegionLag(_)
             | Event::Agreement { .. }
             | Event::Progress { .. }
             | Event::Clock(_)
             | Event::StoredAhead(_)
             | Event::ReplicaRefused(..)
+            | Event::Overdue(..)
             | Event::Repaired { .. } => {}
         }
     }

@@ -23,24 +23,24 @@ use torc_protocol::shard::{Shard, ShardSettings};
 use torc_protocol::store::{Batch, CommitId, StateKey, StoreError, Sync, Write};
 use torc_ring::auth::Auth;
 use torc_ring::config::Secret;
-use torc_ring::{ClusterId, Config, Member, NodeId};
+use torc_ring::{ClusterId, Config, DEFAULT_REGION, Member, NodeId};
 use torc_storage::{Committer, Deliver, Observe, States, Store};
 use tracing::{info, warn};
 
 use self::restore::{restore, take_trees};
-use self::stop::{Stopping, tell_rest};
+use self::stop::{Stopping, flush_change_feed};
 use crate::config::{MemoryShares, Settings, Start};
 pub use crate::error::NodeError;
 use crate::metrics::Metrics;
 use crate::pki;
-use crate::runtime::Parts;
-use crate::runtime::cluster_task::{self, ClusterMail, ClusterOutlets, ClusterTools};
+use crate::runtime::cluster_task::{self, ClusterDependencies, ClusterMail, ClusterReceivers};
 use crate::runtime::join;
 use crate::runtime::shard_task::{
-    self, Inlets, Mail, Outlets, PEER_BATCHES_MAX, SUBMISSIONS_MAX, Tools,
+    self, Mail, PEER_BATCHES_MAX, SUBMISSIONS_MAX, ShardDependencies, ShardReceivers, ShardSenders,
 };
 use crate::runtime::switchboard::{Routing, Switchboard};
-use crate::service::{Handle, tokens};
+use crate::runtime::{Mailboxes, Parts, RuntimeHandle};
+use crate::service::{Handle, monitor, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
 
@@ -64,7 +64,10 @@ pub async fn run(
         .as_deref()
         .map(tokens::read_admin_token)
         .transpose()?;
-    let files = files::claim(settings.limits.connections)?;
+    let files = files::claim(
+        settings.limits.connections,
+        2 + usize::from(settings.resp.is_some()),
+    )?;
     settings.limits.connections = files.connections;
     let settings = Arc::new(settings);
     let options = options::storage(&settings, files.tables);
@@ -80,15 +83,9 @@ pub async fn run(
     let (cluster_mail, mut cluster_mail_rx) = mpsc::unbounded_channel();
     let (news, news_rx) = mpsc::unbounded_channel();
     let committer = start_committer(&store, &inlets, &cluster_mail, &metrics)?;
-    let node = identity(&store, &settings, (&committer, &mut cluster_mail_rx)).await?;
-    let persisted = read_state(&store, own_member(&settings, node))?;
-    check_start(&settings, &persisted)?;
-    let handle = Handle::new(
-        Arc::clone(&settings),
-        Arc::clone(&metrics),
-        node,
-        submissions,
-    );
+    let node = identity(&store, &settings, &committer, &mut cluster_mail_rx).await?;
+    let mut persisted = read_state(&store, own_member(&settings, node))?;
+    check_start(&settings, &mut persisted)?;
 
     let (gossip_inbox, gossip_arrivals) = crate::transport::gossip::inbox();
     let switchboard = Switchboard {
@@ -114,18 +111,24 @@ pub async fn run(
             crate::runtime::identity::check_vacated(&transport, &old.peer).await?;
         }
     }
-    handle.set_inlets(inlets.iter().map(|inlet| inlet.mail.clone()).collect());
-    handle.set_parts(Parts {
+    let mailboxes = Mailboxes {
+        requests: submissions,
+        shard_control: inlets.iter().map(|inlet| inlet.mail.clone()).collect(),
+        cluster: Some(cluster_mail.clone()),
+    };
+    let parts = Parts {
         store: store.clone(),
         transport: transport.clone(),
         certificate_end,
-    });
-
-    let _side = side::start(&settings, &handle, (&store, &committer)).await?;
+    };
+    let runtime =
+        RuntimeHandle::with_tasks(Arc::clone(&settings), metrics, node, mailboxes, Some(parts));
+    let (side, _stop_side) = side::start_with(&settings, &runtime, &store, &committer).await?;
+    let handle = Handle::with_runtime(runtime, Some(side));
 
     let bounds = own_bounds(&store)?;
     let now = handle.now();
-    let tools = |index: usize| Tools {
+    let tools = |index: usize| ShardDependencies {
         index,
         handle: handle.runtime(),
         store: store.clone(),
@@ -134,22 +137,25 @@ pub async fn run(
         mail: inlets[index].mail.clone(),
         shards: inlets.clone(),
         news: news.clone(),
+        run_step: handle.keys().step_runner(),
         outbox: handle.side().outbox.clone(),
     };
     // Do not start without floors and closes: the node could accept data that all others have already collected.
-    let floors = store.states(States::Floor)?;
-    let trees = take_trees(&store, &settings, (&committer, &mut cluster_mail_rx)).await?;
+    let mut marks = store.states(States::Floor)?;
+    marks.extend(store.states(States::Unsettled)?);
+    let trees = take_trees(&store, &settings, &committer, &mut cluster_mail_rx).await?;
     let store_empty = store.is_empty()?;
     let mut shards = JoinSet::new();
     for (index, outlets) in outlets.into_iter().enumerate() {
         let of_shard = ShardSettings {
             store_empty,
             change_feed: handle.side().outbox.is_some(),
+            change_logs: store.change_logs().iter().map(|log| log.bucket).collect(),
             lost: opened.dirty_boot,
             ..shard_settings(&settings, node, index, &bounds)?
         };
         let mut shard = Shard::new(of_shard, &opened.hints, now);
-        restore(&mut shard, &trees, &floors);
+        restore(&mut shard, &trees, &marks);
         shards.spawn(shard_task::run(shard, tools(index), outlets));
     }
 
@@ -166,7 +172,7 @@ pub async fn run(
         );
     }
     let cluster = Cluster::new(persisted, of_cluster, now);
-    let tools = ClusterTools {
+    let tools = ClusterDependencies {
         handle: handle.runtime(),
         store: store.clone(),
         committer,
@@ -178,29 +184,33 @@ pub async fn run(
         gossip: Some(gossip_arrivals),
         routing,
     };
-    let outlets = ClusterOutlets {
+    let outlets = ClusterReceivers {
         peers: cluster_peers_rx,
         mail: cluster_mail_rx,
         news: news_rx,
     };
-    handle.set_operators(cluster_mail.clone());
     // Bind first, so that a node that cannot listen neither bootstraps nor joins a cluster.
     let listeners = crate::http::Listeners::bind(&settings).await?;
+    let resp = crate::resp::Listener::bind(&settings, listeners.shared_tls()).await?;
     begin(
         &settings,
         known.as_deref(),
         &cluster_mail,
-        (&transport, &handle),
+        &transport,
+        &handle,
     )?;
     let mut cluster_run = tokio::spawn(cluster_task::run(cluster, tools, outlets));
-    let watcher = tokio::spawn(watch_disk(handle.clone(), store.clone()));
-    let calendar = tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
+    let watcher = tokio::spawn(watch_disk(handle.runtime(), store.clone()));
+    let certificate_watcher =
+        tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
+    let recorder = tokio::spawn(monitor::record(handle.runtime(), transport.queries()));
     follow_cuts(&transport, cuts);
     if let Some(hash) = admin_token {
         tokio::spawn(tokens::register_admin(handle.clone(), hash));
     }
 
     let (stop_http, stopping) = watch::channel(false);
+    let resp = resp.map(|it| tokio::spawn(it.serve(handle.clone(), stopping.clone())));
     let servers = listeners.serve(handle.clone(), stopping);
     info!(node = %node, name = %settings.name, http = %servers.addresses.http, admin = %servers.addresses.admin, peer = %transport.local_addr(), "node started");
 
@@ -210,7 +220,7 @@ pub async fn run(
         ended = &mut cluster_run => match ended {
             Ok(Ok(left)) => {
                 info!(version = left.version.0, "left the ring");
-                tell_rest(&handle, stop).await
+                flush_change_feed(&handle, stop).await
             }
             Ok(Err(error)) => Err(error),
             Err(_) => Err(NodeError::Stopped),
@@ -219,11 +229,13 @@ pub async fn run(
         _ = shards.join_next() => Err(NodeError::Stopped),
     };
     watcher.abort();
-    calendar.abort();
+    certificate_watcher.abort();
+    recorder.abort();
     let _ = stop_http.send(true);
     let parts = Stopping {
         handle,
         servers,
+        resp,
         inlets,
         transport,
         store,
@@ -235,9 +247,9 @@ pub async fn run(
 }
 
 type Channels = (
-    Vec<Inlets>,
+    Vec<ShardSenders>,
     Vec<mpsc::Sender<crate::runtime::Submission>>,
-    Vec<Outlets>,
+    Vec<ShardReceivers>,
 );
 
 fn channels(count: usize) -> Channels {
@@ -246,9 +258,9 @@ fn channels(count: usize) -> Channels {
         let (submit, submit_rx) = mpsc::channel(SUBMISSIONS_MAX);
         let (peers, peers_rx) = mpsc::channel(PEER_BATCHES_MAX);
         let (mail, mail_rx) = mpsc::unbounded_channel();
-        inlets.push(Inlets { peers, mail });
+        inlets.push(ShardSenders { peers, mail });
         submissions.push(submit);
-        outlets.push(Outlets {
+        outlets.push(ShardReceivers {
             submissions: submit_rx,
             peers: peers_rx,
             mail: mail_rx,
@@ -259,7 +271,7 @@ fn channels(count: usize) -> Channels {
 
 fn start_committer(
     store: &Store,
-    inlets: &[Inlets],
+    inlets: &[ShardSenders],
     cluster: &mpsc::UnboundedSender<ClusterMail>,
     metrics: &Arc<Metrics>,
 ) -> Result<Committer, NodeError> {
@@ -289,9 +301,12 @@ fn start_transport(
     let certificate_end = identity.expires();
     tokio::spawn(look_up(settings.advertise_peer.clone()));
     let advertise = Some(gossip_address(node));
-    let usual = TransportSettings::new(settings.peer, node, identity);
+    let defaults = TransportSettings::new(settings.peer, node, identity);
     let metrics = Arc::clone(&switchboard.metrics);
-    let of_node = TransportSettings { advertise, ..usual };
+    let of_node = TransportSettings {
+        advertise,
+        ..defaults
+    };
     let transport = Transport::start(of_node, metrics, Arc::new(switchboard))?;
     if let Some(dir) = &settings.pki {
         tokio::spawn(transport.clone().watch_certificates(dir.clone()));
@@ -317,7 +332,8 @@ async fn look_up(address: String) {
 async fn identity(
     store: &Store,
     settings: &Settings,
-    (committer, results): (&Committer, &mut mpsc::UnboundedReceiver<ClusterMail>),
+    committer: &Committer,
+    results: &mut mpsc::UnboundedReceiver<ClusterMail>,
 ) -> Result<NodeId, NodeError> {
     if let Some(stored) = store.state(StateKey::Identity)? {
         let (id, name) = stored
@@ -365,6 +381,11 @@ fn own_member(settings: &Settings, node: NodeId) -> Member {
     Member {
         id: node,
         name: settings.name.clone(),
+        region: settings
+            .region
+            .as_deref()
+            .unwrap_or(DEFAULT_REGION)
+            .to_owned(),
         zone: settings.zone.clone(),
         weight: settings.weight,
         peer: settings.advertise_peer.clone(),
@@ -387,8 +408,8 @@ fn read_state(store: &Store, member: Member) -> Result<Persisted, NodeError> {
     Ok(Persisted::read(member, state)?)
 }
 
-/// Checks that the start options are consistent with the persisted cluster state.
-fn check_start(settings: &Settings, persisted: &Persisted) -> Result<(), NodeError> {
+/// Checks that the start options are consistent with the persisted cluster state, and adopts the recorded region.
+fn check_start(settings: &Settings, persisted: &mut Persisted) -> Result<(), NodeError> {
     let Some(latest) = persisted.decided.last() else {
         return if settings.start == Start::Resume {
             Err(NodeError::NoCluster)
@@ -397,6 +418,11 @@ fn check_start(settings: &Settings, persisted: &Persisted) -> Result<(), NodeErr
         };
     };
     if let Some(known) = latest.member(persisted.node) {
+        if let Some(given) = settings.region.clone().filter(|it| *it != known.region) {
+            let found = known.region.clone();
+            return Err(NodeError::OtherRegion { found, given });
+        }
+        persisted.member.region.clone_from(&known.region);
         warn_of_differences(known, &persisted.member);
     }
     if settings.start == Start::Bootstrap {
@@ -445,11 +471,11 @@ fn own_bounds(store: &Store) -> Result<Bounds, NodeError> {
         .iter()
         .filter(|(key, _)| *key != StateKey::HlcBound(CLUSTER_BOUND));
     let newest = read_bounds(store, States::NewestBound)?;
-    let greatest = |bound: Option<&(StateKey, Hlc)>| bound.map(|(_, bound)| *bound);
+    let highest = |bound: Option<&(StateKey, Hlc)>| bound.map(|(_, bound)| *bound);
     Ok(Bounds {
-        shards: greatest(shards.max_by_key(|(_, bound)| *bound)).unwrap_or_default(),
-        all: greatest(clocks.iter().max_by_key(|(_, bound)| *bound)).unwrap_or_default(),
-        newest: greatest(newest.iter().max_by_key(|(_, bound)| *bound)),
+        shards: highest(shards.max_by_key(|(_, bound)| *bound)).unwrap_or_default(),
+        all: highest(clocks.iter().max_by_key(|(_, bound)| *bound)).unwrap_or_default(),
+        newest: highest(newest.iter().max_by_key(|(_, bound)| *bound)),
     })
 }
 
@@ -506,7 +532,8 @@ fn begin(
     settings: &Settings,
     known: Option<&Config>,
     mail: &mpsc::UnboundedSender<ClusterMail>,
-    (transport, handle): (&Transport, &Handle),
+    transport: &Transport,
+    handle: &Handle,
 ) -> Result<(), NodeError> {
     match &settings.start {
         Start::Bootstrap if known.is_none() => {
@@ -552,7 +579,7 @@ fn follow_cuts(transport: &Transport, cuts: Option<Cuts>) {
 }
 
 /// Monitors whether the disk is full and whether RocksDB reports corruption.
-async fn watch_disk(handle: Handle, store: Store) {
+async fn watch_disk(handle: RuntimeHandle, store: Store) {
     /// Replaces `floor.interval` while a disk is full.
     const FLOOR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
     let mut floors_checked = std::time::Instant::now();

@@ -19,17 +19,34 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "clock-untrusted",
     Finding::DISK_STALLED,
     "identity-conflict",
+    INTENTS_STUCK,
     "log-stalled",
     "majority-lost",
     "memory-exhausted",
     Finding::NOT_READY,
     "peer-refused",
     Finding::PEER_UNREACHABLE,
+    "region-majority",
+    "region-replicas",
+    Finding::REGION_UNREACHABLE,
     "store-corrupt",
     "upgrade-not-finalized",
     "writes-refused",
     "zone-missing",
 ];
+
+pub(crate) const INTENTS_STUCK: &str = "intents-stuck";
+/// Begins the last part of an [`INTENTS_STUCK`] message, which names keys.
+pub(crate) const KEYS_HEADING: &str = " Oldest keys: ";
+
+/// Removes the names of keys from findings, for a caller that may not read every key.
+pub(crate) fn hide_keys(findings: &mut [Finding]) {
+    for finding in findings.iter_mut().filter(|it| it.kind == INTENTS_STUCK) {
+        if let Some(at) = finding.message.find(KEYS_HEADING) {
+            finding.message.truncate(at);
+        }
+    }
+}
 
 /// A node's gossip about itself, as JSON. The first release sends none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +56,9 @@ pub struct Report {
     pub peer: Option<String>,
     /// Its findings.
     pub findings: Vec<Finding>,
+    /// By region, the age in seconds of the oldest write that it knows a replica there to lack, unless that is 0.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub region_lag: BTreeMap<String, u64>,
 }
 
 /// Anti-entropy status: how recently this node's replicas were verified against the other replicas.
@@ -105,6 +125,8 @@ pub struct State {
     pub findings: Vec<Finding>,
     /// The findings of the other live members.
     pub peer_findings: Vec<Finding>,
+    /// The highest lag per region that a live member reports.
+    pub region_lag: BTreeMap<String, u64>,
 }
 
 impl State {

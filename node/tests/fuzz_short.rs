@@ -3,15 +3,26 @@
 // `pub` is for the fuzz targets, which share these files.
 #![allow(missing_docs, unreachable_pub)]
 
-#[path = "../../fuzz/src/edits.rs"]
+#[path = "../../tests/fuzz/src/edits.rs"]
 mod edits;
-#[path = "../../fuzz/src/node.rs"]
+#[path = "../src/resp/float.rs"]
+mod float;
+#[path = "../src/resp/glob.rs"]
+mod glob;
+#[path = "../src/resp/request.rs"]
+mod request;
+#[path = "../../tests/fuzz/src/resp.rs"]
+mod resp;
+#[path = "../../tests/fuzz/src/node.rs"]
 mod targets;
+#[path = "../../tests/fuzz/src/transaction.rs"]
+mod transaction;
 
 use torc_node::config::{
     Durability, Settings, SettingsError, Start, format_duration, format_size, parse_config,
 };
 use torc_node::http::path::{KeyPathError, parse_key_path};
+use torc_node::http::syntax;
 
 /// These run in parallel with the other tests; see scripts/test.sh.
 mod aside {
@@ -21,8 +32,8 @@ mod aside {
     fn any_path_is_a_key_or_refused() {
         let longest = format!("/kv/{}/{}", "b".repeat(64), "%61".repeat(1_024));
         let seeds = [
-            include_bytes!("../../fuzz/seeds/key_path/segments").to_vec(),
-            include_bytes!("../../fuzz/seeds/key_path/escapes").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/key_path/segments").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/key_path/escapes").to_vec(),
             b"/kv/default/a".to_vec(),
             longest.into_bytes(),
         ];
@@ -30,13 +41,40 @@ mod aside {
     }
 
     #[test]
+    fn any_transaction_is_split_or_refused() {
+        let seed = include_bytes!("../../tests/fuzz/seeds/transaction_body/user.json");
+        let ops = syntax::split_transaction(seed, 3).expect("a valid body");
+        let mut ops = ops.expect("three operations").into_iter();
+        assert!(ops.all(|op| syntax::parse_line(op).is_ok()));
+        edits::feed(&[seed.to_vec()], transaction::body);
+    }
+
+    #[test]
+    fn resp_requests_parse_alike_in_any_pieces() {
+        let seeds = [
+            include_bytes!("../../tests/fuzz/seeds/resp_request/arrays").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/resp_request/inline").to_vec(),
+        ];
+        edits::feed(&seeds, resp::request);
+    }
+
+    #[test]
+    fn resp_patterns_and_floats_keep_their_laws() {
+        let seeds = [
+            include_bytes!("../../tests/fuzz/seeds/resp_arguments/pattern").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/resp_arguments/floats").to_vec(),
+        ];
+        edits::feed(&seeds, resp::arguments);
+    }
+
+    #[test]
     fn config_parses_or_gives_one_line_error() {
         let seeds = [
-            include_bytes!("../../fuzz/seeds/config_file/top.toml").to_vec(),
-            include_bytes!("../../fuzz/seeds/config_file/sections.toml").to_vec(),
-            include_bytes!("../../fuzz/seeds/config_file/addresses.toml").to_vec(),
-            include_bytes!("../../fuzz/seeds/config_file/pairs.toml").to_vec(),
-            include_bytes!("../../fuzz/seeds/config_file/spellings.toml").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/config_file/top.toml").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/config_file/sections.toml").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/config_file/addresses.toml").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/config_file/pairs.toml").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/config_file/spellings.toml").to_vec(),
         ];
         // The last seed is deliberately invalid. Mutating only invalid seeds would never yield a valid input.
         for seed in &seeds[..4] {

@@ -66,6 +66,7 @@ impl Trio {
             weight: 100,
             peer: format!("n{id}:7001"),
             http: format!("n{id}:8081"),
+            region: torc_ring::DEFAULT_REGION.to_owned(),
         };
         let alone = Config::bootstrap(ClusterId(1), (7, Secret([0; 32])), 10, member(1));
         let view = View::new(alone.with_members((1..=3).map(member).collect()));

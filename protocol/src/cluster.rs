@@ -12,204 +12,119 @@
 //! Search of an Understandable Consensus Algorithm" (2014), section 6, for joint consensus. The
 //! shards move the data (`transfer.rs`) and report completion.
 
-mod address;
 mod admin;
 pub mod agree;
-mod buckets;
+mod apply;
 mod change;
 pub mod clocks;
 mod configs;
+mod context;
 mod drive;
-mod forced;
+mod effects;
 mod history;
 mod join;
 mod leave;
-mod mutants;
-mod offset;
 mod peers;
 mod probe;
 mod recovery;
 mod start;
 mod trust;
-mod upgrade;
 mod vote;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use torc_ring::{ClusterVersion, Config, ConfigVersion, Member, NodeId};
+use torc_ring::{ClusterVersion, Config, ConfigVersion, NodeId};
 
 pub use self::start::Freshness;
 
-use self::trust::{Anchor, ClockTrust, Trust};
+use self::agree::Verdict;
+use self::context::{Context, Phase};
+use self::effects::{After, Effects};
 use crate::io::cluster::{
-    BootstrapRefusal, CLUSTER_BOUND, CLUSTER_CLOCK_SHARD, ClusterEvent, ClusterInput,
-    ClusterOutput, ClusterSettings, Persisted,
+    BootstrapRefusal, ClusterEvent, ClusterInput, ClusterOutput, ClusterSettings, Persisted,
 };
-use crate::io::store::{Batch, CommitId, StateKey, StoreError, Sync, Write};
-use crate::mutant::Mutant;
-use crate::types::hlc::{Hlc, HlcClock, Pace};
-use crate::types::rng::Rng;
-use crate::types::time::{JumpGuard, MS, Mono, Now, SECOND};
+use crate::io::store::StoreError;
+use crate::types::time::{Mono, Now, Wall};
 use crate::wire::cluster::ClusterMessage;
-use crate::wire::message::{PeerBody, PeerMessage};
 
-/// With this many commits in flight, Paxos requests are dropped; their senders retry.
-const COMMITS_MAX: usize = 256;
-/// Delay before retrying a failed commit, in microseconds.
-const STORE_RETRY: u64 = SECOND;
-
-/// The cluster state machine. See the module documentation.
+/// The cluster state machine. It routes each input to the components, which own the state.
 #[derive(Debug)]
 pub struct Cluster {
-    node: NodeId,
-    member: Member,
-    settings: ClusterSettings,
-    clock: HlcClock,
-    jump: JumpGuard,
-    trust: ClockTrust,
-    /// The highest [`ClusterInput::IssuedAhead`].
-    issued_ahead: Hlc,
-    rng: Rng,
-    phase: Phase,
-    configs: configs::Configs,
-    votes: vote::Votes,
-    peers: peers::Peers,
-    changes: change::Changes,
-    admin: admin::Admin,
-    drive: drive::Drive,
-    recovery: recovery::Recovery,
+    cx: Context,
+    applier: apply::Applier,
     history: history::History,
-    /// When this node, which is not in the config, next retries its join.
-    ask_again: Option<Mono>,
+    votes: vote::Votes,
+    trust: trust::ClockTrust,
+    start: start::StartCheck,
+    joiner: join::Joiner,
+    leaver: leave::Leaver,
+    recovery: recovery::Recovery,
+    drive: drive::Drive,
+    admin: admin::Admin,
     probes: probe::Probes,
-    commits: BTreeMap<CommitId, After>,
-    next_commit: u64,
-    started: Mono,
-    data_format: ClusterVersion,
-    local: VecDeque<ClusterMessage>,
-    out: VecDeque<ClusterOutput>,
-}
-
-/// The node's lifecycle state.
-#[derive(Debug)]
-enum Phase {
-    /// Neither config nor contacts.
-    Blank,
-    /// The first config is being persisted.
-    Bootstrapping,
-    /// Has no config yet, and is requesting to join.
-    Joining(join::Joiner),
-    /// Has a config, and checks with the members that its disk was not rolled back.
-    Checking(start::StartCheck),
-    /// Votes, proposes, serves.
-    Serving,
-    /// No longer a member; waits until a majority of the members has stored that.
-    Leaving(leave::Leaver),
-    /// Removal is complete; still serves config fetches.
-    Removed,
-    /// The disk was rolled back; ignores all input.
-    Halted,
-}
-
-/// The action to take once a batch is durable.
-#[derive(Debug)]
-enum After {
-    /// Send the response that depended on the batch.
-    Send(NodeId, ClusterMessage),
-    /// The first config that this node has.
-    Base(Arc<Config>),
-    /// The next decided config.
-    Decided(Arc<Config>),
-    /// Configs that predate this node's join.
-    Older(Vec<Arc<Config>>),
-    /// Data that this node does not own in that config was dropped; `true` if more may remain.
-    Cleaned(Arc<Config>, bool),
-    /// The config that is applied.
-    Applied(Arc<Config>),
-    /// This node's clock bound.
-    Bound,
-    /// Bounds of peers.
-    PeerBounds(Vec<(NodeId, Hlc)>),
+    changes: change::Changes,
 }
 
 impl Cluster {
     /// Creates the state machine from the node's persisted state.
     #[must_use]
     pub fn new(persisted: Persisted, settings: ClusterSettings, now: Now) -> Self {
-        let mut rng = Rng::new(settings.rng_seed ^ persisted.node.0.rotate_left(32));
-        let clock = HlcClock::new(
-            CLUSTER_CLOCK_SHARD,
-            persisted.own_bound,
-            settings.drift_max,
-            Pace::BALLOTS,
-        );
         let latest = persisted.decided.last().cloned();
         let ring = latest.as_ref().map(|config| config.ring_version);
-        let lost = ring.filter(|_| settings.lost);
-        let next_version = latest.as_ref().map_or(0, |config| config.version.0) + 1;
-        let offset = latest.as_ref().map_or(0, |it| it.extensions.clock.offset());
-        let mut cluster = Self {
+        let mut cx = Context {
+            fx: Effects::new(&persisted, &settings),
             node: persisted.node,
             member: persisted.member,
-            clock,
-            jump: JumpGuard::new(now, settings.drift_max),
-            trust: ClockTrust::new(Anchor::from_bound(persisted.own_bound, offset, now.mono)),
-            issued_ahead: Hlc(0),
-            phase: Phase::Blank,
-            configs: configs::Configs::new(persisted.decided, persisted.applied),
-            votes: vote::Votes::new(persisted.acceptors, ConfigVersion(next_version)),
-            peers: peers::Peers::new(persisted.peer_bounds, now.mono),
-            changes: change::Changes::new(rng.next_u64()),
-            admin: admin::Admin::default(),
-            drive: drive::Drive::new(now.mono),
-            recovery: recovery::Recovery::new(lost),
-            history: history::History::new(now.mono),
-            ask_again: None,
-            probes: probe::Probes::default(),
             settings,
-            rng,
-            commits: BTreeMap::new(),
-            next_commit: 0,
-            started: now.mono,
-            data_format: latest
-                .as_ref()
-                .map_or(ClusterVersion::BASE, |c| c.cluster_version),
-            local: VecDeque::new(),
-            out: VecDeque::new(),
+            now,
+            phase: Phase::Blank,
+            clock_trusted: true,
+            configs: configs::Configs::new(persisted.decided, persisted.applied),
+            peers: peers::Peers::new(persisted.peer_bounds, now.mono),
         };
-        if latest.is_some() {
-            cluster.resume(now);
-            cluster.settle(now);
-        } else if cluster.settings.lost {
+        let next_version = ConfigVersion(cx.configs.latest_version().0 + 1);
+        let mut cluster = Self {
+            applier: apply::Applier::default(),
+            history: history::History::new(now.mono),
+            votes: vote::Votes::new(persisted.acceptors, next_version),
+            trust: trust::ClockTrust::new(&cx, persisted.own_bound),
+            start: start::StartCheck::default(),
+            joiner: join::Joiner::default(),
+            leaver: leave::Leaver::default(),
+            recovery: recovery::Recovery::new(ring.filter(|_| cx.settings.lost)),
+            drive: drive::Drive::new(now.mono),
+            admin: admin::Admin::new(now.mono),
+            probes: probe::Probes::default(),
+            changes: change::Changes::new(cx.fx.rng.next_u64()),
+            cx,
+        };
+        if let Some(latest) = latest {
+            if let Some(applied) = cluster.cx.configs.applied_config().cloned() {
+                cluster.cx.fx.output(ClusterOutput::Apply(applied));
+            }
+            cluster.begin_start_check(&latest);
+            cluster
+                .leaver
+                .check_removal(&mut cluster.cx, &mut cluster.joiner);
+            cluster.applier.apply_next(&mut cluster.cx);
+            cluster.settle();
+        } else if cluster.cx.settings.lost {
             // A node that never joined a cluster had no data to lose.
-            cluster.out.push_back(ClusterOutput::Recovered);
+            cluster.cx.fx.output(ClusterOutput::Recovered);
         }
         cluster
     }
 
-    fn resume(&mut self, now: Now) {
-        self.sync_peers();
-        if let Some(applied) = self.configs.applied_config().cloned() {
-            self.out.push_back(ClusterOutput::Apply(applied));
-        }
-        self.begin_start_check(now);
-        if let Some(latest) = self.configs.latest().cloned() {
-            self.drive_decided(&latest, false, now);
-        }
-        self.note_removal(now);
-        self.apply_next();
-    }
-
     /// Handles one input. Drain the resulting effects with [`Self::next_output`].
     pub fn handle(&mut self, now: Now, input: ClusterInput) {
-        if matches!(self.phase, Phase::Halted) {
+        let cx = &mut self.cx;
+        if cx.phase == Phase::Halted {
             return;
         }
-        self.watch_clock(now);
+        cx.now = now;
+        self.trust.watch_clock(cx);
         match input {
-            ClusterInput::IssuedAhead(hlc) => self.issued_ahead = self.issued_ahead.max(hlc),
+            ClusterInput::IssuedAhead(hlc) => self.trust.on_issued_ahead(hlc),
             ClusterInput::Bootstrap {
                 cluster,
                 seed,
@@ -217,64 +132,76 @@ impl Cluster {
                 partition_bits,
             } => {
                 let mut config =
-                    Config::bootstrap(cluster, (seed, secret), partition_bits, self.member.clone());
-                config.cluster_version = self.settings.bootstrap_version;
+                    Config::bootstrap(cluster, (seed, secret), partition_bits, cx.member.clone());
+                config.cluster_version = cx.settings.bootstrap_version;
                 config.set_initial_layout(config.buckets[0].id, None, 0);
-                config.extensions.auth = self.settings.bootstrap_auth.clone();
+                config.extensions.auth = cx.settings.bootstrap_auth.clone();
                 self.bootstrap(config);
             }
-            ClusterInput::Contacts(contacts) => self.on_contacts(contacts, now),
-            ClusterInput::Peer { from, .. } if self.is_excluded(from) => {}
+            ClusterInput::Contacts(contacts) => self.joiner.on_contacts(cx, contacts),
+            ClusterInput::Peer { from, .. } if cx.fx.is_excluded(from) => {}
             ClusterInput::Peer { from, hlc, message } => {
-                self.clock.observe(hlc, self.ordering_time(now));
-                self.peers.heard(from, now.mono);
-                if self.may_say(from, &message) {
-                    self.on_message(from, message, now);
+                cx.fx.hlc.observe(hlc, cx.ordering_time(now));
+                cx.peers.heard(from, now.mono);
+                if self.accepts_from(from, &message) {
+                    self.on_message(from, message);
                 }
             }
-            ClusterInput::NewerConfig(peer, version) => self.news(peer, version),
-            ClusterInput::Committed(id, outcome) => self.on_committed(id, outcome, now),
-            ClusterInput::Drained(ring) => self.on_drained(ring),
-            ClusterInput::Leftovers(version, found) => self.on_leftovers(version, found, now),
-            ClusterInput::Covered(ring) => self.on_covered(ring),
-            ClusterInput::Progress { ring, progress } => self.on_own_progress(ring, progress),
-            ClusterInput::Admin(id, request) => self.on_admin(id, request, now),
-            ClusterInput::Dialled(node, reached) => self.on_dialled(node, reached),
+            ClusterInput::NewerConfig(peer, version) => cx.configs.on_newer_version(peer, version),
+            ClusterInput::Committed(id, outcome) => match (cx.fx.finish_commit(id), outcome) {
+                (Some(after), Ok(())) => self.on_committed(after),
+                (Some(after), Err(error)) => self.on_commit_failed(after, error),
+                (None, _) => {}
+            },
+            ClusterInput::Drained(ring) => self.applier.on_drained(cx, ring),
+            ClusterInput::Leftovers(version, found) => {
+                self.applier.on_leftovers(cx, version, found);
+            }
+            // The node may have lost data. Its shards restart the transfer under a new ring version.
+            ClusterInput::Covered(_) if !self.recovery.may_serve() => {}
+            ClusterInput::Covered(ring) => {
+                self.recovery.on_covered(ring);
+                self.drive.on_covered(ring);
+            }
+            ClusterInput::Progress { ring, progress } => self.drive.on_own_progress(ring, progress),
+            ClusterInput::Admin(id, request) => self.admin().on_request(id, request),
+            ClusterInput::Dialled(node, reached) => self.probes.on_dialled(cx, node, reached),
             ClusterInput::Propose(config) => {
-                self.propose(config, now);
+                self.votes.propose(cx, config);
             }
             ClusterInput::Tick => {}
         }
-        self.settle(now);
+        self.settle();
     }
 
     /// Returns the next effect for the shell to perform.
     pub fn next_output(&mut self) -> Option<ClusterOutput> {
-        self.out.pop_front()
+        self.cx.fx.next_output()
     }
 
     /// When [`ClusterInput::Tick`] is due, if nothing else comes first.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Mono> {
-        let phase = match &self.phase {
+        let phase = match self.cx.phase {
             Phase::Blank | Phase::Halted => return None,
-            Phase::Bootstrapping => return Some(self.peers.ping_at()),
-            Phase::Joining(joiner) => Some(joiner.next_try()),
-            Phase::Checking(check) => Some(check.next_try()),
-            Phase::Leaving(leaver) => Some(leaver.tell_at()),
+            Phase::Bootstrapping => return Some(self.cx.peers.ping_at()),
+            Phase::Joining => Some(self.joiner.next_try()),
+            Phase::Checking => Some(self.start.next_try()),
+            Phase::Leaving => Some(self.leaver.notify_at()),
             Phase::Serving | Phase::Removed => None,
         };
         let timers = [
             phase,
-            Some(self.peers.ping_at()),
-            self.configs.deadline(),
+            Some(self.cx.peers.ping_at()),
+            self.cx.configs.deadline(),
+            self.applier.deadline(),
             self.votes.deadline(),
             self.changes.deadline(),
             self.admin.deadline(),
             self.drive.deadline(),
             self.recovery.deadline(),
             self.history.deadline(),
-            self.ask_again,
+            self.joiner.rejoin_deadline(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -282,125 +209,202 @@ impl Cluster {
     /// The newest decided config.
     #[must_use]
     pub fn latest(&self) -> Option<&Arc<Config>> {
-        self.configs.latest()
+        self.cx.latest()
     }
 
     /// The version applied last, durably; 0 for none.
     #[must_use]
     pub fn applied(&self) -> ConfigVersion {
-        self.configs.applied()
+        self.cx.configs.applied()
     }
 
     /// Whether the start check has passed.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        matches!(self.phase, Phase::Serving)
+        self.cx.is_serving()
     }
 
-    fn on_message(&mut self, from: NodeId, message: ClusterMessage, now: Now) {
+    /// Returns how far this node can rely on its config.
+    #[must_use]
+    pub fn freshness(&self, now: Now) -> Freshness {
+        self.start.freshness(&self.cx, now.mono)
+    }
+
+    /// Returns the data format of the commits issued so far. The shell durably raises the data directory's
+    /// format mark to it before it performs a commit.
+    #[must_use]
+    pub fn data_format(&self) -> ClusterVersion {
+        self.cx.fx.data_format()
+    }
+
+    fn admin(&mut self) -> admin::Handler<'_> {
+        admin::Handler {
+            admin: &mut self.admin,
+            cx: &mut self.cx,
+            votes: &mut self.votes,
+            drive: &mut self.drive,
+        }
+    }
+
+    fn on_message(&mut self, from: NodeId, message: ClusterMessage) {
+        use ClusterMessage as M;
+        let (cx, votes) = (&mut self.cx, &mut self.votes);
+        let joining = cx.phase == Phase::Joining;
         match message {
-            ClusterMessage::Ping { seq, standing } => self.on_ping(from, seq, standing, now),
-            ClusterMessage::Pong {
+            M::Ping { seq, standing } => {
+                if cx.record_standing(from, standing) {
+                    let (wall, standing) = (cx.now.wall.0, cx.standing());
+                    cx.fx.send(
+                        from,
+                        M::Pong {
+                            seq,
+                            wall,
+                            standing,
+                        },
+                    );
+                }
+            }
+            M::Pong {
                 seq,
                 wall,
                 standing,
             } => {
-                self.on_pong(from, (seq, wall), standing, now);
+                if cx.record_standing(from, standing)
+                    && cx.peers.on_pong(&mut cx.fx, from, seq, Wall(wall), cx.now)
+                {
+                    self.trust.evaluate(cx);
+                    if cx.phase == Phase::Checking {
+                        cx.report_round_trips();
+                        self.start.evaluate(cx);
+                        self.serve_if_ready();
+                    }
+                }
             }
-            ClusterMessage::StartCheck { bound, cluster } => {
-                self.on_start_check(from, bound, cluster);
+            M::StartCheck { bound, cluster } => {
+                start::StartCheck::on_start_check(cx, from, bound, cluster);
             }
-            ClusterMessage::StartChecked { bound, remembered } => {
-                self.on_start_checked(from, bound, remembered, now);
+            M::StartChecked { bound, remembered } => {
+                if self.start.on_start_checked(cx, from, bound, remembered) {
+                    self.serve_if_ready();
+                }
             }
-            ClusterMessage::Foreign { cluster } => self.on_foreign(from, cluster),
-            ClusterMessage::Fetch { after } => self.on_fetch(from, after),
-            ClusterMessage::Configs {
+            M::Foreign { cluster } => {
+                if cx.latest().is_some_and(|config| config.cluster != cluster) {
+                    cx.peers.report_foreign(&mut cx.fx, from, cluster);
+                }
+            }
+            M::Fetch { after } => cx.configs.on_fetch(&mut cx.fx, from, after),
+            M::Configs { configs, .. } if joining => {
+                self.joiner.on_fetched(cx, from, configs.last());
+            }
+            M::Configs {
                 oldest,
                 latest,
                 configs,
             } => {
-                self.on_configs(from, (oldest, latest), &configs, now);
+                self.history.store_older(cx, oldest, &configs);
+                cx.configs
+                    .on_configs(&mut cx.fx, &cx.peers, from, oldest, latest, &configs);
             }
-            ClusterMessage::Join {
-                protocol,
-                version,
-                cluster,
-                member,
-                replaces,
-            } => {
-                let terms = (protocol, version, cluster);
-                self.on_join(from, terms, (member, replaces), now);
+            join @ (M::Join { .. } | M::JoinRegion { .. }) => {
+                if let Some(request) = change::JoinRequest::of(join) {
+                    self.changes
+                        .on_join(cx, votes, &mut self.admin, from, request);
+                }
             }
-            ClusterMessage::JoinBusy => self.on_join_busy(now),
-            ClusterMessage::JoinRefused { refusal } => self.on_join_refused(refusal, now),
-            ClusterMessage::Probe { change, joiners } => self.on_probe(from, change, joiners),
-            ClusterMessage::Probed { change, reached } => self.on_probed(from, change, &reached),
-            ClusterMessage::Prepare { version, ballot } => {
-                self.on_prepare(from, version, ballot, now);
-            }
-            ClusterMessage::Promise {
+            M::JoinBusy => self.joiner.on_join_busy(cx),
+            M::JoinRefused { refusal } => self.joiner.on_join_refused(cx, refusal),
+            M::Probe { change, joiners } => self.probes.on_probe(cx, from, change, joiners),
+            M::Probed { change, reached } => self.changes.on_probed(from, change, &reached),
+            M::Prepare { version, ballot } => votes.on_prepare(cx, from, version, ballot),
+            M::Promise {
                 version,
                 ballot,
                 accepted,
-            } => {
-                self.on_promise(from, version, ballot, accepted, now);
-            }
-            ClusterMessage::Accept { ballot, config } => {
-                self.on_accept(from, ballot, &config.0, now);
-            }
-            ClusterMessage::Accepted { version, ballot } => {
-                self.on_accepted(from, version, ballot, now);
-            }
-            ClusterMessage::Rejected {
+            } => match votes.on_promise(cx, from, version, ballot, accepted) {
+                Some(Verdict::Accept(value)) if self.admin.confirm_unchanged(cx, &value) => {
+                    votes.withdraw(&value);
+                }
+                verdict => votes.follow(cx, verdict, ballot),
+            },
+            M::Accept { ballot, config } => votes.on_accept(cx, from, ballot, &config.0),
+            M::Accepted { version, ballot } => votes.on_accepted(cx, from, version, ballot),
+            M::Rejected {
                 version,
                 ballot,
                 promised,
-            } => {
-                self.on_rejected(version, ballot, promised, now);
-            }
-            ClusterMessage::Learn { config } => self.on_learn(from, &config.0),
-            ClusterMessage::Learned { version } => self.peers.on_learned(from, version),
-            ClusterMessage::Ask { ring, drives } => self.on_ask(from, ring, drives, now),
-            ClusterMessage::Progress { ring, progress } => self.on_progress(from, ring, progress),
-            ClusterMessage::Lost { above } => self.on_lost(from, above, now),
-            ClusterMessage::Recovered { ring } => self.on_recovered(from, ring, now),
+            } => votes.on_rejected(cx, version, ballot, promised),
+            M::Learn { config } if joining => join::Joiner::on_learn(cx, from, &config.0),
+            M::Learn { config } => cx.configs.on_learn(&mut cx.fx, &cx.peers, from, &config.0),
+            M::Learned { version } => cx.peers.on_learned(from, version),
+            M::Ask { ring, drives } => self.drive.on_ask(cx, from, ring, drives),
+            M::Progress { ring, progress } => self.drive.on_progress(cx, from, ring, progress),
+            M::Lost { above } => recovery::Recovery::on_lost(cx, votes, from, above),
+            M::Recovered { ring } => recovery::Recovery::on_recovered(cx, votes, from, ring),
         }
     }
 
     /// Delivers this node's messages to itself and runs the timers that are due.
-    fn settle(&mut self, now: Now) {
-        self.deliver_local(now);
-        if matches!(self.phase, Phase::Blank | Phase::Halted) {
+    fn settle(&mut self) {
+        self.deliver_local();
+        if matches!(self.cx.phase, Phase::Blank | Phase::Halted) {
             return;
         }
-        self.tick_peers(now);
-        self.tick_configs(now);
-        self.tick_start(now);
-        self.tick_join(now);
-        self.tick_votes(now);
-        self.tick_offset(now);
-        self.tick_changes(now);
-        self.tick_drive(now);
-        self.tick_recovery(now);
-        self.tick_history(now);
-        self.tick_leave(now);
-        self.renew_bound(now);
-        self.deliver_local(now);
-        self.tick_admin(now);
+        self.tick_pings();
+        let cx = &mut self.cx;
+        self.applier.tick(cx);
+        cx.configs.tick(&mut cx.fx, &cx.peers, cx.now);
+        if self.start.tick(cx) {
+            self.serve_if_ready();
+        }
+        let (cx, votes) = (&mut self.cx, &mut self.votes);
+        self.joiner.tick(cx);
+        votes.tick(cx, |cx| self.changes.on_unknown(cx));
+        self.trust.raise_offset(cx, votes);
+        self.changes.tick(cx, votes);
+        self.drive.tick(cx, votes);
+        self.recovery.tick(cx);
+        self.history.tick(cx);
+        self.joiner.tick_rejoin(cx);
+        self.leaver.tick(cx);
+        self.trust.renew_bound(cx);
+        self.deliver_local();
+        self.admin().tick();
     }
 
-    fn deliver_local(&mut self, now: Now) {
-        while let Some(message) = self.local.pop_front() {
-            if matches!(self.phase, Phase::Halted) {
-                return;
-            }
-            self.on_message(self.node, message, now);
+    /// Pings all peers if that is due, and runs the work that shares this timer.
+    fn tick_pings(&mut self) {
+        let cx = &mut self.cx;
+        let Some(peers) = cx.peers.due_pings(&mut cx.fx, cx.now.mono) else {
+            return;
+        };
+        for peer in peers {
+            cx.ping(peer);
+        }
+        cx.report_round_trips();
+        self.trust.evaluate(cx);
+        cx.peers.store_bounds(&mut cx.fx);
+        self.probes.drop_old_probes(cx);
+        // A member that was started at new addresses records them in the config.
+        if let Some(latest) = cx.acting()
+            && let Some(next) = latest.with_addresses(&cx.member)
+            && cx.reaches_majority(&latest)
+        {
+            self.votes.propose(cx, next.into());
+        }
+    }
+
+    fn deliver_local(&mut self) {
+        while let Some(message) = self.cx.fx.next_local()
+            && self.cx.phase != Phase::Halted
+        {
+            self.on_message(self.cx.node, message);
         }
     }
 
     fn bootstrap(&mut self, config: Config) {
-        let refusal = match (&self.phase, self.configs.latest()) {
+        let cx = &mut self.cx;
+        let refusal = match (cx.phase, cx.configs.latest()) {
             (_, Some(latest)) => Some(BootstrapRefusal::Used {
                 cluster: latest.cluster,
                 version: latest.version,
@@ -410,61 +414,90 @@ impl Cluster {
             _ => Some(BootstrapRefusal::Busy),
         };
         if let Some(refusal) = refusal {
-            self.out.push_back(ClusterOutput::BootstrapRefused(refusal));
+            cx.fx.output(ClusterOutput::BootstrapRefused(refusal));
             return;
         }
-        self.phase = Phase::Bootstrapping;
-        self.store_base(Arc::new(config));
+        cx.phase = Phase::Bootstrapping;
+        cx.configs.store_base(&mut cx.fx, Arc::new(config));
     }
 
-    fn on_committed(&mut self, id: CommitId, outcome: Result<(), StoreError>, now: Now) {
-        let Some(after) = self.commits.remove(&id) else {
-            return;
-        };
-        if let Err(error) = outcome {
-            self.on_commit_failed(after, error, now);
-            return;
+    fn begin_start_check(&mut self, latest: &Arc<Config>) {
+        self.cx.peers.sync(latest, self.cx.node);
+        self.drive.on_decided(&mut self.cx, latest, false);
+        self.start.begin(&mut self.cx);
+    }
+
+    fn serve_if_ready(&mut self) {
+        let cx = &mut self.cx;
+        if self.start.is_ready(cx) {
+            self.trust.evaluate(cx);
+            cx.phase = Phase::Serving;
+            self.recovery.start_shards(cx);
+            self.votes.repropose_later(cx);
         }
+    }
+
+    fn on_committed(&mut self, after: After) {
+        let cx = &mut self.cx;
         match after {
-            After::Send(to, message) => self.send(to, message),
-            After::Base(config) => self.on_base(&config, now),
-            After::Decided(config) => self.on_decided(&config, now),
-            After::Older(older) => self.on_older(older, now),
-            After::Cleaned(config, more) => self.on_cleaned(config, more),
-            After::Applied(config) => self.on_applied(&config, now),
-            After::Bound => self.clock.on_bound_durable(self.ordering_time(now)),
-            After::PeerBounds(bounds) => self.peers.on_bounds_durable(&bounds),
+            After::Send(to, message) => cx.fx.send(to, message),
+            After::Base(config) => {
+                cx.configs.on_base(&mut cx.fx, &config);
+                self.begin_start_check(&config);
+                self.applier.apply_next(&mut self.cx);
+            }
+            After::Decided(config) => {
+                cx.configs.on_decided(&mut cx.fx, &config);
+                cx.peers.sync(&config, cx.node);
+                let led = self.admin.leads(&config) || self.changes.leads(&config);
+                self.drive.on_decided(cx, &config, led);
+                self.votes.on_decided(cx, config.version);
+                self.changes.on_decided(cx, &config);
+                self.admin.on_decided(cx, &config);
+                cx.configs.store_next(&mut cx.fx, &cx.peers, cx.node);
+                self.applier.apply_next(cx);
+            }
+            After::Older(older) => self.history.on_older(cx, older),
+            After::Cleaned(config, more) => self.applier.on_cleaned(cx, config, more),
+            After::Applied(config) => {
+                self.applier.on_applied(cx, &config);
+                self.leaver.check_removal(cx, &mut self.joiner);
+                self.recovery.on_applied(cx, &config);
+                self.serve_if_ready();
+                self.recovery.start_shards(&mut self.cx);
+                self.applier.apply_next(&mut self.cx);
+            }
+            After::Bound => cx.fx.hlc.on_bound_durable(cx.ordering_time(cx.now)),
+            After::PeerBounds(bounds) => cx.peers.on_bounds_durable(&bounds),
         }
     }
 
-    fn on_commit_failed(&mut self, after: After, error: StoreError, now: Now) {
-        self.event(ClusterEvent::StoreFailed { error });
+    fn on_commit_failed(&mut self, after: After, error: StoreError) {
+        let cx = &mut self.cx;
+        cx.fx.event(ClusterEvent::StoreFailed { error });
         match after {
             // The request is resent, and the bounds are stored again on a later tick.
             After::Send(..) | After::PeerBounds(_) => {}
             After::Base(_) => {
-                self.configs.storing_failed();
-                if matches!(self.phase, Phase::Bootstrapping) {
-                    self.phase = Phase::Blank;
+                cx.configs.storing_failed();
+                if cx.phase == Phase::Bootstrapping {
+                    cx.phase = Phase::Blank;
                     let refusal = BootstrapRefusal::Store(error);
-                    self.out.push_back(ClusterOutput::BootstrapRefused(refusal));
+                    cx.fx.output(ClusterOutput::BootstrapRefused(refusal));
                 }
             }
-            After::Decided(_) => self.configs.storing_failed(),
+            After::Decided(_) => cx.configs.storing_failed(),
             After::Older(_) => self.history.storing_failed(),
-            After::Applied(config) => {
-                self.configs
-                    .retry_applied(config, now.mono.plus(STORE_RETRY));
-            }
-            After::Cleaned(config, _) => self.clean_later(config, now),
-            After::Bound => self.clock.on_bound_failed(),
+            After::Applied(config) => self.applier.retry_applied(cx, config),
+            After::Cleaned(config, _) => self.applier.clean_later(cx, config),
+            After::Bound => cx.fx.hlc.on_bound_failed(),
         }
     }
 
     /// Whether to accept this message from `from`. Any node may send queries, but votes and remembered bounds count
     /// only from members. A decided config is accepted from any node if it validly follows ours, because all members
     /// that we know may have been replaced while we were down. A node without a config trusts its contacts.
-    fn may_say(&self, from: NodeId, message: &ClusterMessage) -> bool {
+    fn accepts_from(&self, from: NodeId, message: &ClusterMessage) -> bool {
         use ClusterMessage as M;
         match message {
             M::Ping { .. }
@@ -474,6 +507,7 @@ impl Cluster {
             | M::Fetch { .. }
             | M::Configs { .. }
             | M::Join { .. }
+            | M::JoinRegion { .. }
             | M::JoinBusy
             | M::JoinRefused { .. } => true,
             M::StartChecked { .. }
@@ -494,94 +528,7 @@ impl Cluster {
                 .is_none_or(|config| config.member(from).is_some()),
         }
     }
-
-    /// Renews the clock's durable bound. Waits for the start check, because raising the bound would
-    /// hide a disk rollback from the members. Also waits while the clock is wrong, because a bound
-    /// far in the future would remain after the clock is fixed.
-    fn renew_bound(&mut self, now: Now) {
-        if !self.is_serving() || !self.jump.is_steady() || !self.has_usable_time(now) {
-            return;
-        }
-        let time = match self.trust.level {
-            Trust::Confirmed => now,
-            // The next start must not take the bound for a confirmation of this clock.
-            Trust::Unconfirmed => self.trust.anchor.time(now),
-            Trust::Distrusted => return,
-        };
-        if let Some(bound) = self.clock.renewal(self.ordering_time(time)) {
-            let put = put_number(StateKey::HlcBound(CLUSTER_BOUND), bound.0);
-            self.commit(vec![put], After::Bound);
-        }
-    }
-
-    fn is_excluded(&self, node: NodeId) -> bool {
-        self.latest().is_some_and(|config| config.is_excluded(node))
-    }
-
-    fn send(&mut self, to: NodeId, message: ClusterMessage) {
-        if self.is_excluded(to) {
-            return;
-        }
-        if to == self.node {
-            self.local.push_back(message);
-            return;
-        }
-        let message = PeerMessage {
-            hlc: self.clock.last(),
-            body: PeerBody::Cluster(message),
-        };
-        self.out.push_back(ClusterOutput::Send(to, message));
-    }
-
-    fn commit(&mut self, writes: Vec<Write>, after: After) {
-        let id = CommitId(self.next_commit);
-        self.next_commit += 1;
-        self.commits.insert(id, after);
-        self.out.push_back(ClusterOutput::Commit(
-            id,
-            Batch {
-                writes,
-                sync: Sync::Fsync,
-            },
-        ));
-    }
-
-    fn event(&mut self, event: ClusterEvent) {
-        self.out.push_back(ClusterOutput::Event(event));
-    }
-
-    #[cfg(feature = "mutants")]
-    fn has(&self, mutant: Mutant) -> bool {
-        self.settings.mutant == Some(mutant)
-    }
-
-    #[cfg(not(feature = "mutants"))]
-    #[allow(clippy::unused_self)]
-    const fn has(&self, _: Mutant) -> bool {
-        false
-    }
-
-    /// The newest config, when this node may act as one of its members.
-    fn acting(&self) -> Option<Arc<Config>> {
-        let latest = self.configs.latest()?;
-        let may = self.is_serving() || self.has(Mutant::VoteBeforeStartCheck);
-        (may && latest.is_current(self.node)).then(|| Arc::clone(latest))
-    }
-
-    fn jitter(&mut self, now: Now, low: u64, high: u64) -> Mono {
-        now.mono.plus(self.rng.between(low, high))
-    }
 }
-
-fn put_number(key: StateKey, number: u64) -> Write {
-    Write::StatePut {
-        key,
-        value: Bytes::copy_from_slice(&number.to_be_bytes()),
-    }
-}
-
-/// Resend interval for unanswered messages, in microseconds.
-const RESEND: u64 = 250 * MS;
 
 #[cfg(test)]
 impl Cluster {
@@ -593,26 +540,32 @@ impl Cluster {
             decided: vec![Arc::new(config.clone())],
             applied: config.version,
             acceptors: Vec::new(),
-            own_bound: Hlc(0),
+            own_bound: crate::types::hlc::Hlc(0),
             peer_bounds: Vec::new(),
         };
         let settings = ClusterSettings::new(1);
         let mut cluster = Self::new(persisted, settings, crate::fixture::START);
-        cluster.phase = Phase::Serving;
-        cluster.trust.anchor = Anchor::confirmed(crate::fixture::START, cluster.clock_offset());
-        cluster.out.clear();
+        cluster.cx.phase = Phase::Serving;
+        cluster.trust.assume_confirmed(&cluster.cx);
+        cluster.outputs().for_each(drop);
         cluster
     }
 
+    /// Drains the outputs.
+    fn outputs(&mut self) -> impl Iterator<Item = ClusterOutput> {
+        let all: Vec<_> = std::iter::from_fn(|| self.next_output()).collect();
+        all.into_iter()
+    }
+
     /// Drains the outputs and returns the cluster messages among them.
-    fn said(&mut self) -> Vec<(NodeId, ClusterMessage)> {
-        let said = self.out.drain(..).filter_map(|output| match output {
+    fn sent(&mut self) -> Vec<(NodeId, ClusterMessage)> {
+        let sent = self.outputs().filter_map(|output| match output {
             ClusterOutput::Send(to, message) => match message.body {
-                PeerBody::Cluster(message) => Some((to, message)),
+                crate::wire::message::PeerBody::Cluster(message) => Some((to, message)),
                 _ => None,
             },
             _ => None,
         });
-        said.collect()
+        sent.collect()
     }
 }

@@ -163,6 +163,12 @@ pub fn last_expiry(bytes: &[u8]) -> Option<u64> {
     crate::types::record::client_bytes(bytes).and_then(expiry)
 }
 
+/// Returns whether a valid encoded record is, or is a register that holds, something other than a tombstone.
+#[must_use]
+pub fn holds_value(bytes: &[u8]) -> bool {
+    crate::types::record::client_bytes(bytes).is_some_and(|bytes| bytes[1] != KIND_TOMBSTONE)
+}
+
 /// Delays `dead_at` until the ordering time at which the physical clocks reach `expiry`.
 pub(crate) fn delayed(dead_at: Option<Hlc>, expiry: Option<u64>, clock_offset: u64) -> Option<Hlc> {
     let Some(expiry) = expiry else { return dead_at };

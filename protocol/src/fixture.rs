@@ -8,12 +8,13 @@ use torc_ring::{
 use crate::io::client::RequestId;
 use crate::io::shard::{Event, Output, View};
 use crate::shard::ShardSettings;
-use crate::shard::coordinator::{Caller, Latencies, OpCx};
+use crate::shard::coordinator::{Caller, Latencies, OpCx, OpHeader};
 use crate::shard::effects::{Cx, Effects, RequestHeader};
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::Floors;
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
+use crate::shard::local::unsettled::Unsettled;
 use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
@@ -36,6 +37,7 @@ pub(crate) fn member(id: u64) -> Member {
         weight: 100,
         peer: format!("h:{id}"),
         http: format!("h:{}", 100 + id),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     }
 }
 
@@ -73,6 +75,7 @@ pub(crate) fn local_cx(members: u64) -> LocalCx<'static> {
         newest: leak(Newest::restore(&topo.settings, now)),
         trees: leak(Trees::default()),
         floors: leak(Floors::default()),
+        unsettled: leak(Unsettled::default()),
         counted_hints: 0,
     }
 }
@@ -135,8 +138,8 @@ pub(crate) fn events(fx: &mut Effects) -> Vec<Event> {
 }
 
 /// Returns a client operation on node 2 with a two-second deadline.
-pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> (RequestHeader, Caller) {
-    let ask = RequestHeader {
+pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> OpHeader {
+    let request = RequestHeader {
         op: cx.fx.new_op(),
         ring: cx.topo.ring_version(),
         deadline: cx.now.mono.plus(2 * SECOND),
@@ -146,9 +149,16 @@ pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> (RequestHeader, Call
         request: Some(RequestId(1)),
         started: cx.now.mono,
         op,
-        mended: false,
+        repaired: false,
+        is_remote: false,
+        may_write: false,
     };
-    (ask, caller)
+    OpHeader {
+        request,
+        bucket: BucketId(1),
+        caller,
+        wake: None,
+    }
 }
 
 /// Returns a quorum of `count` of nodes 1 to 3.

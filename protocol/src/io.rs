@@ -1,6 +1,7 @@
 //! Inputs and outputs of the shard and cluster state machines, including storage queries and batches.
 
 pub mod admin;
+pub mod change_log;
 pub mod changes;
 pub mod client;
 pub mod cluster;
@@ -11,3 +12,5 @@ pub mod memory_store;
 pub mod refusals;
 pub mod shard;
 pub mod store;
+pub mod stream;
+pub mod transaction;

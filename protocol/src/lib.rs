@@ -18,6 +18,7 @@ pub mod wire;
 pub use self::cluster::{agree, clocks};
 pub use self::io::{
     admin as cluster_admin, changes, client, cluster as cluster_io, shard as shard_io, store,
+    transaction,
 };
 pub use self::shard::gc as floor;
 pub use self::types::{
@@ -30,7 +31,7 @@ pub use self::wire::{
 /// Records, and the conflict rules that storage applies to their encoded bytes.
 pub mod record {
     pub use crate::conflict::lww::merge_picks_first;
-    pub use crate::conflict::{Summary, check_outline, dead_at, last_expiry};
+    pub use crate::conflict::{Summary, check_outline, dead_at, holds_value, last_expiry};
     pub use crate::types::record::*;
 }
 

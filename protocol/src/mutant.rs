@@ -167,6 +167,14 @@ mutants! {
     RetryAppliedTwice = 80,
     /// A coordinator judges the expiry of a register by its own clock alone.
     ExpiryWithoutConsensus = 81,
+    /// A proposer archives receipts that may never be chosen.
+    UnchosenReceiptsArchived = 86,
+    /// A proposer looks for archived receipts in only the last reply of a majority.
+    ArchiveReadsLastReply = 87,
+    /// A shard confirms that a bucket is read-only while its earlier writes are in flight.
+    QuiesceIgnoresWrites = 88,
+    /// A proposer applies updates in a read-only bucket.
+    ProposerIgnoresReadOnly = 89,
     /// A shard stores a clock bound before the clock has been compared with the members'.
     BoundBeforeClockCheck = 90,
     /// The clock offset is never raised.
@@ -199,4 +207,92 @@ mutants! {
     CopyVotesUnsynced = 108,
     /// A register leaves the index when its deletion is accepted, before it is chosen.
     UndecidedDeletionUnindexed = 109,
+    /// An abort of a transaction leaves no receipt, so its Decide can still commit.
+    AbortWithoutReceipt = 150,
+    /// A commit record is removed while its intents remain.
+    ForgetBeforeResolve = 151,
+    /// A collected register takes a late Lock, Decide or update.
+    CollectionForgetsIds = 152,
+    /// A deleted register is collected with its intent or commit records.
+    CollectsUnsettled = 153,
+    /// A late Lock stores its intent again after it was resolved.
+    LockAppliedTwice = 154,
+    /// A Resolve acts on another attempt's intent.
+    ResolveIgnoresId = 155,
+    /// A coordinator drops its intents when its Decide times out.
+    TimeoutReleases = 156,
+    /// A coordinator takes a Decide that is too old for an aborted one.
+    RetryWhenTooOld = 157,
+    /// A Decide writes the primary under another attempt's intent.
+    DecideIgnoresIntent = 158,
+    /// The gets and checks of a transaction leave no intent.
+    ChecksNotLocked = 159,
+    /// A read returns the value under an intent without asking the primary.
+    ReadIgnoresIntent = 160,
+    /// A locked value expires.
+    ExpiryIgnoresIntent = 161,
+    /// A read-only transaction reads its keys only once.
+    SnapshotReadsOnce = 162,
+    /// A read-only transaction takes any two absences of a key for the same one.
+    AbsentIgnoresFloor = 163,
+    /// A transaction commits again under a known idempotency key.
+    ReplayCommits = 164,
+    /// A failed Lock is reported without consulting the idempotency key.
+    FailureSkipsPrimary = 165,
+    /// Blocked requests and replicas never abort a transaction.
+    NobodyAborts = 166,
+    /// A blocked request aborts an older transaction at once.
+    EverybodyAborts = 167,
+    /// A register whose first value is staged gets no index entry.
+    ScanSkipsIntent = 168,
+    /// The transactions of all shards of a node count as those of one coordinator.
+    ShardsShareIds = 169,
+    /// Registers with intents or commit records are not rediscovered after a restart.
+    UnsettledNotMarked = 170,
+    /// Records from anti-entropy get no change log entry.
+    RepairNotLogged = 200,
+    /// Records from a transfer get no change log entry.
+    TransferNotLogged = 201,
+    /// A change log entry is committed after its record.
+    EntryInLaterBatch = 202,
+    /// A change log reuses the positions of entries that a power loss took.
+    NumberReused = 203,
+    /// A cursor passes a key whose read failed.
+    FailedReadSkipped = 204,
+    /// The change stream delivers one acceptor's state of a register.
+    UnchosenDelivered = 205,
+    /// A log that was trimmed beyond a cursor is no gap.
+    TrimUnnoticed = 206,
+    /// Lost logs are no gap.
+    LostLogsUncounted = 207,
+    /// A cursor forgets lost logs before it has reached the end of every log.
+    RecountedEarly = 208,
+    /// Copies of records below the floor are logged, so that a join replays the bucket.
+    OldCopiesLogged = 209,
+    /// The change stream reads with the bucket's read repair setting.
+    StreamReadUnrepaired = 210,
+    /// A change log stays on disk when it shrinks or its bucket is deleted.
+    LogOutlivesSetting = 211,
+    /// A `local` quorum counts replicas of any region.
+    LocalCountsRemote = 220,
+    /// An `each` quorum leaves out one other region.
+    EachSkipsRegion = 221,
+    /// A relay's ack counts for all replicas of its region.
+    RelayAcksForOthers = 222,
+    /// A transfer merges only from a majority of all replicas, wherever they are.
+    TransferIgnoresRegion = 223,
+    /// A transfer merges only from a majority of its own region, if that has replicas.
+    TransferOnlyLocal = 224,
+    /// A transfer needs no majority of a region that the bucket leaves.
+    LeavingRegionUnread = 225,
+    /// A recovery merges only from half of all replicas, wherever they are.
+    RecoveryIgnoresRegion = 226,
+    /// A node acts as the fallback for a replica in another region.
+    RemoteStandIn = 227,
+    /// A `local` read waits for write-backs in all regions.
+    WriteBackAwaitsRemote = 228,
+    /// A floor raise leaves out the replicas of other regions.
+    FloorSkipsRegion = 229,
+    /// A majority in the proposer's region decides a register.
+    LocalAcceptors = 230,
 }

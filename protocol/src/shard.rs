@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use torc_ring::{BucketId, PartitionId, RingVersion};
+use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
 use crate::io::gc::FloorStatus;
 use crate::io::shard::{Input, Output, View};
@@ -21,9 +21,11 @@ use crate::shard::indexer::Indexer;
 use crate::shard::local::floors::{Floors, Mark};
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
+use crate::shard::local::unsettled::Unsettled;
 use crate::shard::repair::Repair;
 use crate::shard::replica::Replica;
 use crate::shard::replica::early::EarlyRequests;
+use crate::shard::sweeper::Sweeper;
 use crate::shard::topology::Topology;
 use crate::types::time::{MS, Mono, Now};
 
@@ -47,6 +49,7 @@ macro_rules! local {
             newest: &mut $shard.newest,
             trees: &mut $shard.trees,
             floors: &mut $shard.floors,
+            unsettled: &mut $shard.unsettled,
             counted_hints: $shard.hints.counted(),
         }
     };
@@ -71,11 +74,13 @@ mod foreground;
 pub mod gc;
 mod handoff;
 mod indexer;
+mod lag;
 pub(crate) mod local;
 mod peer;
 mod repair;
 mod replica;
 mod settings;
+mod sweeper;
 pub(crate) mod topology;
 
 pub use self::settings::ShardSettings;
@@ -94,6 +99,7 @@ pub struct Shard {
     newest: Newest,
     trees: Trees,
     floors: Floors,
+    unsettled: Unsettled,
     latency: Latencies,
 
     // Components.
@@ -104,10 +110,13 @@ pub struct Shard {
     repair: Repair,
     gc: TombstoneGc,
     indexer: Indexer,
+    sweeper: Sweeper,
     coordinator: Coordinator,
     proposer: Proposer,
     /// Ring version for which [`Output::Drained`] has yet to be emitted.
     drain: Option<RingVersion>,
+    /// When the regions' lag was last reported.
+    lag_reported: Mono,
 }
 
 impl Shard {
@@ -124,17 +133,20 @@ impl Shard {
             newest: Newest::restore(settings, now),
             trees: Trees::default(),
             floors: Floors::default(),
+            unsettled: Unsettled::default(),
             latency: Latencies::default(),
             clock: ClockGuard::new(now, settings.drift_max),
-            replica: Replica::new(),
+            replica: Replica::new(settings),
             early: EarlyRequests::default(),
             hints: Hints::new(settings, totals),
             repair: Repair::new(settings, now),
             gc: TombstoneGc::new(settings, now),
             indexer: Indexer::new(settings),
+            sweeper: Sweeper::default(),
             coordinator: Coordinator::new(settings.lingering_max),
             proposer: Proposer::new(settings),
             drain: None,
+            lag_reported: now.mono,
             topo,
         }
     }
@@ -163,6 +175,13 @@ impl Shard {
         }
     }
 
+    /// Restores a marker persisted as [`crate::io::store::StateKey::Unsettled`]. Call this before the first input.
+    pub fn restore_unsettled(&mut self, bucket: BucketId, token: Token) {
+        if !self.topo.has(Mutant::UnsettledNotMarked) {
+            self.unsettled.restore((bucket, token), self.now.mono);
+        }
+    }
+
     /// Handles one input.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.set_time(now);
@@ -170,6 +189,7 @@ impl Shard {
             Input::Client(id, request) => {
                 self.coordinator.on_client(op!(self), id, request, now.mono);
             }
+            Input::StepDone(step, reply) => self.coordinator.on_step(op!(self), step, reply),
             Input::Peer(from, message) => self.on_peer(from, message),
             Input::Read(id, result) => self.on_read(id, result),
             Input::Committed(id, result) => self.on_committed(id, result),
@@ -192,6 +212,7 @@ impl Shard {
                 self.set_time(now);
             }
             Input::MajorityTime(time) => self.clock.set_majority_time(time),
+            Input::RoundTrips(round_trips) => self.latency.set_round_trips(round_trips),
             Input::Config(view) => self.on_config(now, view),
             Input::Applied(ring) => self.topo.applied = self.topo.applied.max(ring),
             Input::Repair => self.repair.on_wish(local!(self)),
@@ -200,7 +221,10 @@ impl Shard {
                 self.topo.closing = true;
                 self.repair.save();
             }
-            Input::Stop => self.coordinator.stop(op!(self)),
+            Input::Stop => {
+                self.sweeper.is_stopped = true;
+                self.coordinator.stop(op!(self));
+            }
             Input::Cancel(id) => self.coordinator.cancel(op!(self), id),
             Input::Serve => {
                 self.topo.serving = true;
@@ -253,10 +277,11 @@ impl Shard {
         self.fx.next_deadline()
     }
 
-    /// Whether no client request is pending, and no hint write, GC write or tree save is in flight.
+    /// Whether no client request or transaction is pending, and no hint write, GC write or tree save is in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.open_requests() == 0
+            && !self.coordinator.is_settling()
             && !self.hints.has_writes()
             && !self.gc.has_writes()
             && !self.repair.is_saving()
@@ -287,6 +312,8 @@ impl Shard {
             Some(Owner::Acceptor) => self.replica.acceptor.on_read(local!(self), id, result),
             Some(Owner::Scanner) => self.replica.scanner.on_read(local!(self), id, result),
             Some(Owner::Indexer) => self.indexer.on_read(local!(self), result),
+            Some(Owner::Sweeper) => self.sweeper.on_read(local!(self), id, result),
+            Some(Owner::ChangeLog) => self.replica.logs.on_read(local!(self), id, result),
             Some(Owner::Clock | Owner::Coordinator | Owner::Proposer) | None => {}
         }
     }
@@ -294,6 +321,7 @@ impl Shard {
     fn on_committed(&mut self, id: CommitId, result: Result<(), StoreError>) {
         let ok = result.is_ok();
         self.newest.on_committed(id, ok);
+        self.unsettled.on_committed(id, ok);
         self.replica.scanner.on_committed(local!(self), id, ok);
         match Owner::of(id.0) {
             Some(Owner::Clock) => {
@@ -323,7 +351,9 @@ impl Shard {
                 }
             }
             Some(Owner::Indexer) => self.indexer.on_committed(local!(self), ok),
-            Some(Owner::Coordinator | Owner::Proposer | Owner::Scanner) | None => {}
+            Some(Owner::ChangeLog) => self.replica.logs.on_committed(local!(self), id, ok),
+            Some(Owner::Coordinator | Owner::Proposer | Owner::Scanner | Owner::Sweeper) | None => {
+            }
         }
     }
 
@@ -341,7 +371,9 @@ impl Shard {
                 | Owner::Replica
                 | Owner::Gc
                 | Owner::Scanner
-                | Owner::Indexer,
+                | Owner::Sweeper
+                | Owner::Indexer
+                | Owner::ChangeLog,
             ) => {}
             Timer::Housekeeping => self.housekeeping(),
             Timer::Trees => self.repair.on_pump(local!(self)),
@@ -365,6 +397,7 @@ impl Shard {
                 Notice::ClockBoundNeeded => self.clock.renew_bound(cx!(self)),
                 Notice::DeletionsMerged(id, keys) => self.replica.scanner.sweep_after(id, keys),
                 Notice::UnsyncedCopy(id) => self.replica.acceptor.on_unsynced_copy(id),
+                Notice::Leftover(key, leftover) => self.coordinator.recover(&key, &leftover),
             }
         }
     }
@@ -380,7 +413,15 @@ impl Shard {
         self.repair.housekeeping(local!(self));
         self.gc.housekeeping(local!(self));
         self.indexer.advance(local!(self));
+        let recovering = if self.sweeper.is_active(&self.topo) {
+            self.coordinator.start_recoveries(op!(self))
+        } else {
+            0
+        };
+        self.sweeper.housekeeping(local!(self), recovering);
+        self.replica.logs.fit_to_config(local!(self));
         self.coordinator.housekeeping();
+        self.report_lag();
         self.unpark();
     }
 
@@ -406,11 +447,18 @@ impl Shard {
         let before = self.topo.ring_version();
         let ring = view.config.ring_version;
         let earlier = self.topo.set_view(view);
+        if earlier.is_none() {
+            // The config tells which of the restored markers belong to this shard.
+            let (topo, bits) = (&self.topo, self.topo.partition_bits());
+            let markers = &mut self.unsettled.markers;
+            markers.retain(|(_, token), _| topo.is_in_shard(token.partition(bits)));
+        }
         self.set_time(now);
         local!(self).apply_clock_offset(earlier.is_some());
         self.drain = Some(ring);
         self.repair.on_config(local!(self), earlier.as_ref());
         self.gc.on_config(local!(self), earlier.as_ref());
+        self.replica.logs.on_config(&self.topo);
         if ring <= before && before != RingVersion(0) {
             return;
         }

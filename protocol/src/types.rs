@@ -1,5 +1,6 @@
 //! Value types that every other module builds on.
 
+pub mod change_cursor;
 pub mod context;
 pub mod hlc;
 pub mod key_range;

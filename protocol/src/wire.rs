@@ -15,6 +15,7 @@ use crate::types::record::{KEY_LEN_MAX, Record, VALUE_LEN_MAX};
 use crate::wire::message::{PeerMessage, RecordKey};
 
 pub mod acceptor;
+pub mod change_log;
 pub mod cluster;
 pub mod floor;
 pub mod message;
@@ -131,6 +132,8 @@ const CONFIG_TABLES: u8 = 2;
 const CONFIG_RECOVERING: u8 = 3;
 /// A configuration above the base cluster version: that version, all base fields, the extension sections.
 const CONFIG_VERSIONED: u8 = 4;
+/// The same, followed by the region fields.
+const CONFIG_REGIONS: u8 = 5;
 /// The suffix that [`CONFIG_PLAIN`] omits: two empty table lists and an empty list of recovering members.
 const NOTHING: [u8; 24] = [0; 24];
 
@@ -159,7 +162,15 @@ pub fn encode_config(value: &Config) -> Result<Bytes, WireError> {
             value,
             &value.extensions,
         );
-        return Ok(bincode::serde::encode_to_vec(parts, config())?.into());
+        let mut out = bincode::serde::encode_to_vec(parts, config())?;
+        if value.uses_regions() {
+            out[0] = CONFIG_REGIONS;
+            out.extend(bincode::serde::encode_to_vec(
+                value.stored_regions(),
+                config(),
+            )?);
+        }
+        return Ok(out.into());
     }
     let (version, left_out) = form(value);
     let mut out = vec![version];
@@ -178,7 +189,7 @@ pub fn decode_config(bytes: &[u8]) -> Result<Config, WireError> {
         CONFIG_PLAIN => NOTHING.len(),
         CONFIG_TABLES => 8,
         CONFIG_RECOVERING => 0,
-        CONFIG_VERSIONED => return decode_versioned_config(body),
+        CONFIG_VERSIONED | CONFIG_REGIONS => return decode_versioned_config(version, body),
         theirs => return Err(WireError::Version { theirs }),
     };
     let body = [body, &NOTHING[..left_out]].concat();
@@ -197,19 +208,23 @@ pub fn decode_config(bytes: &[u8]) -> Result<Config, WireError> {
     Ok(value)
 }
 
-fn decode_versioned_config(body: &[u8]) -> Result<Config, WireError> {
+fn decode_versioned_config(format: u8, body: &[u8]) -> Result<Config, WireError> {
     let (version, used): (ClusterVersion, _) = bincode::serde::decode_from_slice(body, config())?;
     if !version.is_supported() {
         return Err(ConfigError::UnsupportedVersion { version }.into());
     }
-    let ((base, extensions), _) = bincode::serde::decode_from_slice(&body[used..], config())?;
-    let value = Config {
+    let ((base, extensions), len) = bincode::serde::decode_from_slice(&body[used..], config())?;
+    let mut value = Config {
         cluster_version: version,
         extensions,
         ..base
     };
+    if format == CONFIG_REGIONS {
+        let (regions, _) = bincode::serde::decode_from_slice(&body[used + len..], config())?;
+        value.restore_regions(regions);
+    }
     // Rules out trailing bytes, and sections that are repeated, out of order or empty.
-    if encode_config(&value)?.split_first() != Some((&CONFIG_VERSIONED, body)) {
+    if encode_config(&value)?.split_first() != Some((&format, body)) {
         return Err(DecodeError::Other("a configuration is not encoded canonically").into());
     }
     value.validate()?;

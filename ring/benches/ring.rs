@@ -16,6 +16,7 @@ fn config(nodes: u64, zones: u64) -> Config {
         weight: 100,
         peer: format!("n{index}:7001"),
         http: format!("n{index}:8081"),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     };
     let config = Config::bootstrap(ClusterId(1), (7, Secret([0; 32])), 10, member(0));
     config.with_members((0..nodes).map(member).collect())

@@ -73,6 +73,7 @@ fn member(seed: u64, index: u64, case: &Case) -> Member {
         weight: case.weights[(index / case.zones) as usize % case.weights.len()],
         peer: format!("n{index}:7001"),
         http: format!("n{index}:8081"),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     }
 }
 

@@ -11,9 +11,9 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::fair::{Fair, ONE, fair_shares};
+use crate::fair::{FairShare, ONE, fair_shares};
 use crate::placement::Site;
-use crate::walk::{Stop, Walks, die};
+use crate::walk::{Stop, Walks, node_hash};
 
 /// Owners and fallback replicas of each partition, as indexes into the sites, in order of preference.
 pub(crate) struct Assignment {
@@ -21,12 +21,12 @@ pub(crate) struct Assignment {
     pub(crate) owners: Vec<u32>,
     pub(crate) stand_ins_each: usize,
     pub(crate) stand_ins: Vec<u32>,
-    pub(crate) fair: Vec<Fair>,
+    pub(crate) fair: Vec<FairShare>,
 }
 
 /// A walk was too short and must be extended.
 #[derive(Debug)]
-struct Short;
+struct WalkTooShort;
 
 /// Assigns `n` owners (as many as there are sites, if those are fewer) to each partition.
 pub(crate) fn assign(sites: &[Site], n: usize, bits: u8) -> Assignment {
@@ -57,7 +57,7 @@ pub(crate) fn assign(sites: &[Site], n: usize, bits: u8) -> Assignment {
                     fair,
                 };
             }
-            Err(Short) => walks.extend(),
+            Err(WalkTooShort) => walks.extend(),
         }
     }
 }
@@ -72,7 +72,7 @@ pub(crate) fn assigned(sites: &[Site], n: usize, bits: u8, owners: Vec<u32>) -> 
     let stand_ins = loop {
         match stand_ins(&walks, &owners, owners_each, stand_ins_each) {
             Ok(stand_ins) => break stand_ins,
-            Err(Short) => walks.extend(),
+            Err(WalkTooShort) => walks.extend(),
         }
     };
     Assignment {
@@ -90,7 +90,7 @@ fn stand_ins(
     owners: &[u32],
     owners_each: usize,
     each: usize,
-) -> Result<Vec<u32>, Short> {
+) -> Result<Vec<u32>, WalkTooShort> {
     let mut stand_ins = Vec::with_capacity(each * walks.partitions());
     for (partition, owners) in owners.chunks(owners_each.max(1)).enumerate() {
         let before = stand_ins.len();
@@ -98,7 +98,7 @@ fn stand_ins(
         let others = sites.filter(|site| !owners.contains(site));
         stand_ins.extend(others.take(each));
         if stand_ins.len() < before + each {
-            return Err(Short);
+            return Err(WalkTooShort);
         }
     }
     Ok(stand_ins)
@@ -121,7 +121,7 @@ fn stops_wanted(owners_each: usize) -> usize {
 fn bound(site: &Site, fair: u64, partitions: usize) -> u32 {
     let one = u128::from(ONE);
     let replicas = u128::from(fair) * partitions as u128;
-    let spread = u128::from(die(site.id) * (ONE >> 33));
+    let spread = u128::from(node_hash(site.id) * (ONE >> 33));
     let roomy = replicas.clamp(TIGHT * one, ROOMY * one) - TIGHT * one;
     let rounded = replicas * 11 / 10 + one / 2 + spread - roomy / (ROOMY - TIGHT);
     let bound = rounded / one;
@@ -160,11 +160,11 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn run(&mut self) -> Result<(), Short> {
+    fn run(&mut self) -> Result<(), WalkTooShort> {
         for partition in 0..self.held.len() {
             self.take_nearest(partition)?;
         }
-        self.give_up_excess();
+        self.drop_excess();
         let stuck = self.walk_on()?;
         for partition in stuck {
             self.settle(partition);
@@ -173,7 +173,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Step 1.
-    fn take_nearest(&mut self, partition: usize) -> Result<(), Short> {
+    fn take_nearest(&mut self, partition: usize) -> Result<(), WalkTooShort> {
         for at in 0..self.walks.stops(partition).len() {
             if self.missing(partition) == 0 {
                 break;
@@ -185,12 +185,12 @@ impl<'a> Pass<'a> {
         if self.missing(partition) == 0 {
             Ok(())
         } else {
-            Err(Short)
+            Err(WalkTooShort)
         }
     }
 
     /// Step 2.
-    fn give_up_excess(&mut self) {
+    fn drop_excess(&mut self) {
         let mut over: Vec<(u32, u64, usize)> = Vec::new();
         for partition in 0..self.held.len() {
             for &at in self.picks_of(partition) {
@@ -209,7 +209,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Step 3. Returns the partitions that found no node below its bound, once for each missing owner.
-    fn walk_on(&mut self) -> Result<Vec<usize>, Short> {
+    fn walk_on(&mut self) -> Result<Vec<usize>, WalkTooShort> {
         let mut stuck = Vec::new();
         let mut next = BinaryHeap::new();
         for partition in 0..self.held.len() {
@@ -230,7 +230,7 @@ impl<'a> Pass<'a> {
                 None if self.walks.complete() || self.walks.long() => {
                     stuck.extend(std::iter::repeat_n(partition, missing));
                 }
-                None => return Err(Short),
+                None => return Err(WalkTooShort),
             }
         }
         Ok(stuck)
@@ -283,7 +283,7 @@ impl<'a> Pass<'a> {
 
     /// Orders each partition's owners: the nearest of each zone first, then the rest. Distances are rescaled
     /// from pace to share, so that how often a node comes first is proportional to its share.
-    fn in_order_of_preference(&mut self, fair: &[Fair]) -> Vec<u32> {
+    fn in_order_of_preference(&mut self, fair: &[FairShare]) -> Vec<u32> {
         let mut owners = Vec::with_capacity(self.picks.len());
         for partition in 0..self.held.len() {
             let start = partition * self.owners_each;
@@ -291,7 +291,7 @@ impl<'a> Pass<'a> {
             let stops = self.walks.stops(partition);
             row.sort_unstable_by_key(|&at| {
                 let stop = stops[at as usize];
-                let Fair { share, pace } = fair[stop.site as usize];
+                let FairShare { share, pace } = fair[stop.site as usize];
                 (
                     u128::from(stop.distance) * u128::from(pace) / u128::from(share),
                     at,

@@ -6,17 +6,22 @@
 //!
 //! Source: joint consensus (Ongaro, "Consensus: Bridging Theory and Practice", section 4.3).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use crate::address::is_address_change;
 use crate::config::{
-    Bucket, BucketId, Config, ConfigError, ConfigVersion, Member, NodeId, RingVersion,
+    Bucket, BucketId, Config, ConfigError, ConfigVersion, Member, NodeId, Quorum, RingVersion,
 };
-use crate::next_tables::{fresh_tables, target_tables};
+use crate::next_tables::{TableKeys, fresh_tables};
 use crate::owner_table::OwnerTable;
 use crate::recovery::is_forced_recovery;
+use crate::region::Replicas;
+
+mod staging;
+
+pub use self::staging::stage;
 
 /// One change of the ring; several may be staged into one plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +70,17 @@ pub enum RingChange {
         /// The new replication factor, 1..=16.
         n: u8,
     },
+    /// Changes the regions of a bucket, or its replica counts in them.
+    Regions {
+        /// The bucket's name.
+        bucket: String,
+        /// The new replicas.
+        replicas: Replicas,
+        /// The read quorum from the start of the change on; see [`Bucket::quorums_with`] for the default.
+        r: Option<Quorum>,
+        /// The same for writes.
+        w: Option<Quorum>,
+    },
 }
 
 /// How the last change of the ring ended.
@@ -110,159 +126,14 @@ pub enum StageError {
     NoBucket { bucket: String },
     #[error("r or w of bucket `{bucket}` exceeds n = {n}: lower it first")]
     QuorumAboveReplicas { bucket: String, n: u8 },
+    #[error(
+        "region `{region}` would have no members, but bucket `{bucket}` has replicas there: change its replicas first"
+    )]
+    RegionInUse { region: String, bucket: String },
+    #[error("bucket `{bucket}` spans regions: set its replicas by region instead of n")]
+    SpansRegions { bucket: String },
     #[error(transparent)]
     Config(#[from] ConfigError),
-}
-
-/// Returns the joint config that applies `changes` to `config`. `waiting` holds the nodes waiting to join.
-///
-/// # Errors
-/// Names the invalid change and the reason.
-pub fn stage(
-    config: &Config,
-    changes: &[RingChange],
-    waiting: &BTreeMap<NodeId, Member>,
-) -> Result<Config, StageError> {
-    if config.target.is_some() {
-        return Err(StageError::Running);
-    }
-    let mut staged = Staged {
-        members: config.current.iter().map(|m| (m.id, m.clone())).collect(),
-        named: BTreeSet::new(),
-        abandoned: BTreeSet::new(),
-        target_n: BTreeMap::new(),
-    };
-    for change in changes {
-        staged.add(config, change, waiting)?;
-    }
-    let target: Vec<Member> = staged.members.into_values().collect();
-    if target.is_empty() {
-        return Err(StageError::NobodyLeft);
-    }
-    for joiner in target.iter().filter(|m| !config.is_current(m.id)) {
-        if target
-            .iter()
-            .any(|m| m.id != joiner.id && m.peer == joiner.peer)
-        {
-            let peer = joiner.peer.clone();
-            return Err(ConfigError::DuplicatePeer { peer }.into());
-        }
-    }
-    if target == config.current && staged.target_n.is_empty() {
-        return Err(StageError::Nothing);
-    }
-    let version = ConfigVersion(config.version.0 + 1);
-    let mut joint = Config {
-        version,
-        ring_version: RingVersion(version.0),
-        target: Some(target),
-        target_n: staged.target_n.into_iter().collect(),
-        abandoned: staged.abandoned.into_iter().collect(),
-        ..config.clone()
-    };
-    // Validate first too: computing the owners requires a valid config.
-    joint.validate()?;
-    joint.target_tables = target_tables(&joint);
-    joint.validate()?;
-    Ok(joint)
-}
-
-struct Staged {
-    members: BTreeMap<NodeId, Member>,
-    named: BTreeSet<NodeId>,
-    abandoned: BTreeSet<NodeId>,
-    target_n: BTreeMap<BucketId, u8>,
-}
-
-impl Staged {
-    fn add(
-        &mut self,
-        config: &Config,
-        change: &RingChange,
-        waiting: &BTreeMap<NodeId, Member>,
-    ) -> Result<(), StageError> {
-        match change {
-            RingChange::Join { node } => self.join(config, *node, waiting),
-            RingChange::Leave { node } => self.take_out(*node),
-            RingChange::Remove { node } => self.remove(*node),
-            RingChange::Replace { dead, by } => {
-                self.remove(*dead)?;
-                self.join(config, *by, waiting)
-            }
-            RingChange::Reweigh { node, weight } => {
-                self.member(*node)?.weight = *weight;
-                Ok(())
-            }
-            RingChange::Rezone { node, zone } => {
-                self.member(*node)?.zone.clone_from(zone);
-                Ok(())
-            }
-            RingChange::Replicas { bucket, n } => self.replicas(config, bucket, *n),
-        }
-    }
-
-    fn name(&mut self, node: NodeId) -> Result<(), StageError> {
-        if self.named.insert(node) {
-            Ok(())
-        } else {
-            Err(StageError::Twice { node })
-        }
-    }
-
-    /// A member that stays; its weight and its zone may both change.
-    fn member(&mut self, node: NodeId) -> Result<&mut Member, StageError> {
-        self.members
-            .get_mut(&node)
-            .ok_or(StageError::NoMember { node })
-    }
-
-    fn join(
-        &mut self,
-        config: &Config,
-        node: NodeId,
-        waiting: &BTreeMap<NodeId, Member>,
-    ) -> Result<(), StageError> {
-        self.name(node)?;
-        if config.is_current(node) {
-            return Err(StageError::IsMember { node });
-        }
-        let member = waiting.get(&node).ok_or(StageError::NotWaiting { node })?;
-        self.members.insert(node, member.clone());
-        Ok(())
-    }
-
-    fn take_out(&mut self, node: NodeId) -> Result<(), StageError> {
-        self.name(node)?;
-        match self.members.remove(&node) {
-            Some(_) => Ok(()),
-            None => Err(StageError::NoMember { node }),
-        }
-    }
-
-    fn remove(&mut self, node: NodeId) -> Result<(), StageError> {
-        self.take_out(node)?;
-        self.abandoned.insert(node);
-        Ok(())
-    }
-
-    fn replicas(&mut self, config: &Config, name: &str, n: u8) -> Result<(), StageError> {
-        let bucket = config.bucket(name).ok_or_else(|| StageError::NoBucket {
-            bucket: name.to_owned(),
-        })?;
-        if n == 0 || n > crate::config::REPLICAS_MAX {
-            return Err(ConfigError::BadReplicas { n }.into());
-        }
-        if !bucket.r.fits(n) || !bucket.w.fits(n) {
-            return Err(StageError::QuorumAboveReplicas {
-                bucket: name.to_owned(),
-                n,
-            });
-        }
-        if n != bucket.n {
-            self.target_n.insert(bucket.id, n);
-        }
-        Ok(())
-    }
 }
 
 impl Config {
@@ -280,12 +151,14 @@ impl Config {
     pub fn switched(&self) -> Option<Self> {
         let target = self.target.clone()?;
         let mut next = self.ended(ChangeEnd::Switched);
+        next.first_region = self.first_region_of(&target);
         next.current = target;
         next.recovering.clone_from(&self.recovering);
-        next.forget_strangers();
+        next.prune_recovering();
         next.tables.clone_from(&self.target_tables);
         for bucket in &mut next.buckets {
             bucket.n = self.target_replicas(bucket);
+            bucket.replicas = self.target_setting(bucket).clone();
         }
         Some(next)
     }
@@ -305,17 +178,18 @@ impl Config {
         let mut next = Self {
             target: None,
             target_n: Vec::new(),
+            target_regions: Vec::new(),
             abandoned: Vec::new(),
             target_tables: Vec::new(),
             last_change: Some(last),
             ..self.reissued()
         };
-        next.forget_strangers();
+        next.prune_recovering();
         next
     }
 
     /// Removes former members from the recovering list.
-    fn forget_strangers(&mut self) {
+    fn prune_recovering(&mut self) {
         let mut recovering = std::mem::take(&mut self.recovering);
         recovering.retain(|&id| self.member(id).is_some());
         self.recovering = recovering;
@@ -330,6 +204,7 @@ impl Config {
         if let Err(at) = next.recovering.binary_search(&node) {
             next.recovering.insert(at, node);
         }
+        next.extensions.change_logs.count_failure();
         Some(next)
     }
 
@@ -378,9 +253,11 @@ impl Config {
             ..self.clone()
         };
         next.extensions.retain_buckets(&next.buckets);
-        next.tables = used(&self.tables, next.buckets.iter().map(|bucket| bucket.n));
-        let target = next.buckets.iter().map(|b| next.target_replicas(b));
-        next.target_tables = used(&self.target_tables, target);
+        next.tables = used(&self.tables, &next.table_keys(Self::placement));
+        next.target_tables = used(
+            &self.target_tables,
+            &next.table_keys(Self::target_placement),
+        );
         next
     }
 
@@ -394,10 +271,8 @@ impl Config {
     }
 }
 
-/// The tables for these values of n.
-fn used(tables: &[OwnerTable], counts: impl Iterator<Item = u8>) -> Vec<OwnerTable> {
-    let counts: BTreeSet<u8> = counts.collect();
-    let is_used = |table: &&OwnerTable| counts.contains(&table.n());
+fn used(tables: &[OwnerTable], keys: &TableKeys) -> Vec<OwnerTable> {
+    let is_used = |table: &&OwnerTable| keys.contains(&(table.region().to_owned(), table.n()));
     tables.iter().filter(is_used).cloned().collect()
 }
 
@@ -413,11 +288,14 @@ pub fn follows(decided: &Config, next: &Config) -> bool {
         return false;
     }
     let shifts_time = decided.extensions.clock != next.extensions.clock;
-    let changes_index = |bucket: &Bucket| {
+    let needs_drain = |bucket: &Bucket| {
         next.bucket_by_id(bucket.id).is_some()
-            && decided.layout(bucket.id) != next.layout(bucket.id)
+            && (decided.layout(bucket.id) != next.layout(bucket.id)
+                || decided.change_log_bytes(bucket.id) != next.change_log_bytes(bucket.id))
     };
-    let changes_index = decided.buckets.iter().any(changes_index);
+    let toggles = |bucket: &Bucket| decided.is_read_only(bucket.id) != next.is_read_only(bucket.id);
+    let toggles_read_only = next.buckets.iter().any(toggles);
+    let needs_drain = decided.buckets.iter().any(needs_drain);
     // Other extensions may change along with any step.
     let decided = Config {
         extensions: next.extensions.clone(),
@@ -426,12 +304,12 @@ pub fn follows(decided: &Config, next: &Config) -> bool {
     if shifts_time {
         return decided.reissued() == *next;
     }
-    if changes_index {
+    if needs_drain || toggles_read_only {
         let unraised = Config {
             ring_version: decided.ring_version,
             ..next.clone()
         };
-        return decided.target.is_none()
+        return (decided.target.is_none() || !needs_drain)
             && next.ring_version.0 == next.version.0
             && is_plain(&decided, &unraised);
     }
@@ -456,7 +334,7 @@ fn is_upgrade(decided: &Config, next: &Config) -> bool {
 /// Whether `next` only creates or deletes buckets, or changes bucket settings that move no data.
 fn is_plain(decided: &Config, next: &Config) -> bool {
     let keeps = |bucket: &Bucket| match decided.bucket_by_id(bucket.id) {
-        Some(before) => before.n == bucket.n,
+        Some(before) => before.n == bucket.n && before.replicas == bucket.replicas,
         None => bucket.id >= decided.next_bucket && bucket.id < next.next_bucket,
     };
     decided.with_buckets(next.buckets.clone(), next.next_bucket) == *next
@@ -465,13 +343,19 @@ fn is_plain(decided: &Config, next: &Config) -> bool {
 }
 
 pub(crate) fn is_joint(decided: &Config, next: &Config) -> bool {
-    let begun = Config {
+    let mut begun = Config {
         target: next.target.clone(),
         target_n: next.target_n.clone(),
+        target_regions: next.target_regions.clone(),
         abandoned: next.abandoned.clone(),
         target_tables: next.target_tables.clone(),
         ..decided.reissued()
     };
+    for (bucket, later) in begun.buckets.iter_mut().zip(&next.buckets) {
+        if *next.target_setting(later) != later.replicas {
+            (bucket.r, bucket.w) = (later.r, later.w);
+        }
+    }
     decided.target.is_none() && begun == *next
 }
 
@@ -496,6 +380,8 @@ fn is_recovery(decided: &Config, next: &Config) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::config::{ClusterId, Secret};
 
@@ -507,6 +393,7 @@ mod tests {
             weight: 100,
             peer: format!("127.0.0.1:{}", 7000 + id),
             http: format!("127.0.0.1:{}", 8000 + id),
+            region: crate::DEFAULT_REGION.to_owned(),
         }
     }
 

@@ -9,9 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::change::LastChange;
 use crate::extensions::Extensions;
+use crate::next_tables::TableKeys;
 use crate::owner_table::{OWNERS_MAX, OwnerTable};
+use crate::region::{Replicas, count_in, default_region};
 use crate::token::PARTITION_BITS_MAX;
 use crate::version::{ClusterVersion, NotFinalized};
+
+mod quorum;
+
+pub use self::quorum::Quorum;
 
 /// Identity of a node: generated at random when its data directory is created, and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -72,6 +78,9 @@ pub struct Member {
     pub peer: String,
     /// Address of the data listener (HTTP), `host:port`.
     pub http: String,
+    /// Its region, which is fixed when it joins.
+    #[serde(skip, default = "default_region")]
+    pub region: String,
 }
 
 /// Default weight of a member.
@@ -84,79 +93,6 @@ pub const MEMBERS_MAX: usize = 1_000;
 pub const REPLICAS_MAX: u8 = 16;
 /// Maximum number of buckets.
 pub const BUCKETS_MAX: usize = 1_000;
-
-/// The number of replicas that must respond.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Quorum {
-    /// One.
-    One,
-    /// A majority of the owners.
-    Quorum,
-    /// All owners.
-    All,
-    /// This many, 1..=n.
-    Count(u8),
-}
-
-impl Quorum {
-    /// Returns the number of responses required from a key's `owners` replicas, at most `owners`.
-    ///
-    /// A cluster with fewer than n members has fewer replicas. `Count` is capped so that a single node still works.
-    #[must_use]
-    pub fn required(self, owners: usize) -> usize {
-        match self {
-            Self::One => 1.min(owners),
-            Self::Quorum => owners / 2 + 1,
-            Self::All => owners,
-            Self::Count(count) => usize::from(count).min(owners),
-        }
-    }
-
-    /// Returns whether this asks for more than half of `n` replicas.
-    #[must_use]
-    pub fn is_majority(self, n: u8) -> bool {
-        2 * self.required(n.into()) > usize::from(n)
-    }
-
-    /// Whether this is valid for a bucket of `n` replicas.
-    #[must_use]
-    pub fn fits(self, n: u8) -> bool {
-        match self {
-            Self::Count(count) => count >= 1 && count <= n,
-            Self::One | Self::Quorum | Self::All => true,
-        }
-    }
-}
-
-impl fmt::Display for Quorum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::One => f.write_str("one"),
-            Self::Quorum => f.write_str("quorum"),
-            Self::All => f.write_str("all"),
-            Self::Count(count) => write!(f, "{count}"),
-        }
-    }
-}
-
-impl std::str::FromStr for Quorum {
-    type Err = ConfigError;
-
-    fn from_str(s: &str) -> Result<Self, Self::Err> {
-        match s {
-            "one" => Ok(Self::One),
-            "quorum" => Ok(Self::Quorum),
-            "all" => Ok(Self::All),
-            _ => match s.parse::<u8>() {
-                Ok(count) if count >= 1 && !s.starts_with('+') => Ok(Self::Count(count)),
-                _ => Err(ConfigError::BadQuorum {
-                    given: s.chars().take(32).collect(),
-                }),
-            },
-        }
-    }
-}
 
 /// How concurrent writes of one key are resolved; cannot change once the bucket has keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -205,6 +141,9 @@ pub struct Bucket {
     pub read_repair: ReadRepair,
     /// Whether the next nodes on the ring may act as fallbacks for dead replicas and count towards `w`.
     pub sloppy: bool,
+    /// Replicas by region, whose total is `n`. If none are listed, all are in [`Config::first_region`].
+    #[serde(skip)]
+    pub replicas: Replicas,
 }
 
 /// Name of the bucket that exists from the start.
@@ -224,6 +163,7 @@ impl Bucket {
             ttl_ms: None,
             read_repair: ReadRepair::Blocking,
             sloppy: false,
+            replicas: Replicas::default(),
         }
     }
 }
@@ -285,10 +225,10 @@ pub struct Config {
     pub buckets: Vec<Bucket>,
     /// Id of the next bucket to be created.
     pub next_bucket: BucketId,
-    /// Owners in the current ring, ordered by n. Where a bucket's n has no table, its owners are computed
+    /// Owners in the current ring, ordered by region and n. Where a bucket's n has no table, its owners are computed
     /// from the members.
     pub tables: Vec<OwnerTable>,
-    /// Owners in the target ring, ordered by n; only while a change is in its joint phase.
+    /// Owners in the target ring, ordered by region and n; only while a change is in its joint phase.
     pub target_tables: Vec<OwnerTable>,
     /// Members that may have lost stored records and have not yet fetched them again. Sorted.
     pub recovering: Vec<NodeId>,
@@ -299,6 +239,12 @@ pub struct Config {
     /// State of features that are newer than the base version.
     #[serde(skip)]
     pub extensions: Extensions,
+    /// The region of the buckets that name none. The config codec encodes all region fields separately.
+    #[serde(skip, default = "default_region")]
+    pub first_region: String,
+    /// Buckets whose [`Bucket::replicas`] differ in the target ring, with the new value; ordered by id.
+    #[serde(skip)]
+    pub target_regions: Vec<(BucketId, Replicas)>,
 }
 
 /// Why a configuration, or a part of one, is not valid.
@@ -327,7 +273,9 @@ pub enum ConfigError {
     TooManyBuckets { count: usize },
     #[error("n = {n} is not between 1 and {REPLICAS_MAX}")]
     BadReplicas { n: u8 },
-    #[error("invalid quorum `{given}`: expected one, quorum, all, or a number from 1 to n")]
+    #[error(
+        "invalid quorum `{given}`: expected one, quorum, all, local, each, or a number from 1 to n"
+    )]
     BadQuorum { given: String },
     #[error("partition_bits = {bits} is not between 0 and {PARTITION_BITS_MAX}")]
     BadPartitionBits { bits: u8 },
@@ -353,6 +301,24 @@ pub enum ConfigError {
     NotFinalized(#[from] NotFinalized),
     #[error("invalid `{name}` in the configuration: {reason}")]
     BadSection { name: &'static str, reason: String },
+    #[error("region name `{name}` is not 1-32 bytes of a-z 0-9 _ -")]
+    BadRegionName { name: String },
+    #[error("invalid replicas: {reason}")]
+    BadRegionReplicas { reason: String },
+    #[error("region `{region}` has no members; the regions are: {known}")]
+    UnknownRegion { region: String, known: String },
+    #[error(
+        "region `{region}` has too few nodes ({nodes}) for {replicas} replicas: join more nodes, or lower the count"
+    )]
+    TooFewNodes {
+        region: String,
+        nodes: usize,
+        replicas: u8,
+    },
+    #[error(
+        "a `linearizable` bucket cannot use `local`: for local latency, keep its replicas in one region"
+    )]
+    LocalLinearizable,
 }
 
 impl Config {
@@ -372,6 +338,8 @@ impl Config {
             seed,
             secret,
             partition_bits,
+            first_region: member.region.clone(),
+            target_regions: Vec::new(),
             current: vec![member],
             target: None,
             target_n: Vec::new(),
@@ -440,6 +408,8 @@ impl Config {
         Self {
             version,
             ring_version: RingVersion(version.0),
+            first_region: self.first_region_of(&current),
+            target_regions: Vec::new(),
             current,
             target: None,
             target_n: Vec::new(),
@@ -498,32 +468,37 @@ impl Config {
                 ConflictMode::Linearizable => self.require(crate::Feature::Linearizable)?,
             }
         }
+        self.validate_regions()?;
         self.extensions.validate(self)?;
         self.validate_tables()
     }
 
     fn validate_tables(&self) -> Result<(), ConfigError> {
         let bits = self.partition_bits;
-        let current = |bucket: &Bucket| bucket.n;
-        validate_tables(&self.tables, (&self.current, bits), |n| {
-            self.buckets.iter().map(current).any(|used| used == n)
-        })?;
-        let target = self.target.as_deref().unwrap_or(&[]);
-        validate_tables(&self.target_tables, (target, bits), |n| {
-            let mut counts = self.buckets.iter().map(|b| self.target_replicas(b));
-            counts.any(|used| used == n)
-        })
+        let current = self.table_keys(Self::placement);
+        validate_tables(&self.tables, &self.current, bits, &current)?;
+        let (members, target) = (
+            self.target.as_deref(),
+            self.table_keys(Self::target_placement),
+        );
+        validate_tables(&self.target_tables, members.unwrap_or(&[]), bits, &target)
     }
 
     /// Checks the fields that are set only during a joint phase.
     fn validate_joint(&self) -> Result<(), ConfigError> {
         let outside = self.target.is_none();
-        let empty =
-            self.target_n.is_empty() && self.abandoned.is_empty() && self.target_tables.is_empty();
+        let empty = self.target_regions.is_empty()
+            && self.target_n.is_empty()
+            && self.abandoned.is_empty()
+            && self.target_tables.is_empty();
         if outside && !empty {
             return Err(ConfigError::NotJoint);
         }
         let in_order = self.target_n.windows(2).all(|pair| pair[0].0 < pair[1].0)
+            && self
+                .target_regions
+                .windows(2)
+                .all(|pair| pair[0].0 < pair[1].0)
             && self.abandoned.windows(2).all(|pair| pair[0] < pair[1]);
         if !in_order {
             return Err(ConfigError::NotJoint);
@@ -582,10 +557,11 @@ fn validate_members(members: &[Member], unique_peers: bool) -> Result<(), Config
 
 fn validate_tables(
     tables: &[OwnerTable],
-    (members, bits): (&[Member], u8),
-    is_used: impl Fn(u8) -> bool,
+    members: &[Member],
+    bits: u8,
+    used: &TableKeys,
 ) -> Result<(), ConfigError> {
-    let in_order = tables.windows(2).all(|pair| pair[0].n() < pair[1].n());
+    let in_order = tables.windows(2).all(|pair| pair[0].key() < pair[1].key());
     let owners: usize = tables
         .iter()
         .map(|table| usize::from(table.n()) << bits)
@@ -595,10 +571,13 @@ fn validate_tables(
     }
     for table in tables {
         let n = table.n();
-        if !is_used(n) {
+        if !used.contains(&(table.region().to_owned(), n)) {
             return Err(ConfigError::TableWithoutBucket { n });
         }
-        if table.unpack(members.len(), bits).is_none() {
+        if table
+            .unpack(count_in(members, table.region()), bits)
+            .is_none()
+        {
             return Err(ConfigError::BadTable { n });
         }
     }
@@ -636,6 +615,7 @@ mod tests {
             weight: WEIGHT_DEFAULT,
             peer: format!("127.0.0.1:{}", 7000 + id),
             http: format!("127.0.0.1:{}", 8000 + id),
+            region: crate::DEFAULT_REGION.to_owned(),
         }
     }
 

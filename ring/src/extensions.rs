@@ -129,6 +129,8 @@ sections! {
     clock: crate::clock::ClockOffset,
     layouts: crate::layout::KeyLayouts,
     backups: crate::backups::Backups,
+    read_only: crate::read_only::ReadOnlyBuckets,
+    change_logs: crate::change_log::ChangeLogs,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

@@ -11,7 +11,7 @@ pub(crate) const ONE: u64 = 1 << 48;
 
 /// A site's share and virtual node density, in units of [`ONE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fair {
+pub(crate) struct FairShare {
     /// Fair share in replicas per partition, 0..=`ONE`. The shares sum to `n`, with a rounding error below one
     /// millionth.
     pub(crate) share: u64,
@@ -24,7 +24,7 @@ const HASTE_MAX: u64 = 8;
 const HASTE_OF_ALL: u64 = 64;
 
 /// The fair share of each site, where each partition has `n` owners, at most as many as there are sites.
-pub(crate) fn fair_shares(sites: &[Site], n: usize) -> Vec<Fair> {
+pub(crate) fn fair_shares(sites: &[Site], n: usize) -> Vec<FairShare> {
     let zones = sites.iter().map(|site| site.zone + 1).max().unwrap_or(0);
     let mut weights = vec![Vec::new(); zones];
     for site in sites {
@@ -62,7 +62,7 @@ pub(crate) fn fair_shares(sites: &[Site], n: usize) -> Vec<Fair> {
             HASTE_MAX
         };
         let pace = (common * weight).clamp(share, haste * share);
-        Fair { share, pace }
+        FairShare { share, pace }
     };
     sites.iter().map(fair).collect()
 }

@@ -1,108 +1,139 @@
 //! Computes the owner tables of the next config.
 //!
-//! The config stores a table for each n in use, unless every member owns every partition or the tables would be
-//! too large ([`crate::owner_table::OWNERS_MAX`]). The current owners come from a stored table or else from
-//! computed placement, so a config without tables also continues from its existing placement.
+//! The config stores a table for each region and n in use, unless every member of the region owns every partition or
+//! the tables would be too large ([`crate::owner_table::OWNERS_MAX`]). The current owners come from a stored table or
+//! else from computed placement, so a config without tables also continues from its existing placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::assign::assign;
-use crate::config::{Config, Member};
+use crate::config::{Bucket, Config, Member};
 use crate::owner_table::OwnerTable;
 use crate::placement::sites;
-use crate::rebalance::{Present, rebalance};
+use crate::rebalance::{CurrentPlacement, rebalance};
+use crate::region::{Replicas, members_in};
+
+/// Pairs of a region and a replica count.
+pub(crate) type TableKeys = BTreeSet<(String, u8)>;
+
+impl Config {
+    /// Returns the tables that the buckets need in one ring.
+    pub(crate) fn table_keys(&self, placement: fn(&Self, &Bucket) -> Replicas) -> TableKeys {
+        let mut keys = TableKeys::new();
+        for bucket in &self.buckets {
+            let replicas = placement(self, bucket);
+            keys.extend(replicas.iter().map(|(region, n)| (region.to_owned(), n)));
+        }
+        keys
+    }
+
+    fn table(&self, region: &str, n: u8) -> Option<&OwnerTable> {
+        self.tables.iter().find(|table| table.key() == (region, n))
+    }
+}
 
 /// The tables of a joint configuration's target ring.
 pub(crate) fn target_tables(joint: &Config) -> Vec<OwnerTable> {
     let Some(target) = &joint.target else {
         return Vec::new();
     };
-    // Maps each target n to the current n whose owners it starts from: itself, if a bucket already uses it.
-    let mut from: BTreeMap<u8, u8> = BTreeMap::new();
+    // Maps each target table to the current n whose owners it starts from: its own, if a bucket already uses it,
+    // and 0 if its buckets are new to the region.
+    let present = joint.table_keys(Config::placement);
+    let mut from: BTreeMap<(String, u8), u8> = BTreeMap::new();
     for bucket in &joint.buckets {
-        from.entry(joint.target_replicas(bucket))
-            .or_insert(bucket.n);
-    }
-    let present: BTreeSet<u8> = joint.buckets.iter().map(|bucket| bucket.n).collect();
-    for (n, from) in &mut from {
-        if present.contains(n) {
-            *from = *n;
+        let before = joint.placement(bucket);
+        for (region, n) in joint.target_placement(bucket).iter() {
+            let key = (region.to_owned(), n);
+            let start = if present.contains(&key) {
+                n
+            } else {
+                before.get(region)
+            };
+            let known = from.entry(key).or_default();
+            if *known == 0 {
+                *known = start;
+            }
         }
     }
-    let table = |n: u8| joint.tables.iter().find(|table| table.n() == n);
-    let same_ring = *target == joint.current;
     // Stored tables go first so that they stay stored: falling back to computed placement would move most data.
-    let mut order: Vec<(u8, u8)> = from.into_iter().collect();
-    order.sort_by_key(|&(n, from)| (table(from).is_none(), n));
-    let mut tables = Vec::new();
-    let mut named = 0;
-    for (n, from) in order {
-        let next = if same_ring && n == from {
-            table(n).cloned()
+    let mut order: Vec<((String, u8), u8)> = from.into_iter().collect();
+    order.sort_by_key(|((region, n), from)| (joint.table(region, *from).is_none(), *n));
+    let (mut tables, bits) = (Vec::new(), joint.partition_bits);
+    let mut stored_owners = 0;
+    for ((region, n), from) in order {
+        let (before, after) = (
+            members_in(&joint.current, &region),
+            members_in(target, &region),
+        );
+        let stored = joint.table(&region, from);
+        let next = if before == after && n == from {
+            stored
+                .filter(|_| OwnerTable::has_room(n, bits, stored_owners))
+                .cloned()
+        } else if !needs_table(&after, n, bits, stored_owners) {
+            None
+        } else if from == 0 {
+            Some(fresh_table(&after, n, bits))
         } else {
-            let rows = |from| owners(&joint.current, (table(from), from), joint.partition_bits);
-            next_table(joint, (target, n), (rows, from), named)
+            Some(next_table((&before, from), stored, (&after, n), bits))
         };
-        named += next
-            .as_ref()
-            .map_or(0, |t| usize::from(t.n()) << joint.partition_bits);
-        tables.extend(next);
+        if let Some(table) = next {
+            stored_owners += usize::from(n) << bits;
+            tables.push(table.in_region(&region));
+        }
     }
-    tables.sort_by_key(OwnerTable::n);
+    tables.sort_by(|a, b| a.key().cmp(&b.key()));
     tables
 }
 
 /// The tables of a ring without keys.
 pub(crate) fn fresh_tables(config: &Config) -> Vec<OwnerTable> {
-    let counts: BTreeSet<u8> = config.buckets.iter().map(|bucket| bucket.n).collect();
-    let (sites, bits) = (sites(&config.current), config.partition_bits);
-    let mut tables = Vec::new();
-    let mut named = 0;
-    for n in counts {
-        if sites.len() <= usize::from(n) || !OwnerTable::has_room(n, bits, named) {
-            continue;
+    let (mut tables, bits) = (Vec::new(), config.partition_bits);
+    let mut stored_owners = 0;
+    for (region, n) in config.table_keys(Config::placement) {
+        let members = members_in(&config.current, &region);
+        if needs_table(&members, n, bits, stored_owners) {
+            stored_owners += usize::from(n) << bits;
+            tables.push(fresh_table(&members, n, bits).in_region(&region));
         }
-        let each = usize::from(n);
-        let present = Present {
-            sites: &sites,
-            rows: &assign(&sites, each, bits).owners,
-            each,
-            is_empty: true,
-        };
-        named += each << bits;
-        tables.push(OwnerTable::pack(
-            n,
-            &rebalance(&present, &sites, each, bits),
-            sites.len(),
-        ));
     }
     tables
 }
 
+fn needs_table(members: &[Member], n: u8, bits: u8, stored_owners: usize) -> bool {
+    members.len() > usize::from(n) && OwnerTable::has_room(n, bits, stored_owners)
+}
+
+/// Spreads the owners as evenly as possible, since no data is in place.
+fn fresh_table(members: &[Member], n: u8, bits: u8) -> OwnerTable {
+    let (sites, each) = (sites(members), usize::from(n));
+    let present = CurrentPlacement {
+        sites: &sites,
+        rows: &assign(&sites, each, bits).owners,
+        each,
+        is_empty: true,
+    };
+    OwnerTable::pack(n, &rebalance(&present, &sites, each, bits), sites.len())
+}
+
+/// Continues from the current owners, which are in `stored` or else computed.
 fn next_table(
-    joint: &Config,
+    (current, from): (&[Member], u8),
+    stored: Option<&OwnerTable>,
     (target, n): (&[Member], u8),
-    (rows, from): (impl Fn(u8) -> Vec<u32>, u8),
-    named: usize,
-) -> Option<OwnerTable> {
-    let bits = joint.partition_bits;
-    if target.len() <= usize::from(n) || !OwnerTable::has_room(n, bits, named) {
-        return None;
-    }
-    let (before, after) = (sites(&joint.current), sites(target));
-    let present = Present {
+    bits: u8,
+) -> OwnerTable {
+    let (before, after) = (sites(current), sites(target));
+    let rows = stored
+        .and_then(|table| table.unpack(before.len(), bits))
+        .unwrap_or_else(|| assign(&before, usize::from(from), bits).owners);
+    let present = CurrentPlacement {
         sites: &before,
-        rows: &rows(from),
+        rows: &rows,
         each: usize::from(from).min(before.len()),
         is_empty: false,
     };
     let rows = rebalance(&present, &after, usize::from(n), bits);
-    Some(OwnerTable::pack(n, &rows, after.len()))
-}
-
-/// The owners of each partition as positions in `members`.
-fn owners(members: &[Member], (table, n): (Option<&OwnerTable>, u8), bits: u8) -> Vec<u32> {
-    table
-        .and_then(|table| table.unpack(members.len(), bits))
-        .unwrap_or_else(|| assign(&sites(members), usize::from(n), bits).owners)
+    OwnerTable::pack(n, &rows, after.len())
 }

@@ -4,7 +4,7 @@
 //! (`docs/ring-balance.md`). A table is validated before use: each partition has the right number of owners,
 //! all distinct members.
 //!
-//! Encoding: for each partition in order, `min(n, members)` indexes into the member list (ordered by id), in
+//! Encoding: for each partition in order, `min(n, members)` indexes into the region's members (ordered by id), in
 //! order of preference. Each takes as many bits as the highest index needs, most significant bit first. The
 //! last byte is padded with zeros.
 
@@ -13,17 +13,20 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::config::REPLICAS_MAX;
+use crate::region::default_region;
 
 /// Maximum entries in all tables of one ring: n × partitions, summed over the values of n. At 1,000 members
 /// that is 120 KiB. A table that does not fit is not stored, and its owners are computed; with that many
 /// partitions, computed placement moves just as little data.
 pub const OWNERS_MAX: usize = 3 << 15;
 
-/// The owners of all partitions for one n.
+/// The owners of all partitions in one region, for one n.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerTable {
     n: u8,
     packed: Vec<u8>,
+    #[serde(skip, default = "default_region")]
+    pub(crate) region: String,
 }
 
 impl fmt::Debug for OwnerTable {
@@ -37,7 +40,26 @@ impl OwnerTable {
     /// Wraps received bytes. They are not checked until [`crate::Config::validate`].
     #[must_use]
     pub fn from_bytes(n: u8, packed: Vec<u8>) -> Self {
-        Self { n, packed }
+        let region = default_region();
+        Self { n, packed, region }
+    }
+
+    /// Returns the same table for the members of `region`.
+    #[must_use]
+    pub fn in_region(self, region: &str) -> Self {
+        let region = region.to_owned();
+        Self { region, ..self }
+    }
+
+    /// Returns the region whose members the table refers to.
+    #[must_use]
+    pub fn region(&self) -> &str {
+        &self.region
+    }
+
+    /// Returns the region and n, by which tables are ordered.
+    pub(crate) fn key(&self) -> (&str, u8) {
+        (&self.region, self.n)
     }
 
     /// Returns the bytes, in the encoding that the module documentation describes.
@@ -74,7 +96,7 @@ impl OwnerTable {
         if filled > 0 {
             packed.push((pending << (8 - filled)) as u8);
         }
-        Self { n, packed }
+        Self::from_bytes(n, packed)
     }
 
     /// Returns the owners of each partition as indexes below `members`, or `None` if the table is invalid for

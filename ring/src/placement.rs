@@ -3,22 +3,25 @@
 //! Invariant: the tables are a pure function of the config. Any two machines compute identical ones, regardless
 //! of member order. Owners are either stored in the config or derived from the members' (node id, zone,
 //! weight), n and the partition count; fallback replicas are always derived. The tables are computed once per
-//! config, and a request only indexes into them.
+//! config, and a request only indexes into them. Each region is placed on its own.
 //!
 //! Source: Dynamo (2007), sections 4.2 and 6.2 (fixed partitions, virtual nodes, preference lists);
 //! Mirrokni, Thorup, Zadimoghaddam (2016) for the load bound. `docs/ring-balance.md` explains how they are
 //! combined here, with measurements.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::assign::{Assignment, assign, assigned};
 use crate::config::{Bucket, BucketId, Config, Member, NodeId, REPLICAS_MAX};
-use crate::fair::{Fair, ONE};
+use crate::fair::{FairShare, ONE};
 use crate::layout::KeyLayouts;
 use crate::owner_table::OwnerTable;
+use crate::region::{Replicas, members_in};
 use crate::token::{PartitionId, Token};
 
 /// The tables of one configuration. Immutable: share it in an `Arc`.
+///
+/// The methods that take `n` describe the buckets that name no regions.
 #[derive(Clone, Debug)]
 pub struct Ring {
     seed: u64,
@@ -27,6 +30,10 @@ pub struct Ring {
     target: Option<Tables>,
     /// The new n of each bucket whose n is changing.
     target_n: BTreeMap<BucketId, u8>,
+    /// The new value of each [`Bucket::replicas`] that is changing.
+    target_regions: BTreeMap<BucketId, Replicas>,
+    /// A number for each member's region; empty if there is only one.
+    regions: BTreeMap<NodeId, usize>,
     layouts: KeyLayouts,
 }
 
@@ -75,21 +82,34 @@ impl Ring {
     /// bucket of `config` has.
     #[must_use]
     pub fn compute(config: &Config) -> Self {
-        let counts: Vec<u8> = config.buckets.iter().map(|bucket| bucket.n).collect();
-        let target_counts: Vec<u8> = config
+        let current = || config.buckets.iter().map(|it| (it.n, &it.replicas));
+        let changed = config
             .buckets
             .iter()
-            .flat_map(|bucket| [bucket.n, config.target_replicas(bucket)])
-            .collect();
-        let bits = config.partition_bits;
-        let target = |members: &[Member]| {
-            Tables::compute((members, &config.target_tables), &target_counts, bits)
+            .map(|it| (config.target_replicas(it), config.target_setting(it)));
+        let target = config.target.as_deref().map(|members| {
+            Tables::compute(
+                config,
+                members,
+                &config.target_tables,
+                current().chain(changed),
+            )
+        });
+        let names = config.regions();
+        let number = |member: &Member| {
+            Some((
+                member.id,
+                names.iter().position(|name| *name == member.region)?,
+            ))
         };
+        let members = config.all_members().filter(|_| names.len() > 1);
         Self {
             seed: config.seed,
-            partition_bits: bits,
-            current: Tables::compute((&config.current, &config.tables), &counts, bits),
-            target: config.target.as_deref().map(target),
+            partition_bits: config.partition_bits,
+            current: Tables::compute(config, &config.current, &config.tables, current()),
+            target,
+            target_regions: config.target_regions.iter().cloned().collect(),
+            regions: members.filter_map(number).collect(),
             target_n: config.target_n.iter().copied().collect(),
             layouts: config.extensions.layouts.clone(),
         }
@@ -98,15 +118,74 @@ impl Ring {
     /// Returns the owners of a bucket's partition in both rings. Empty where [`Ring::owners`] is.
     #[must_use]
     pub fn owners_of(&self, bucket: &Bucket, partition: PartitionId) -> Owners<'_> {
-        let current = self.current.owners(bucket.n, partition);
-        let target = self.target.as_ref().and_then(|tables| {
-            let n = self.target_n.get(&bucket.id).copied().unwrap_or(bucket.n);
-            let target = tables.owners(n, partition);
-            let same =
-                target.len() == current.len() && target.iter().all(|node| current.contains(node));
-            (!same).then_some(target)
+        let table = self.current.of(bucket.n, &bucket.replicas);
+        let current = table.map_or(&[][..], |table| table.owners(partition));
+        let target = self.target_owners_of(bucket, partition).filter(|target| {
+            target.len() != current.len() || target.iter().any(|node| !current.contains(node))
         });
         Owners { current, target }
+    }
+
+    /// Returns the owners of a bucket's partition in the target ring; `None` outside a joint phase.
+    #[must_use]
+    pub fn target_owners_of(&self, bucket: &Bucket, partition: PartitionId) -> Option<&[NodeId]> {
+        let tables = self.target.as_ref()?;
+        let n = self.target_n.get(&bucket.id).copied().unwrap_or(bucket.n);
+        let replicas = self
+            .target_regions
+            .get(&bucket.id)
+            .unwrap_or(&bucket.replicas);
+        Some(
+            tables
+                .of(n, replicas)
+                .map_or(&[], |table| table.owners(partition)),
+        )
+    }
+
+    /// Returns the fallback replicas of a bucket's partition, region by region.
+    #[must_use]
+    pub fn stand_ins_of(&self, bucket: &Bucket, partition: PartitionId) -> &[NodeId] {
+        let table = self.current.of(bucket.n, &bucket.replicas);
+        table.map_or(&[], |table| table.stand_ins(partition))
+    }
+
+    /// Returns the loads of the members in a bucket's regions, in the current ring, ordered by node id.
+    #[must_use]
+    pub fn loads_of(&self, bucket: &Bucket) -> &[NodeLoad] {
+        let table = self.current.of(bucket.n, &bucket.replicas);
+        table.map_or(&[], |table| &table.loads)
+    }
+
+    /// Returns the share of a bucket's replicas that `node` holds in the current ring, 0..=1.
+    #[must_use]
+    pub fn share_of(&self, bucket: &Bucket, node: NodeId) -> f64 {
+        let table = self.current.of(bucket.n, &bucket.replicas);
+        table.map_or(0.0, |table| table.share(node))
+    }
+
+    /// Returns whether the members are in more than one region.
+    #[must_use]
+    pub fn has_regions(&self) -> bool {
+        !self.regions.is_empty()
+    }
+
+    /// Returns whether two members are in the same region.
+    #[must_use]
+    pub fn same_region(&self, one: NodeId, other: NodeId) -> bool {
+        self.regions.get(&one) == self.regions.get(&other)
+    }
+
+    /// Splits the owners of a partition in one ring by region.
+    pub fn by_region<'a>(&self, owners: &'a [NodeId]) -> impl Iterator<Item = &'a [NodeId]> {
+        owners.chunk_by(|&one, &other| self.same_region(one, other))
+    }
+
+    /// Returns the owners that a `local` request to `node` counts: those in its region, or all if it has none.
+    #[must_use]
+    pub fn local_owners<'a>(&self, node: NodeId, owners: &'a [NodeId]) -> &'a [NodeId] {
+        self.by_region(owners)
+            .find(|part| self.same_region(node, part[0]))
+            .unwrap_or(owners)
     }
 
     /// Token of `key` in `bucket`, with the cluster's seed.
@@ -189,11 +268,7 @@ impl Ring {
     /// Share of all replicas that `node` holds in the current ring, 0..=1; 0 where there is no table.
     #[must_use]
     pub fn share(&self, n: u8, node: NodeId) -> f64 {
-        let Some(table) = self.current.table(n) else {
-            return 0.0;
-        };
-        let held = table.load(node).map_or(0, |load| load.replicas);
-        f64::from(held) / table.owners.len().max(1) as f64
+        self.current.table(n).map_or(0.0, |table| table.share(node))
     }
 
     /// The partitions that `node` owns in the current ring, in order.
@@ -261,52 +336,80 @@ pub(crate) fn sites(members: &[Member]) -> Vec<Site> {
     sites
 }
 
-/// The tables of one set of members, by n.
+/// The tables of one set of members.
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
+    /// For the buckets that name no regions.
     by_n: [Option<Table>; REPLICAS_MAX as usize + 1],
+    by_replicas: BTreeMap<Replicas, Table>,
 }
 
 impl Tables {
-    /// Takes owners from `tables`, or computes them from the members for an n that has no table.
-    pub(crate) fn compute(
-        (members, tables): (&[Member], &[OwnerTable]),
-        counts: &[u8],
-        partition_bits: u8,
+    /// Computes the tables for these values of [`Bucket::n`] and [`Bucket::replicas`]. Takes a region's owners from
+    /// `stored`, or computes them from its members.
+    pub(crate) fn compute<'a>(
+        config: &Config,
+        members: &[Member],
+        stored: &[OwnerTable],
+        settings: impl Iterator<Item = (u8, &'a Replicas)>,
     ) -> Self {
-        let sites = sites(members);
-        let written = |n: u8| {
-            let table = tables.iter().find(|table| table.n() == n)?;
-            table.unpack(sites.len(), partition_bits)
+        let mut tables = Self {
+            by_n: [const { None }; REPLICAS_MAX as usize + 1],
+            by_replicas: BTreeMap::new(),
         };
-        let mut by_n = [const { None }; REPLICAS_MAX as usize + 1];
-        for &n in counts {
-            if let Some(slot @ None) = by_n.get_mut(usize::from(n)) {
-                let each = usize::from(n);
-                let assignment = match written(n) {
-                    Some(owners) => assigned(&sites, each, partition_bits, owners),
-                    None => assign(&sites, each, partition_bits),
-                };
-                *slot = Some(Table::new(&sites, &assignment));
+        let compute = |region: &str, n: u8| {
+            Table::compute(
+                &members_in(members, region),
+                stored,
+                (region, n),
+                config.partition_bits,
+            )
+        };
+        let mut parts: BTreeMap<(&str, u8), Option<Table>> = BTreeMap::new();
+        for (n, replicas) in settings.collect::<BTreeSet<_>>() {
+            if replicas.is_empty() {
+                if let Some(slot) = tables.by_n.get_mut(usize::from(n)) {
+                    *slot = compute(&config.first_region, n);
+                }
+                continue;
             }
+            for (region, n) in replicas.iter() {
+                parts
+                    .entry((region, n))
+                    .or_insert_with(|| compute(region, n));
+            }
+            let parts: Vec<&Table> = replicas
+                .iter()
+                .filter_map(|key| parts[&key].as_ref())
+                .collect();
+            tables.by_replicas.insert(
+                replicas.clone(),
+                Table::joined(&parts, config.partition_bits),
+            );
         }
-        Self { by_n }
+        tables
     }
 
-    pub(crate) fn table(&self, n: u8) -> Option<&Table> {
+    /// Returns the table for these values of [`Bucket::n`] and [`Bucket::replicas`].
+    pub(crate) fn of(&self, n: u8, replicas: &Replicas) -> Option<&Table> {
+        if replicas.is_empty() {
+            self.table(n)
+        } else {
+            self.by_replicas.get(replicas)
+        }
+    }
+
+    fn table(&self, n: u8) -> Option<&Table> {
         self.by_n.get(usize::from(n)).and_then(Option::as_ref)
     }
 
-    pub(crate) fn owners(&self, n: u8, partition: PartitionId) -> &[NodeId] {
-        self.table(n).map_or(&[], |table| {
-            row(&table.owners, table.owners_each, partition)
-        })
+    fn owners(&self, n: u8, partition: PartitionId) -> &[NodeId] {
+        self.table(n).map_or(&[], |table| table.owners(partition))
     }
 
     fn stand_ins(&self, n: u8, partition: PartitionId) -> &[NodeId] {
-        self.table(n).map_or(&[], |table| {
-            row(&table.stand_ins, table.stand_ins_each, partition)
-        })
+        self.table(n)
+            .map_or(&[], |table| table.stand_ins(partition))
     }
 }
 
@@ -320,11 +423,68 @@ pub(crate) struct Table {
 }
 
 impl Table {
+    /// Returns the table of one region, or `None` if it has no members.
+    fn compute(
+        members: &[Member],
+        stored: &[OwnerTable],
+        key: (&str, u8),
+        bits: u8,
+    ) -> Option<Self> {
+        if members.is_empty() {
+            return None;
+        }
+        let (sites, each) = (sites(members), usize::from(key.1));
+        let stored = stored.iter().find(|table| table.key() == key);
+        let assignment = match stored.and_then(|table| table.unpack(sites.len(), bits)) {
+            Some(owners) => assigned(&sites, each, bits, owners),
+            None => assign(&sites, each, bits),
+        };
+        Some(Self::new(&sites, &assignment))
+    }
+
+    /// Concatenates the tables of several regions, partition by partition.
+    fn joined(parts: &[&Self], bits: u8) -> Self {
+        let (mut owners, mut stand_ins, mut loads) = (Vec::new(), Vec::new(), Vec::new());
+        for index in 0..1_u32 << bits {
+            for part in parts {
+                owners.extend(part.owners(PartitionId(index as u16)));
+                stand_ins.extend(part.stand_ins(PartitionId(index as u16)));
+            }
+        }
+        for (at, part) in parts.iter().enumerate() {
+            loads.extend(part.loads.iter().map(|&load| NodeLoad {
+                firsts: if at == 0 { load.firsts } else { 0 },
+                ..load
+            }));
+        }
+        loads.sort_by_key(|load| load.node);
+        Self {
+            owners_each: owners.len() >> bits,
+            owners,
+            stand_ins_each: stand_ins.len() >> bits,
+            stand_ins,
+            loads,
+        }
+    }
+
+    pub(crate) fn owners(&self, partition: PartitionId) -> &[NodeId] {
+        row(&self.owners, self.owners_each, partition)
+    }
+
+    fn stand_ins(&self, partition: PartitionId) -> &[NodeId] {
+        row(&self.stand_ins, self.stand_ins_each, partition)
+    }
+
+    fn share(&self, node: NodeId) -> f64 {
+        let held = self.load(node).map_or(0, |load| load.replicas);
+        f64::from(held) / self.owners.len().max(1) as f64
+    }
+
     fn new(sites: &[Site], assignment: &Assignment) -> Self {
         let ids = |list: &[u32]| list.iter().map(|&site| sites[site as usize].id).collect();
         let owners_each = assignment.owners_each;
         let partitions = assignment.owners.len() / owners_each.max(1);
-        let empty = |(site, fair): (&Site, &Fair)| {
+        let empty = |(site, fair): (&Site, &FairShare)| {
             let fair = fair.share as f64 / ONE as f64 * partitions as f64;
             NodeLoad {
                 node: site.id,

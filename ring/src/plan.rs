@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Config, Member, NodeId};
-use crate::owner_table::OwnerTable;
-use crate::placement::{NodeLoad, Tables, fullest, sites};
-use crate::rebalance::kept_most;
+use crate::placement::{NodeLoad, Table, Tables, fullest};
+use crate::rebalance::max_kept_owners;
+use crate::region::Replicas;
 use crate::token::PartitionId;
 
 /// The data movement of a ring change, grouped by replication factor.
@@ -16,18 +16,24 @@ use crate::token::PartitionId;
 pub struct Plan {
     /// Number of partitions, 1..=65,536.
     pub partitions: u32,
-    /// One entry for each pair (n before, n after) that buckets have, ascending. Created and deleted buckets
+    /// One entry for each pair of replica settings (before, after) that buckets have, ascending. Created and deleted buckets
     /// have no data to move.
     pub layouts: Vec<LayoutPlan>,
 }
 
-/// The data movement of the buckets that share one pair (n before, n after).
+/// The data movement of the buckets that have the same replicas, before and after.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LayoutPlan {
     /// Replicas of a key before.
     pub n_before: u8,
     /// Replicas of a key after.
     pub n_after: u8,
+    /// Replicas by region before; empty if the buckets name no regions.
+    #[serde(default, skip_serializing_if = "Replicas::is_empty")]
+    pub regions_before: Replicas,
+    /// Replicas by region after; empty if the buckets name no regions.
+    #[serde(default, skip_serializing_if = "Replicas::is_empty")]
+    pub regions_after: Replicas,
     /// Names of the buckets, ascending.
     pub buckets: Vec<String>,
     /// The partitions whose owners change, ascending.
@@ -89,42 +95,13 @@ impl Plan {
     /// cluster, so that they have the same number of partitions.
     #[must_use]
     pub fn between(before: &Config, after: &Config) -> Self {
-        let mut layouts: BTreeMap<(u8, u8), Vec<String>> = BTreeMap::new();
-        for bucket in &before.buckets {
-            if let Some(later) = after.bucket_by_id(bucket.id) {
-                layouts
-                    .entry((bucket.n, later.n))
-                    .or_default()
-                    .push(bucket.name.clone());
-            }
-        }
-        Self::new(
-            before.partition_bits,
-            (&before.current, &before.tables),
-            (&after.current, &after.tables),
-            &[],
-            layouts,
-        )
+        Self::new(before, after, &[])
     }
 
     /// Plans the move from the current ring of `config` to its target ring. `None` outside a joint phase.
     #[must_use]
     pub fn running(config: &Config) -> Option<Self> {
-        let target = config.target.as_ref()?;
-        let mut layouts: BTreeMap<(u8, u8), Vec<String>> = BTreeMap::new();
-        for bucket in &config.buckets {
-            layouts
-                .entry((bucket.n, config.target_replicas(bucket)))
-                .or_default()
-                .push(bucket.name.clone());
-        }
-        Some(Self::new(
-            config.partition_bits,
-            (&config.current, &config.tables),
-            (target, &config.target_tables),
-            &config.abandoned,
-            layouts,
-        ))
+        Some(Self::new(config, &config.switched()?, &config.abandoned))
     }
 
     /// Whether nothing would move.
@@ -132,40 +109,48 @@ impl Plan {
         self.layouts.iter().all(|layout| layout.moves.is_empty())
     }
 
-    fn new(
-        bits: u8,
-        before: (&[Member], &[OwnerTable]),
-        after: (&[Member], &[OwnerTable]),
-        abandoned: &[NodeId],
-        layouts: BTreeMap<(u8, u8), Vec<String>>,
-    ) -> Self {
-        let counts_before: Vec<u8> = layouts.keys().map(|n| n.0).collect();
-        let counts_after: Vec<u8> = layouts.keys().map(|n| n.1).collect();
-        let tables_before = Tables::compute(before, &counts_before, bits);
-        let tables_after = Tables::compute(after, &counts_after, bits);
-        let names: BTreeMap<NodeId, &str> = before
-            .0
-            .iter()
-            .chain(after.0)
+    fn new(before: &Config, after: &Config, abandoned: &[NodeId]) -> Self {
+        let mut layouts: BTreeMap<(Setting<'_>, Setting<'_>), Vec<String>> = BTreeMap::new();
+        for bucket in &before.buckets {
+            if let Some(later) = after.bucket_by_id(bucket.id) {
+                let settings = ((bucket.n, &bucket.replicas), (later.n, &later.replicas));
+                layouts
+                    .entry(settings)
+                    .or_default()
+                    .push(bucket.name.clone());
+            }
+        }
+        let tables_before = Tables::compute(
+            before,
+            &before.current,
+            &before.tables,
+            layouts.keys().map(|it| it.0),
+        );
+        let tables_after = Tables::compute(
+            after,
+            &after.current,
+            &after.tables,
+            layouts.keys().map(|it| it.1),
+        );
+        let members = before.current.iter().chain(&after.current);
+        let names = members
             .map(|member| (member.id, member.name.as_str()))
             .collect();
-        let zones = sites(after.0);
-        let zones = zones.iter().map(|site| (site.id, site.zone)).collect();
-        let change = Change {
-            bits,
-            before: &tables_before,
-            after: &tables_after,
-            names: &names,
-            zones: &zones,
-            abandoned,
+        let layout = |((old, new), buckets): ((Setting<'_>, Setting<'_>), Vec<String>)| {
+            let change = Change {
+                bits: before.partition_bits,
+                before: tables_before.of(old.0, old.1)?,
+                after: tables_after.of(new.0, new.1)?,
+                placement: new.1.or_in(&after.first_region, new.0),
+                names: &names,
+                members: &after.current,
+                abandoned,
+            };
+            Some(change.layout(old, new, buckets))
         };
-        let layouts = layouts
-            .into_iter()
-            .map(|(n, buckets)| change.layout(n, buckets))
-            .collect();
         Self {
-            partitions: 1 << bits,
-            layouts,
+            partitions: 1 << before.partition_bits,
+            layouts: layouts.into_iter().filter_map(layout).collect(),
         }
     }
 }
@@ -183,57 +168,62 @@ impl LayoutPlan {
     }
 }
 
+/// A bucket's `n` and `replicas`.
+type Setting<'a> = (u8, &'a Replicas);
+
 struct Change<'a> {
     bits: u8,
-    before: &'a Tables,
-    after: &'a Tables,
+    before: &'a Table,
+    after: &'a Table,
+    /// The replicas afterwards, by region.
+    placement: Replicas,
     names: &'a BTreeMap<NodeId, &'a str>,
-    /// Zone index of each target member.
-    zones: &'a BTreeMap<NodeId, usize>,
+    /// The members afterwards.
+    members: &'a [Member],
     /// Members removed as dead.
     abandoned: &'a [NodeId],
 }
 
 impl Change<'_> {
-    fn layout(&self, (n_before, n_after): (u8, u8), buckets: Vec<String>) -> LayoutPlan {
+    fn layout(&self, old: Setting<'_>, new: Setting<'_>, buckets: Vec<String>) -> LayoutPlan {
         let moves: Vec<PartitionMove> = (0..1_u32 << self.bits)
-            .filter_map(|index| self.moved((n_before, n_after), index))
+            .filter_map(|index| self.moved(index))
             .collect();
-        let loads = |tables: &Tables, n| {
-            tables
-                .table(n)
-                .map_or_else(Vec::new, |table| table.loads.clone())
-        };
-        let (before, after) = (loads(self.before, n_before), loads(self.after, n_after));
-        let nodes = self.nodes(&before, &after, &moves);
+        let (before, after) = (&self.before.loads, &self.after.loads);
+        let nodes = self.nodes(before, after, &moves);
         let total = |loads: &[NodeLoad]| loads.iter().map(|load| load.replicas).sum();
         let ratio = |loads: &[NodeLoad]| fullest(loads).map_or(0.0, |load| load.ratio());
         LayoutPlan {
-            n_before,
-            n_after,
+            n_before: old.0,
+            n_after: new.0,
+            regions_before: old.1.clone(),
+            regions_after: new.1.clone(),
             buckets,
-            replicas_before: total(&before),
-            replicas_after: total(&after),
+            replicas_before: total(before),
+            replicas_after: total(after),
             moved: nodes.iter().map(|node| node.gains).sum(),
             unavoidable: f64::max(
                 nodes
                     .iter()
                     .map(|node| (node.fair_after - node.fair_before).max(0.0))
                     .sum(),
-                f64::from(self.homeless((n_before, n_after))),
+                self.placement
+                    .iter()
+                    .map(|(region, n)| f64::from(self.forced_copies(region, n)))
+                    .sum(),
             ),
-            fullest_before: ratio(&before),
-            fullest_after: ratio(&after),
-            majority_abandoned: self.majority_abandoned(n_before),
+            fullest_before: ratio(before),
+            fullest_after: ratio(after),
+            majority_abandoned: self.majority_abandoned(),
             moves,
             nodes,
         }
     }
 
-    fn moved(&self, (n_before, n_after): (u8, u8), index: u32) -> Option<PartitionMove> {
+    fn moved(&self, index: u32) -> Option<PartitionMove> {
         let partition = PartitionId(index as u16);
-        let before = self.before.owners(n_before, partition);
-        let after = self.after.owners(n_after, partition);
+        let before = self.before.owners(partition);
+        let after = self.after.owners(partition);
         let without = |of: &[NodeId], other: &[NodeId]| -> Vec<NodeId> {
             of.iter()
                 .copied()
@@ -250,27 +240,29 @@ impl Change<'_> {
     }
 
     /// Counts the partitions with a majority of their owners removed as dead.
-    fn majority_abandoned(&self, n_before: u8) -> u32 {
+    fn majority_abandoned(&self) -> u32 {
         let is_lost = |index: &u32| {
-            let owners = self.before.owners(n_before, PartitionId(*index as u16));
+            let owners = self.before.owners(PartitionId(*index as u16));
             let gone = owners.iter().filter(|node| self.abandoned.contains(node));
             gone.count() > owners.len() / 2
         };
         (0..1_u32 << self.bits).filter(is_lost).count() as u32
     }
 
-    /// Replicas that have to be copied because too few of a partition's owners can stay.
-    fn homeless(&self, (n_before, n_after): (u8, u8)) -> u32 {
-        let each = usize::from(n_after).min(self.zones.len());
-        let zones: BTreeSet<usize> = self.zones.values().copied().collect();
+    /// Replicas in a region that have to be copied because too few of a partition's owners can stay.
+    fn forced_copies(&self, region: &str, n: u8) -> u32 {
+        let members = self.members.iter().filter(|member| member.region == region);
+        let zone_of: BTreeMap<NodeId, &str> = members.map(|m| (m.id, m.zone.as_str())).collect();
+        let each = usize::from(n).min(zone_of.len());
+        let zones: BTreeSet<&str> = zone_of.values().copied().collect();
         let missing = |index: u32| {
-            let owners = self.before.owners(n_before, PartitionId(index as u16));
-            let stay: Vec<usize> = owners
+            let owners = self.before.owners(PartitionId(index as u16));
+            let stay: Vec<&str> = owners
                 .iter()
-                .filter_map(|node| self.zones.get(node).copied())
+                .filter_map(|node| zone_of.get(node).copied())
                 .collect();
             let met = stay.iter().collect::<BTreeSet<_>>().len();
-            (each - kept_most(stay.len(), met, each, zones.len().min(each))) as u32
+            (each - max_kept_owners(stay.len(), met, each, zones.len().min(each))) as u32
         };
         (0..1_u32 << self.bits).map(missing).sum()
     }

@@ -17,20 +17,20 @@ use std::collections::BTreeSet;
 
 use crate::fair::{ONE, fair_shares};
 use crate::placement::Site;
-use crate::walk::die;
+use crate::walk::node_hash;
 
 /// One replica, in this module's fixed-point format.
 const REPLICA: i64 = 1 << 32;
 /// Precision of fair shares.
 const ROUNDING: i64 = REPLICA / 1000;
 const NOBODY: u32 = u32::MAX;
-/// Maximum node pairs that all `way_down` searches examine together, which bounds their time.
+/// Maximum node pairs that all `find_move_chain` searches examine together, which bounds their time.
 const TRIES_MAX: usize = 1 << 16;
 /// Maximum rounds of swapping first owners.
 const ROUNDS_MAX: usize = 32;
 
 /// The current placement.
-pub(crate) struct Present<'a> {
+pub(crate) struct CurrentPlacement<'a> {
     pub(crate) sites: &'a [Site],
     /// Owners of each partition as positions in `sites`, in order of preference.
     pub(crate) rows: &'a [u32],
@@ -41,24 +41,34 @@ pub(crate) struct Present<'a> {
 }
 
 /// The owners of each partition among `sites`, `n` each or as many as there are sites.
-pub(crate) fn rebalance(present: &Present<'_>, sites: &[Site], n: usize, bits: u8) -> Vec<u32> {
-    let mut shift = Shift::new(present, sites, n, bits);
-    shift.drop_what_cannot_stay();
+pub(crate) fn rebalance(
+    present: &CurrentPlacement<'_>,
+    sites: &[Site],
+    n: usize,
+    bits: u8,
+) -> Vec<u32> {
+    let mut shift = Rebalancer::new(present, sites, n, bits);
+    shift.drop_invalid_owners();
     shift.fill_gaps();
     shift.take();
     shift.give();
     shift.relieve();
     shift.zones_first();
-    shift.spread_firsts();
+    shift.balance_first_owners();
     shift.rows
 }
 
 /// Number of owners that a partition can keep, if `owners` of them are still members and span `zones` zones.
-pub(crate) fn kept_most(owners: usize, zones: usize, each: usize, zones_each: usize) -> usize {
+pub(crate) fn max_kept_owners(
+    owners: usize,
+    zones: usize,
+    each: usize,
+    zones_each: usize,
+) -> usize {
     owners.min(each - zones_each.saturating_sub(zones).min(each))
 }
 
-struct Shift<'a> {
+struct Rebalancer<'a> {
     sites: &'a [Site],
     each: usize,
     zones_each: usize,
@@ -87,8 +97,8 @@ struct Shift<'a> {
 /// Sort key: replicas above the fair share, a hash of the node id as tie-breaker, and the site.
 type Level = (i64, u32, u32);
 
-impl<'a> Shift<'a> {
-    fn new(present: &Present<'_>, sites: &'a [Site], n: usize, bits: u8) -> Self {
+impl<'a> Rebalancer<'a> {
+    fn new(present: &CurrentPlacement<'_>, sites: &'a [Site], n: usize, bits: u8) -> Self {
         let each = n.min(sites.len());
         let partitions = 1_usize << bits;
         let zones = sites.iter().map(|site| site.zone + 1).max().unwrap_or(0);
@@ -130,13 +140,13 @@ impl<'a> Shift<'a> {
             held: vec![Vec::new(); sites.len()],
             fair: fair.iter().map(|fair| in_replicas(fair.share)).collect(),
             fair_before: fair_before.collect(),
-            ties: sites.iter().map(|site| die(site.id) as u32).collect(),
+            ties: sites.iter().map(|site| node_hash(site.id) as u32).collect(),
             levels: BTreeSet::new(),
         }
     }
 
     /// Step 1. Afterwards each row has `each` slots, some possibly empty.
-    fn drop_what_cannot_stay(&mut self) {
+    fn drop_invalid_owners(&mut self) {
         let width = self.rows.len() / self.partitions;
         let mut loads = vec![0_i64; self.sites.len()];
         for &site in self.rows.iter().filter(|&&site| site != NOBODY) {
@@ -145,7 +155,8 @@ impl<'a> Shift<'a> {
         let mut rows = Vec::with_capacity(self.rows.len());
         for row in self.rows.chunks(width.max(1)) {
             let mut row: Vec<u32> = row.iter().copied().filter(|&s| s != NOBODY).collect();
-            while row.len() > kept_most(row.len(), self.zones_of(&row), self.each, self.zones_each)
+            while row.len()
+                > max_kept_owners(row.len(), self.zones_of(&row), self.each, self.zones_each)
             {
                 // Drop the most loaded owner, from a zone with several owners if there is one.
                 let is_second = |site: u32| {
@@ -283,7 +294,7 @@ impl<'a> Shift<'a> {
         let highest: Vec<u32> = self.levels.iter().rev().map(|&(.., site)| site).collect();
         for giver in highest {
             while self.load(giver as usize) > self.bound(giver as usize) {
-                let Some(steps) = self.way_down(giver, &mut tries) else {
+                let Some(steps) = self.find_move_chain(giver, &mut tries) else {
                     break;
                 };
                 for (partition, from, to) in steps {
@@ -294,7 +305,7 @@ impl<'a> Shift<'a> {
     }
 
     /// Finds the shortest chain of (partition, from, to) moves from `giver` to a node below its bound.
-    fn way_down(&self, giver: u32, tries: &mut usize) -> Option<Vec<(usize, u32, u32)>> {
+    fn find_move_chain(&self, giver: u32, tries: &mut usize) -> Option<Vec<(usize, u32, u32)>> {
         let mut from: Vec<Option<(usize, u32)>> = vec![None; self.sites.len()];
         let mut queue = vec![giver];
         let mut next = 0;
@@ -311,7 +322,7 @@ impl<'a> Shift<'a> {
                 from[taker as usize] = Some((partition, donor));
                 queue.push(taker);
                 if self.load(taker as usize) < self.bound(taker as usize) {
-                    return way_to(taker, giver, &from);
+                    return trace_move_chain(taker, giver, &from);
                 }
             }
         }
@@ -400,7 +411,7 @@ impl<'a> Shift<'a> {
     }
 
     /// Step 4: swaps a node that is first too often with a later owner.
-    fn spread_firsts(&mut self) {
+    fn balance_first_owners(&mut self) {
         let each = self.each.max(1);
         let firsts = |fair: &i64| -(fair / whole(each));
         let mut levels: Vec<i64> = self.fair.iter().map(firsts).collect();
@@ -462,7 +473,11 @@ impl<'a> Shift<'a> {
 
 /// Returns the chain of moves that ends at `taker`. `None` if two moves involve the same partition, since the
 /// first might invalidate the second.
-fn way_to(taker: u32, giver: u32, from: &[Option<(usize, u32)>]) -> Option<Vec<(usize, u32, u32)>> {
+fn trace_move_chain(
+    taker: u32,
+    giver: u32,
+    from: &[Option<(usize, u32)>],
+) -> Option<Vec<(usize, u32, u32)>> {
     let mut steps: Vec<(usize, u32, u32)> = Vec::new();
     let mut at = taker;
     while at != giver {

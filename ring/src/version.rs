@@ -73,6 +73,11 @@ features! {
     ExpiryUpdates => "`keep_ttl` and `expire`",
     Backups => "recording backups and restores in the cluster",
     ChosenDeletions => "removing deleted registers from the ordered index",
+    ReceiptArchive => "more than 4,096 idempotency keys for one key",
+    ReadOnly => "the bucket setting `read_only`",
+    Transactions => "transactions",
+    ChangeStream => "the bucket setting `changes`",
+    Regions => "regions",
 }
 
 impl Feature {

@@ -15,7 +15,7 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use hashring::{DefaultHashBuilder, HashRing};
 
 use crate::config::NodeId;
-use crate::fair::{Fair, ONE};
+use crate::fair::{FairShare, ONE};
 use crate::placement::Site;
 use crate::token::{PartitionId, Token};
 
@@ -42,7 +42,7 @@ pub(crate) struct Walks {
     bits: u8,
     paces: Vec<u64>,
     ids: Vec<NodeId>,
-    taken: Vec<Taken>,
+    taken: Vec<PartitionSet>,
     stops: Vec<Vec<Stop>>,
     horizon: u64,
 }
@@ -52,7 +52,7 @@ impl Walks {
     /// `owners_each` owners.
     pub(crate) fn new(
         sites: &[Site],
-        fair: &[Fair],
+        fair: &[FairShare],
         bits: u8,
         expected: usize,
         owners_each: usize,
@@ -62,7 +62,7 @@ impl Walks {
             bits,
             paces: fair.iter().map(|fair| fair.pace).collect(),
             ids: sites.iter().map(|site| site.id).collect(),
-            taken: vec![Taken::new(partitions); sites.len()],
+            taken: vec![PartitionSet::new(partitions); sites.len()],
             stops: vec![Vec::new(); partitions],
             horizon: 0,
         };
@@ -136,12 +136,12 @@ impl Walks {
         }
         let mut ring = HashRing::new();
         ring.batch_add(vnodes);
-        let mut placed: Vec<Placed> = ring.into_iter().map(|vnode| self.read_out(vnode)).collect();
+        let mut placed: Vec<Placed> = ring.into_iter().map(|vnode| self.locate(vnode)).collect();
         placed.sort_unstable_by_key(|p| (p.site, p.index));
         placed
     }
 
-    fn read_out(&self, vnode: VNode) -> Placed {
+    fn locate(&self, vnode: VNode) -> Placed {
         let token = vnode.token();
         // The token's low bits are independent of its high bits, which select the partition.
         let jitter = token & ((1 << JITTER_BITS) - 1);
@@ -161,7 +161,7 @@ impl Walks {
 }
 
 /// Hashes a node id to a number in 0..2^32.
-pub(crate) fn die(id: NodeId) -> u64 {
+pub(crate) fn node_hash(id: NodeId) -> u64 {
     VNode {
         id,
         site: 0,
@@ -203,13 +203,13 @@ struct Placed {
 
 /// The partitions in which a member has a virtual node already.
 #[derive(Clone, Debug)]
-struct Taken {
+struct PartitionSet {
     words: Vec<u64>,
     partitions: usize,
     free: usize,
 }
 
-impl Taken {
+impl PartitionSet {
     fn new(partitions: usize) -> Self {
         Self {
             words: vec![0; partitions.div_ceil(64)],

@@ -1,16 +1,21 @@
-"""Temporary torc and etcd clusters on loopback."""
+"""Temporary torc, etcd and Nginx servers on loopback."""
 
 import contextlib
 import json
 import os
 import random
+import re
+import resource
+import secrets
 import signal
 import socket
 import subprocess
+import threading
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
@@ -24,6 +29,15 @@ READY_SECONDS_MAX = 180
 PORTS = range(10_000, 20_000)
 ETCD_QUOTA_BYTES = 8 << 30
 PR_SET_PDEATHSIG = 1
+NGINX_CONFIG = """
+daemon off; master_process off; pid %(name)s.pid;
+events {}
+http {
+    access_log off; keepalive_requests 1000000000;
+    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+    server { listen %(address)s; return 200 "%(body)s"; }
+}
+"""
 
 
 class BenchError(Exception):
@@ -65,13 +79,41 @@ def spawn(command: Sequence[str | Path], log: Path, home: Path, **variables: str
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
-            env={**variables, **inherited, "HOME": str(home)},
+            env={**inherited, **variables, "HOME": str(home)},
             preexec_fn=lambda: counters.LIBC.prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL)),
         )
 
 
+def run(command: Sequence[str | Path], home: Path, seconds_max: float, **variables: str) -> resource.struct_rusage:
+    """Runs a command that must succeed in time, and returns what it used. Discards its standard output."""
+    log = home / "command.log"
+    log.unlink(missing_ok=True)
+    process = spawn(["sh", "-c", 'exec "$@" >/dev/null', "sh", *command], log, home, **variables)
+    timer = threading.Timer(seconds_max, process.kill)
+    try:
+        timer.start()
+        _, status, usage = os.wait4(process.pid, 0)
+        process.returncode = os.waitstatus_to_exitcode(status)
+    finally:
+        timer.cancel()
+        process.kill()
+        process.wait()
+    if process.returncode != 0:
+        raise BenchError(f"`{' '.join(map(str, command))}` failed or timed out ({process.returncode}):\n{tail(log)}")
+    return usage
+
+
 def tail(log: Path) -> str:
     return "\n".join(log.read_text(errors="replace").splitlines()[-5:])
+
+
+@dataclass(frozen=True)
+class Server:
+    """What the nodes of a cluster run."""
+
+    binary: str
+    settings: dict[str, str] = field(default_factory=dict)
+    environment: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass
@@ -80,6 +122,10 @@ class Node:
     port: int
     admin_port: int
     peer_port: int
+    resp_port: int
+    flags: Sequence[str] = ()
+    # Whether a start with an empty directory replaces the member of this name.
+    replaces_itself: bool = False
     process: subprocess.Popen[bytes] | None = None
 
     def kill(self) -> None:
@@ -90,20 +136,37 @@ class Node:
 
 
 class Cluster(ABC):
-    """Nodes that keep their data and logs in one directory. Call `kill` even if `start` fails."""
+    """Nodes that keep their data and logs in one directory. Call `kill` even if `create` fails."""
 
     # The target's name in `torc bench`.
     target: str
+    scheme = ""
     has_range_scans = True
 
-    def __init__(self, binary: str, directory: Path, size: int) -> None:
-        self.binary, self.directory = binary, directory
-        ports = free_ports(3 * size)
-        self.nodes = [Node(f"node-{i + 1}", ports[3 * i], ports[3 * i + 1], ports[3 * i + 2]) for i in range(size)]
+    def __init__(self, server: Server, directory: Path, size: int, bucket: dict[str, Any] | None = None) -> None:
+        self.server, self.directory, self.bucket = server, directory, bucket or {}
+        self.client_environment: dict[str, str] = {}
+        ports = iter(free_ports(4 * size))
+        self.nodes = [Node(f"node-{i + 1}", next(ports), next(ports), next(ports), next(ports)) for i in range(size)]
 
-    @abstractmethod
     def start(self) -> None:
-        """Starts all nodes and waits until they serve."""
+        """Starts the nodes that are not running, and waits until all serve."""
+        for node in self.nodes:
+            if not node.process or node.process.poll() is not None:
+                self.start_node(node)
+        self.wait_until("all nodes to serve", self.is_ready)
+
+    def stop(self) -> None:
+        """Stops all nodes gracefully."""
+        processes = [node.process for node in self.nodes if node.process]
+        for process in processes:
+            process.terminate()
+        for process in processes:
+            process.wait(READY_SECONDS_MAX)
+
+    def create(self) -> None:
+        """Starts the cluster for the first time."""
+        self.start()
 
     @abstractmethod
     def start_node(self, node: Node) -> None:
@@ -113,9 +176,16 @@ class Cluster(ABC):
     def is_ready(self) -> bool:
         """Returns whether all nodes serve."""
 
-    @abstractmethod
     def victims(self) -> list[Node]:
         """Returns the nodes to kill, one at a time, to find the worst failover."""
+        return self.nodes
+
+    def metrics(self) -> Counter[str]:
+        """Returns the sums over all nodes of torc's metrics, without labels. Incoming traffic is left out."""
+        return Counter()
+
+    def addresses(self) -> str:
+        return ",".join(f"{self.scheme}{HOST}:{node.port}" for node in self.nodes)
 
     def kill(self) -> None:
         for node in self.nodes:
@@ -135,22 +205,23 @@ class Cluster(ABC):
         return counters.read_counters(self.pids(), self.directory)
 
     def wait_until(self, what: str, condition: Callable[[], bool], seconds_max: float = READY_SECONDS_MAX) -> None:
-        deadline = time.monotonic() + seconds_max
-        while time.monotonic() < deadline:
+        started = time.monotonic()
+        while (waited := time.monotonic() - started) < seconds_max:
             self.pids()
             with contextlib.suppress(OSError, HTTPException):
                 if condition():
                     return
-            time.sleep(0.2)
+            # Times a short wait precisely, and costs the nodes little in a long one.
+            time.sleep(min(1, 0.02 + waited / 50))
         raise BenchError(f"timed out after {seconds_max} s waiting for {what}")
 
-    def settle(self, seconds_max: float) -> bool:
+    def settle(self, seconds_max: float, quiet_seconds: float = 0.5) -> bool:
         """Waits for flushes and compactions to finish. Returns False on timeout."""
         before = self.counters()
-        for _ in range(max(1, round(seconds_max))):
-            time.sleep(1)
+        for _ in range(max(1, round(seconds_max / quiet_seconds))):
+            time.sleep(quiet_seconds)
             now = self.counters()
-            if now.since(before).disk_write_bytes < len(self.nodes) << 19:
+            if now.since(before).disk_write_bytes < quiet_seconds * (len(self.nodes) << 19):
                 return True
             before = now
         return False
@@ -158,18 +229,13 @@ class Cluster(ABC):
 
 class Torc(Cluster):
     target = "torc"
+    serves_resp = False
 
-    def __init__(self, binary: str, directory: Path, size: int, settings: list[str], bucket: dict[str, Any]) -> None:
-        super().__init__(binary, directory, size)
-        self.settings, self.bucket = settings, bucket
-
-    def start(self) -> None:
-        first, *others = self.nodes
+    def create(self) -> None:
+        first = self.nodes[0]
         self.start_node(first)
         self.wait_until("the first node", lambda: request(first.port, "/health/ready")[0] == 200)
-        for node in others:
-            self.start_node(node)
-        self.wait_until(f"{len(self.nodes)} members", self.is_ready)
+        self.start()
         self.wait_until("the bucket to be created", self.create_bucket)
         self.wait_until("the bucket to reach all nodes", lambda: self.is_ready(BUCKET))
         self.has_range_scans = request(first.port, f"/kv/{BUCKET}?start=a&limit=1&values=true")[0] != 400
@@ -178,16 +244,26 @@ class Torc(Cluster):
 
     def start_node(self, node: Node) -> None:
         first = self.nodes[0]
-        command: list[str | Path] = [self.binary, "serve", "--name", node.name, "--data", self.directory / node.name]
+        command = [self.server.binary, "serve", "--name", node.name, "--data", str(self.directory / node.name)]
         for flag, port in [("--http", node.port), ("--admin", node.admin_port), ("--peer", node.peer_port)]:
             command += [flag, f"{HOST}:{port}"]
         if not (self.directory / node.name).exists():
             command += ["--bootstrap"] if node is first else ["--join", f"{HOST}:{first.peer_port}"]
-        for setting in self.settings:
-            command += ["--set", setting]
+            command += ["--replace", node.name] if node.replaces_itself else []
+        if self.serves_resp:
+            command += ["--resp", f"{HOST}:{node.resp_port}", "--resp-buckets", BUCKET]
+        for name, value in self.server.settings.items():
+            command += ["--set", f"{name}={value}"]
         # The nodes share the cores, as in `torc demo`.
-        threads = max(1, len(os.sched_getaffinity(0)) // len(self.nodes))
-        node.process = spawn(command, self.log(node), self.directory, TOKIO_WORKER_THREADS=str(threads))
+        threads = os.environ.get("TOKIO_WORKER_THREADS", str(max(1, len(os.sched_getaffinity(0)) // len(self.nodes))))
+        environment = {"TOKIO_WORKER_THREADS": threads, **self.server.environment}
+        node.process = spawn([*command, *node.flags], self.log(node), self.directory, **environment)
+
+    def add_node(self) -> None:
+        """Starts one more node without waiting."""
+        port, admin_port, peer_port, resp_port = free_ports(4)
+        self.nodes.append(Node(f"node-{len(self.nodes) + 1}", port, admin_port, peer_port, resp_port))
+        self.start_node(self.nodes[-1])
 
     def is_ready(self, bucket: str = "default") -> bool:
         for node in self.nodes:
@@ -206,17 +282,60 @@ class Torc(Cluster):
             raise Unsupported(f"cannot create a bucket with {json.dumps(self.bucket)}: {json.loads(body)['detail']}")
         return status < 300
 
-    def victims(self) -> list[Node]:
-        return self.nodes
+    def metrics(self) -> Counter[str]:
+        sums: Counter[str] = Counter()
+        for node in self.nodes:
+            text = request(node.admin_port, "/metrics")[1].decode()
+            for name, labels, value in re.findall(r"^(torc_\w+)(\{.*\})? (\d+)(?:\.\d+)?$", text, re.MULTILINE):
+                sums[name] += 0 if 'direction="in"' in labels else int(value)
+        return sums
+
+
+class SecureTorc(Torc):
+    """Requires TLS and a token. Only the load generator can use it."""
+
+    scheme = "https://"
+
+    def create(self) -> None:
+        pki, token = self.directory / "pki", self.directory / "token"
+        token.touch(0o600)
+        token.write_text(secrets.token_urlsafe(32))
+        self.client_environment = {"TORC_TOKEN_FILE": str(token), "TORC_CA": f"{pki}/ca.pem"}
+        self.operate("pki", "init", f"--out={pki}")
+        for node in self.nodes:
+            self.operate("pki", "issue", node.name, f"--pki={pki}", f"--ip={HOST}")
+            node.flags = [f"--pki={pki}", f"--admin-token-file={token}"]
+            node.flags += [f"--tls-cert={pki}/{node.name}.pem", f"--tls-key={pki}/{node.name}.key"]
+            self.start_node(node)
+        admins = [f"--admin={self.scheme}{HOST}:{node.admin_port}" for node in self.nodes]
+        for admin in admins:
+            self.operate("status", "--until=healthy", admin)
+        self.operate("bucket", "create", BUCKET, admins[0])
+
+    def operate(self, *arguments: str) -> None:
+        run([self.server.binary, *arguments], self.directory, READY_SECONDS_MAX, **self.client_environment)
+
+    def metrics(self) -> Counter[str]:
+        return Counter()
+
+
+class Nginx(Cluster):
+    """Responds to every request with 1 KiB from memory. Each node is one worker."""
+
+    target = "torc"
+
+    def start_node(self, node: Node) -> None:
+        config = self.directory / f"{node.name}.conf"
+        config.write_text(NGINX_CONFIG % {"name": node.name, "address": f"{HOST}:{node.port}", "body": "v" * 1024})
+        command = [self.server.binary, "-e", "stderr", "-p", str(self.directory), "-c", str(config)]
+        node.process = spawn(command, self.log(node), self.directory)
+
+    def is_ready(self) -> bool:
+        return all(request(node.port, "/")[0] == 200 for node in self.nodes)
 
 
 class Etcd(Cluster):
     target = "etcd-grpc"
-
-    def start(self) -> None:
-        for node in self.nodes:
-            self.start_node(node)
-        self.wait_until("etcd to elect a leader", self.is_ready)
 
     def start_node(self, node: Node) -> None:
         client, peer = f"http://{HOST}:{node.port}", f"http://{HOST}:{node.peer_port}"
@@ -233,7 +352,7 @@ class Etcd(Cluster):
             "logger": "zap",
             "log-level": "error",
         }
-        command = [self.binary, *(f"--{flag}={value}" for flag, value in flags.items())]
+        command = [self.server.binary, *(f"--{flag}={value}" for flag, value in flags.items())]
         node.process = spawn(command, self.log(node), self.directory)
 
     def is_ready(self) -> bool:

@@ -1,6 +1,7 @@
 """Reads the CPU, I/O and memory counters that Linux keeps for processes and disks.
 
-Sources: proc_pid_io(5), proc_pid_status(5), proc_pid_clear_refs(5), and the kernel's block/stat.rst.
+Sources: proc_pid_io(5), proc_pid_status(5), proc_pid_clear_refs(5), and the kernel's block/stat.rst and
+scheduler/sched-stats.rst.
 """
 
 import contextlib
@@ -32,6 +33,8 @@ class Counters:
     device_write_bytes: int | None = None
     # Thread ID to name and CPU seconds.
     threads: dict[int, tuple[str, float]] = field(default_factory=dict)
+    # Thread ID to the number of times it was switched in. A thread that exits takes its count with it.
+    switches: dict[int, int] = field(default_factory=dict)
 
     def since(self, earlier: "Counters") -> "Counters":
         def difference(now: int | None, before: int | None) -> int | None:
@@ -46,6 +49,7 @@ class Counters:
             difference(self.device_reads, earlier.device_reads),
             difference(self.device_write_bytes, earlier.device_write_bytes),
             {tid: (name, cpu - earlier.threads.get(tid, ("", 0))[1]) for tid, (name, cpu) in self.threads.items()},
+            {tid: count - earlier.switches.get(tid, 0) for tid, count in self.switches.items()},
         )
 
     def cpu_by_thread_name(self) -> dict[str, tuple[float, float]]:
@@ -68,7 +72,8 @@ def read_counters(pids: Iterable[int], directory: Path) -> Counters:
         for task in Path(f"/proc/{pid}/task").iterdir():
             # A thread may exit while it is being read.
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                nanoseconds = int((task / "schedstat").read_text().split()[0])
+                nanoseconds, _, switches = map(int, (task / "schedstat").read_text().split())
+                counters.switches[int(task.name)] = switches
                 counters.threads[int(task.name)] = ((task / "comm").read_text().strip(), nanoseconds / 1e9)
     counters.logical_read_bytes = io["rchar"]
     counters.disk_read_bytes = io["read_bytes"]
@@ -104,6 +109,14 @@ def proc_field(path: str, name: str) -> str:
 def data_files(directory: Path) -> list[Path]:
     """Returns the SST and blob files below a directory."""
     return [path for path in directory.rglob("*") if path.suffix in (".sst", ".blob")]
+
+
+def disk_bytes(directory: Path) -> int:
+    total = 0
+    for path in directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_blocks * SECTOR_BYTES if path.is_file() else 0
+    return total
 
 
 def evict(files: Iterable[Path]) -> None:

@@ -1,31 +1,44 @@
 #!/usr/bin/env python3
-"""Measures torc with large data, large values and many nodes, optionally beside etcd and an earlier run.
+"""Measures torc, optionally beside other builds or settings, etcd, Nginx and an earlier run.
 
-Prints Markdown tables. CPU is that of all nodes per successful operation, and peak memory that of the largest
-node. Write amplification is bytes written per value byte that a replica stores: by the nodes during the run, by
-the nodes until compaction has settled, and by the whole device. Disk reads are also those of the whole device,
-so use a quiet machine. Needs Linux, and about 20 GB in $TMPDIR for the large rows. All traffic stays on loopback.
+Prints Markdown tables. All subjects of a stage run at the same time and are measured in alternating turns. The
+others stay idle meanwhile, because pausing them would trigger failure detection and repair. A figure is the median
+of the turns, and a ratio the median of the ratios within a turn. Errors are totals, and peak memory is the maximum.
+
+CPU and context switches are those of all nodes per successful operation, and memory and disk space those of the
+largest node. Write amplification is bytes written per value byte that a replica stores: by the nodes during the run,
+by the nodes until compaction has settled, and by the whole device. Disk reads are also those of the whole device, so
+use a quiet machine. Needs Linux. The large rows need about 20 GB in $TMPDIR and 8 GB of memory for each subject.
+All traffic stays on loopback.
 """
 
 import argparse
+import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from http.client import HTTPException
+from dataclasses import replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+import chart
 import counters
+import data_rows
+import resp_rows
+import rows as http_rows
 import tables
-from clusters import BenchError, Cluster, Etcd, Torc, Unsupported
-from rows import STAGES, Bench, Result, Row, Scale, Stage
+from clusters import BenchError, Cluster, Etcd, Nginx, Server, Torc, Unsupported
+from rows import Bench, Result, Row, Scale, Stage
 
-SETTLE_SECONDS_MAX = 60
-FAILURES = (BenchError, OSError, HTTPException)
+STAGES = [*http_rows.STAGES, *data_rows.STAGES, *resp_rows.STAGES]
+# Each row and its group, by name.
+ROWS = {row.name: (row, stage.group) for stage in STAGES for row in stage.rows}
 
 
 def positive(text: str) -> float:
@@ -34,42 +47,111 @@ def positive(text: str) -> float:
     return float(text)
 
 
+def assignment(text: str) -> tuple[str, str]:
+    """Parses KEY=VALUE. Accepts the TOML form too: memory = "512MiB"."""
+    name, equals, value = text.partition("=")
+    if not equals:
+        raise argparse.ArgumentTypeError(f"`{text}` is not KEY=VALUE")
+    return name.strip(), value.strip(' "')
+
+
+def variant(text: str) -> tuple[str, Server]:
+    name, _, options = text.partition(":")
+    if not re.fullmatch(r"[\w.-]+", name) or name in ("torc", *tables.REFERENCES):
+        raise argparse.ArgumentTypeError(f"`{name}` cannot be the name of a variant")
+    server = Server("")
+    # A value may contain commas.
+    for kind, value in map(assignment, re.split(r",(?=(?:bin|set|env)=)", options) if options else []):
+        if kind == "bin":
+            server = replace(server, binary=value)
+        elif kind in ("set", "env"):
+            (server.settings if kind == "set" else server.environment).update([assignment(value)])
+        else:
+            raise argparse.ArgumentTypeError(f"`{kind}` is not bin, set or env")
+    return name, server
+
+
+def matching(pattern: str) -> set[str]:
+    return {name for name, (_, group) in ROWS.items() if pattern == group or fnmatchcase(name, pattern)}
+
+
 def parse_arguments() -> argparse.Namespace:
-    listing = "\n".join(f"  {row.name:20} {stage.group:13} {row.description}" for stage in STAGES for row in stage.rows)
+    listing = "\n".join(f"  {name:25} {group:13} {row.description}" for name, (row, group) in ROWS.items())
     parser = argparse.ArgumentParser(
         description=__doc__,
         epilog=f"rows and their groups:\n{listing}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("torc", help="torc binary that the nodes run")
+    add("torc", nargs="?", help="torc binary that the nodes run")
     add("--generator", metavar="BINARY", help="torc binary that generates the load (default: the same)")
     add("--size", choices=["small", "large"], default="small", help="large adds the slow rows (default: small)")
-    add("--rows", metavar="NAME,...", help="run these rows or groups instead of those of --size")
-    add("--set", metavar="KEY=VALUE", action="append", default=[], help="node setting, such as memory=512MiB")
+    add("--rows", metavar="NAME,...", help="run these rows, groups or patterns (growth-*-1x) instead of --size")
+    add("--turns", type=int, default=1, help="measurements of each row and subject (default: 1)")
+    add("--set", metavar="KEY=VALUE", type=assignment, action="append", default=[], help="setting of all torc nodes")
+    add(
+        "--variant",
+        metavar="NAME:bin=PATH,set=KEY=VALUE,env=VAR=VALUE",
+        type=variant,
+        action="append",
+        default=[],
+        help="also measure torc with these differences; each part is optional, and set and env may be repeated",
+    )
     add("--durability", choices=["fsync", "interval", "os"], default="fsync", help="of torc (default: fsync)")
     add("--etcd", metavar="BINARY", nargs="?", const="etcd", help="also run the applicable rows on three etcd nodes")
+    add("--nginx", metavar="BINARY", nargs="?", const="nginx", help="also run `get` on a bare Nginx")
     add("--before", metavar="FILE", type=Path, help="JSON of an earlier run, to show beside this one")
     add("--json", metavar="FILE", type=Path, help="write the results here, after every row")
+    add("--chart", metavar="FILE", type=Path, help="write an SVG chart of torc's and etcd's rates")
+    add("--report", metavar="FILE", type=Path, nargs="+", help="measure nothing, and report the rows of these results")
     add("--scale", metavar="FACTOR", type=positive, default=1, help="scale keys, nodes and seconds, such as 0.01")
     add("--keys", type=int, help="number of keys in every stage")
     add("--seconds", type=positive, help="duration of every measurement")
     arguments = parser.parse_args()
     arguments.generator = arguments.generator or arguments.torc
-    if arguments.scale > 1 or (arguments.keys is not None and arguments.keys < 1):
-        parser.error("--scale must be at most 1, and --keys at least 1")
-    arguments.selection = set(arguments.rows.split(",")) if arguments.rows else {"small", arguments.size}
-    known = {name for stage in STAGES for row in stage.rows for name in (stage.group, row.name)}
-    if unknown := arguments.selection - known:
-        parser.error(f"unknown rows: {', '.join(sorted(unknown))}; --help lists them")
+    if bool(arguments.torc) == bool(arguments.report):
+        parser.error("give either a torc binary or --report")
+    if arguments.scale > 1 or arguments.turns < 1 or (arguments.keys is not None and arguments.keys < 1):
+        parser.error("--scale must be at most 1, and --keys and --turns at least 1")
+    if len(dict(arguments.variant)) < len(arguments.variant):
+        parser.error("two variants have the same name")
+    patterns = arguments.rows.split(",") if arguments.rows else ["small", arguments.size]
+    if unknown := [pattern for pattern in patterns if not matching(pattern)]:
+        parser.error(f"unknown rows: {', '.join(unknown)}; --help lists them")
+    arguments.selection = set().union(*map(matching, patterns))
     return arguments
 
 
 def output_of(*command: str) -> str:
     try:
-        return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+        done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     except (OSError, subprocess.SubprocessError) as error:
         raise SystemExit(f"cannot run {command[0]}: {error}") from None
+    return done.stdout or done.stderr
+
+
+def read_report(paths: list[Path]) -> dict[str, Any]:
+    """Merges result files. A row comes from the last file that has it."""
+    merged: dict[str, Any] = {"subjects": {}, "workloads": {}, "rows": {}}
+    for path in paths:
+        try:
+            report = json.loads(path.read_text())
+            merged = {name: part | report[name] for name, part in merged.items() if name != "machine"}
+            merged["machine"] = report["machine"]
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise SystemExit(f"cannot read results from {path}: {error!r}") from None
+    return merged
+
+
+def plan(stage: Stage, selection: set[str], subject: str) -> list[Row]:
+    """Returns the rows of a stage that a subject runs: those selected, their baselines, and the loads before them."""
+    wanted = selection | {row.baseline for row in stage.rows if row.name in selection}
+    planned: list[Row] = []
+    for row in reversed(stage.rows):
+        applies = {"etcd": row.on_etcd, "nginx": row.on_nginx}.get(subject, True)
+        if applies and (row.name in wanted or (row.loads and planned)):
+            planned.insert(0, row)
+    return planned
 
 
 class Run:
@@ -78,34 +160,30 @@ class Run:
     def __init__(self, arguments: argparse.Namespace) -> None:
         self.arguments = arguments
         self.scale = Scale(arguments.scale, arguments.keys, arguments.seconds)
-        # Accepts the TOML form too: memory = "512MiB".
-        assignments = ["=".join(part.strip(' "') for part in setting.split("=", 1)) for setting in arguments.set]
-        self.settings = [f"durability={arguments.durability}", *assignments]
         self.started = time.monotonic()
         self.results: tables.Results = {}
         self.before: tables.Results = {}
-        self.subjects = {"torc": self.describe(arguments.torc, self.settings)}
-        if arguments.etcd:
-            self.subjects["etcd"] = self.describe(arguments.etcd, ["durability=fsync", "gRPC"])
+        settings = {"durability": arguments.durability, **dict(arguments.set)}
+        self.servers = {
+            name: Server(server.binary or arguments.torc, settings | server.settings, server.environment)
+            for name, server in [("torc", Server("")), *arguments.variant]
+        }
+        self.servers |= {name: Server(binary) for name in ("etcd", "nginx") if (binary := getattr(arguments, name))}
+        self.subjects = {name: self.describe(name, server) for name, server in self.servers.items()}
         if arguments.before:
-            try:
-                earlier = json.loads(arguments.before.read_text())
-                self.before, self.subjects["before"] = earlier["rows"], earlier["subjects"]["torc"]
-            except (OSError, ValueError, KeyError, TypeError) as error:
-                raise SystemExit(f"cannot read results from {arguments.before}: {error!r}") from None
+            earlier = read_report([arguments.before])
+            self.before, self.subjects["before"] = earlier["rows"], earlier["subjects"]["torc"]
 
-    def describe(self, binary: str, settings: list[str]) -> dict[str, str]:
-        sizes = {"scale": self.scale.factor, "keys": self.scale.fixed_keys, "seconds": self.scale.fixed_seconds}
+    def describe(self, subject: str, server: Server) -> dict[str, str]:
+        sizes = {name: getattr(self.arguments, name) for name in ("turns", "scale", "keys", "seconds")}
         return {
-            "version": output_of(binary, "--version").partition("\n")[0],
+            "version": output_of(server.binary, "-v" if subject == "nginx" else "--version").partition("\n")[0],
             "date": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-            "settings": " ".join(settings),
-            "size": " ".join(f"{name}={value:g}" for name, value in sizes.items() if value),
+            "settings": " ".join(map("=".join, (server.settings | server.environment).items())),
+            "size": " ".join(f"{name}={value:.10g}" for name, value in sizes.items() if value),
         }
 
     def report(self) -> dict[str, Any]:
-        workloads = {row.name: row.description for stage in STAGES for row in stage.rows}
-        workloads |= {stage.fill_row: f"first write of {stage.keys:,} keys" for stage in STAGES if stage.fill_row}
         return {
             "machine": {
                 "cores": len(os.sched_getaffinity(0)),
@@ -114,8 +192,9 @@ class Run:
                 "kernel": os.uname().release,
             },
             "subjects": self.subjects,
-            "workloads": {name: workloads[name] for name in self.results},
+            "workloads": {name: ROWS[name][0].description for name in self.results},
             "rows": self.results,
+            "ratios": tables.ratios(self.results),
             "aims": tables.judge(self.results),
         }
 
@@ -123,62 +202,97 @@ class Run:
         if self.arguments.json:
             self.arguments.json.write_text(json.dumps(self.report(), indent=1) + "\n")
 
-    def record(self, row: str, subject: str, result: Result) -> None:
-        by_subject = self.results.setdefault(row, {})
-        by_subject[subject] = result
-        if earlier := self.before.get(row, {}).get("torc"):
-            by_subject["before"] = earlier
-        text = "; ".join(filter(None, [tables.figures(result), *tables.notes(result)]))
-        print(f"[{time.monotonic() - self.started:4.0f} s] {subject} {row}: {text}", file=sys.stderr)
+    def log(self, text: str) -> None:
+        print(f"[{time.monotonic() - self.started:4.0f} s] {text}", file=sys.stderr)
+
+    def record(self, row: Row, subject: str, result: Result) -> None:
+        """Adds one turn."""
+        by_subject = self.results.setdefault(row.name, {})
+        by_subject[subject] = tables.combine([*by_subject.get(subject, {}).get("turns", []), result])
+        by_subject[subject]["baseline"] = row.baseline
+        if earlier := self.before.get(row.name, {}).get("torc"):
+            by_subject["before"] = earlier | {"turns": []}
+        self.log(f"{subject} {row.name}: " + "; ".join(filter(None, [tables.figures(result), *tables.notes(result)])))
         self.save()
 
-    def cluster(self, stage: Stage, subject: str, directory: Path) -> Cluster:
-        nodes = self.scale.nodes(stage.nodes)
-        if subject == "etcd":
-            return Etcd(self.arguments.etcd, directory, nodes)
-        return Torc(self.arguments.torc, directory, nodes, self.settings, stage.bucket)
+    def prepare(self, stage: Stage, subject: str, stack: contextlib.ExitStack) -> Bench:
+        kind: type[Cluster] = Etcd if subject == "etcd" else Nginx if subject == "nginx" else Torc
+        nodes = len(os.sched_getaffinity(0)) if kind is Nginx else self.scale.nodes(stage.nodes)
+        server = replace(self.servers[subject], settings=stage.settings | self.servers[subject].settings)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="torc-bench-")))
+        cluster = kind(server, directory, nodes, stage.bucket)
+        stack.callback(cluster.kill)
+        if isinstance(cluster, Torc):
+            cluster.serves_resp = stage.resp
+        cluster.create()
+        self.log(f"{subject} runs in {directory} as processes {','.join(map(str, cluster.pids()))}")
+        bench = Bench(cluster, self.arguments.generator, self.scale, self.scale.keys(stage.keys))
+        stack.enter_context(bench.row_resources)
+        if stage.fill and kind is not Nginx:
+            bench.fill()
+        return bench
 
-    def stage(self, stage: Stage, subject: str, rows: list[Row]) -> None:
-        with tempfile.TemporaryDirectory(prefix="torc-bench-") as directory:
-            cluster = self.cluster(stage, subject, Path(directory))
-            bench = Bench(cluster, self.arguments.generator, self.scale, self.scale.keys(stage.keys))
-            try:
-                self.prepare(stage, subject, bench)
-                for row in rows:
-                    try:
-                        result = row.measure(bench) | {"nodes": len(cluster.nodes)}
-                    except (Unsupported, *FAILURES) as error:
-                        result = describe_error(error)
-                    self.record(row.name, subject, result)
-            except (Unsupported, *FAILURES) as error:
-                for row in rows:
-                    self.record(row.name, subject, describe_error(error))
-            finally:
-                cluster.kill()
+    def turn(self, row: Row, subject: str, bench: Bench) -> bool:
+        """Measures a row once. No failure ends the stage, whose data may have taken long to load."""
+        try:
+            self.record(row, subject, row.measure(bench) | {"nodes": len(bench.cluster.nodes)})
+            return True
+        except Exception as error:
+            self.record(row, subject, describe_error(error))
+        try:
+            bench.cluster.start()
+        except BenchError as error:
+            self.log(f"{subject} has not recovered: {error}")
+        return False
 
-    def prepare(self, stage: Stage, subject: str, bench: Bench) -> None:
-        bench.cluster.start()
-        filled = bench.fill() if stage.fill else {}
-        if not bench.cluster.settle(self.scale.wait(SETTLE_SECONDS_MAX)):
-            filled["note"] = "compaction had not finished when the next row began"
-        if stage.fill_row:
-            self.record(stage.fill_row, subject, filled)
-
-    def all_stages(self) -> None:
-        for stage in STAGES:
-            rows = [row for row in stage.rows if self.arguments.selection & {stage.group, row.name}]
-            if rows:
-                self.stage(stage, "torc", rows)
-            if self.arguments.etcd and (rows := [row for row in rows if row.on_etcd]):
-                self.stage(stage, "etcd", rows)
+    def stage(self, stage: Stage) -> None:
+        plans = {subject: plan(stage, self.arguments.selection, subject) for subject in self.servers}
+        with contextlib.ExitStack() as stack:
+            benches: dict[str, Bench] = {}
+            for subject in filter(plans.get, plans):
+                try:
+                    benches[subject] = self.prepare(stage, subject, stack)
+                except Exception as error:
+                    for row in plans[subject]:
+                        self.record(row, subject, describe_error(error))
+            for row in plans["torc"]:
+                if any(row.name == other.baseline for other in plans["torc"]):
+                    continue
+                names = (row.baseline, row.name)
+                pending = [(one, name) for name in benches for one in plans[name] if one.name in names]
+                for turn in range(1 if row.once or row.loads else self.arguments.turns):
+                    # Reversing the order cancels a steady drift of the machine's speed.
+                    for one, subject in pending[:: -1 if turn % 2 else 1]:
+                        benches[subject].first_turn = turn == 0
+                        if self.turn(one, subject, benches[subject]):
+                            continue
+                        pending.remove((one, subject))
+                        if one.loads:
+                            self.log(f"{subject} skips the rest of the stage, which needs {one.name}")
+                            benches.pop(subject).cluster.kill()
+                for bench in benches.values():
+                    bench.row_resources.close()
 
 
 def describe_error(error: Exception) -> Result:
-    return {"skipped" if isinstance(error, Unsupported) else "failed": str(error)}
+    text = str(error) if isinstance(error, BenchError | Unsupported) else repr(error)
+    return {"skipped" if isinstance(error, Unsupported) else "failed": text}
+
+
+def publish(report: dict[str, Any], chart_path: Path | None) -> None:
+    print(tables.markdown(report))
+    if chart_path:
+        try:
+            chart_path.write_text(chart.svg(report["rows"]))
+        except (OSError, ValueError) as error:
+            raise SystemExit(f"cannot write {chart_path}: {error}") from None
 
 
 def main() -> int:
     arguments = parse_arguments()
+    if arguments.report:
+        publish(read_report(arguments.report), arguments.chart)
+        return 0
     if "--keys-per-prefix" not in output_of(arguments.generator, "bench", "run", "--help"):
         raise SystemExit(f"{arguments.generator} is too old to generate the load; name a newer one with --generator")
     for number in (signal.SIGTERM, signal.SIGHUP):
@@ -189,13 +303,14 @@ def main() -> int:
     except OSError as error:
         raise SystemExit(f"cannot write {arguments.json}: {error}") from None
     try:
-        run.all_stages()
+        for stage in STAGES:
+            run.stage(stage)
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         return 130
     finally:
-        print(tables.markdown(run.report()))
-    return int(any("failed" in by.get(name, {}) for by in run.results.values() for name in ("torc", "etcd")))
+        publish(run.report(), arguments.chart)
+    return int(any("failed" in by.get(name, {}) for by in run.results.values() for name in run.servers))
 
 
 if __name__ == "__main__":

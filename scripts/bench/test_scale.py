@@ -1,6 +1,9 @@
 #!/usr/bin/env python3
-"""Tests the arithmetic of scale.py, and its watch row against a fake node."""
+"""Tests the arithmetic and the schedule of scale.py, and its watch row against a fake node."""
 
+import argparse
+import contextlib
+import io
 import os
 import tempfile
 import threading
@@ -9,11 +12,17 @@ import unittest
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
+from xml.etree import ElementTree
 
+import batches
+import chart
 import counters
 import rows
+import scale
+import stalls
 import tables
-from clusters import HOST, BenchError
+from clusters import HOST, BenchError, Server
 
 
 class Counters(unittest.TestCase):
@@ -28,6 +37,15 @@ class Counters(unittest.TestCase):
                 "(exited)": {"all": 40, "busiest": None},
             },
         )
+
+    def test_switches_ignore_exited_threads(self):
+        before, after = counters.Counters(0, switches={1: 5, 2: 90}), counters.Counters(1, switches={1: 7, 3: 1})
+        self.assertEqual(sum(after.since(before).switches.values()), 3)
+
+    def test_stalls_of_a_quota_end_in_step_across_periods(self):
+        self.assertEqual(stalls.in_step([7.0998, 7.2001, 7.5, 7.53]), 3)
+        self.assertEqual(stalls.in_step([7.01, 7.13, 7.27]), 1)
+        self.assertEqual(stalls.in_step([]), 0)
 
     def test_amplification_is_per_replica(self):
         used = counters.Counters(1, disk_write_bytes=6000)
@@ -48,14 +66,76 @@ class Counters(unittest.TestCase):
 class Aims(unittest.TestCase):
     def test_only_measured_aims_are_judged(self):
         results = {
-            "get": {"torc": {"cpu_us": 40}},
-            "get-large": {"torc": {"cpu_us": 80}},
-            "cas": {"torc": {"per_second": 200, "errors": 1}, "etcd": {"per_second": 100}},
+            "get-small": {"torc": {"cpu_us": 40}},
+            "get-large": {"torc": {"cpu_us": 120}},
+            "cas": {"torc": {"per_second": 400, "errors": 1}, "etcd": {"per_second": 100}},
             "put": {"torc": {"cpu_us": 100}},
             "put-unordered": {"torc": {"skipped": "no index"}},
         }
         verdicts = [(aim["value"], aim["met"], len(aim["caveats"])) for aim in tables.judge(results)]
-        self.assertEqual(verdicts, [(2, False, 0), (2, True, 1)])
+        self.assertEqual(verdicts, [(3, False, 0), (4, True, 1)])
+
+
+class Report(unittest.TestCase):
+    def test_ratios_are_taken_within_turns(self):
+        torc, etcd = (tables.combine([{"per_second": rate} for rate in rates]) for rates in [(10, 20, 90), (5, 2, 30)])
+        self.assertEqual((torc["per_second"], tables.ratio(torc, etcd, "per_second")), (20, 3))
+        self.assertEqual(tables.ratio(torc, etcd | {"turns": []}, "per_second"), 4)
+
+    def test_a_median_hides_no_error_or_peak(self):
+        quiet = {"errors": 0, "peak_rss_mib": 1}
+        result = tables.combine([quiet, {"errors": 2, "peak_rss_mib": 9, "reasons": {"timeout": 2}}, quiet])
+        self.assertEqual((result["errors"], result["peak_rss_mib"], result["reasons"]), (2, 9, {"timeout": 2}))
+
+    def test_numbers_have_two_or_three_digits(self):
+        numbers = [tables.number(value) for value in (37012.0, 999.7, 35.14, 2.0, 0.414, 0.0, 1234)]
+        self.assertEqual(numbers, ["37,000", "1,000", "35.1", "2.00", "0.41", "0", "1,234"])
+
+    def test_the_chart_has_the_rows_that_both_ran(self):
+        results = {"get": {"torc": {"per_second": 10}, "etcd": {"per_second": 5}}, "put": {"torc": {"per_second": 1}}}
+        bars = ElementTree.fromstring(chart.svg(results)).findall("{*}rect")
+        self.assertEqual([int(bar.get("width")) for bar in bars], [chart.BAR_WIDTH_MAX, chart.BAR_WIDTH_MAX / 2])
+
+
+class Schedule(unittest.TestCase):
+    def calls(self, selection, failing=None):
+        """Runs two turns on torc and a variant. A capital letter marks a measurement with a warm-up."""
+        calls = []
+
+        def row(name, **options):
+            def measure(bench):
+                calls.append(f"{bench.subject}:{name.upper() if bench.first_turn else name}")
+                if (bench.subject, name) == failing:
+                    raise KeyError(name)
+                return {}
+
+            return rows.Row(name, "", measure, **options)
+
+        stage = rows.Stage("", [row("l", loads=True), row("a"), row("b", baseline="a"), row("m", loads=True), row("c")])
+        with mock.patch("sys.argv", ["", "torc", "--turns=2", "--variant=new"]), mock.patch("scale.output_of"):
+            run = scale.Run(scale.parse_arguments())
+        run.arguments.selection, run.prepare = selection, lambda _, subject, __: mock.MagicMock(subject=subject[0])
+        with contextlib.redirect_stderr(io.StringIO()):
+            run.stage(stage)
+        return " ".join(calls)
+
+    def test_subjects_and_baselines_alternate(self):
+        self.assertEqual(self.calls({"b"}), "t:L n:L t:A t:B n:A n:B n:b n:a t:b t:a")
+
+    def test_a_failed_row_keeps_the_cluster(self):
+        self.assertEqual(self.calls({"a", "c"}, ("t", "a")), "t:L n:L t:A n:A n:a t:M n:M t:C n:C n:c t:c")
+
+    def test_a_failed_load_ends_only_its_subject(self):
+        self.assertEqual(self.calls({"a"}, ("t", "l")), "t:L n:L n:A n:a")
+
+    def test_variants(self):
+        parsed = scale.variant("new:bin=/torc,set=memory=1GiB,env=MALLOC_CONF=a:1,b:2")
+        self.assertEqual(parsed, ("new", Server("/torc", {"memory": "1GiB"}, {"MALLOC_CONF": "a:1,b:2"})))
+        for text in ("etcd", "new:memory=1GiB", "new:set=memory"):
+            self.assertRaises(argparse.ArgumentTypeError, scale.variant, text)
+
+    def test_batches_use_the_keys_of_the_generator(self):
+        self.assertEqual(batches.keys(range(9, 11)), [b"user6284781860667377211/9", b"user8517097267634966620/0"])
 
 
 class FakeNode(BaseHTTPRequestHandler):

@@ -1,63 +1,68 @@
 #!/usr/bin/env python3
-"""Makes a cluster do what clusters do, while it is profiled (scripts/profile.sh).
+"""Runs the workload that scripts/profile.sh profiles.
 
-    train.py BIN_FOLDER
+    train.py TORC_BINARY
 
-Requests that come together and alone, of every kind; a node that joins, and one that goes and comes back. Load goes
-to loopback only; everything started here is ended here.
+It sends requests of every kind, under load and to idle nodes, while one node restarts and another joins.
 """
 
-import os
-import subprocess
 import sys
 import tempfile
+from pathlib import Path
 
-from regress import Bench, Cluster
+from clusters import BUCKET, Node, Server, Torc, run
+from rows import Bench, Load, Scale
 
-# Requests a second at which most of them meet an idle node.
-ALONE = ["--rate", "1500"]
-
-
-def create(cluster: Cluster, name: str, conflict: str) -> str:
-    torc = os.path.join(cluster.bin, "torc")
-    command = [torc, "bucket", "create", name, "--conflict", conflict, "--admin", cluster.admin[0]]
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=60)
-    return name
+KEYS = 50_000
+# At this rate, most requests meet an idle node.
+LIGHT = "--rate=1500"
 
 
-def work(bench, cluster):
-    def load(mix, *more, seconds=5):
-        result = bench.run(cluster.http, mix, "--no-load", *more, seconds=seconds)
-        print(f"{' '.join([mix, *more]):40} {result['throughput']:8.0f}/s  errors {result['errors']}", flush=True)
+def stop(node: Node) -> None:
+    """Stops a node gracefully, so that it writes its profile."""
+    if node.process:
+        node.process.terminate()
+        node.process.wait(60)
+    node.kill()
 
-    # Writes the records.
-    bench.run(cluster.http, "get=1", seconds=0.1)
+
+def work(bench: Bench, cluster: Torc) -> None:
+    def load(mix: str, *flags: str, seconds: float = 5, value_bytes: int = 1024, conflict: str = "") -> None:
+        if conflict:
+            command = [cluster.server.binary, "bucket", "create", conflict, f"--conflict={conflict}"]
+            run([*command, f"--admin=127.0.0.1:{cluster.nodes[0].admin_port}"], cluster.directory, 60)
+        result = bench.run(Load(mix, value_bytes=value_bytes, bucket=conflict or BUCKET), seconds, "--no-load", *flags)
+        print(f"{' '.join([mix, *flags]):40} {result['throughput']:8.0f}/s  errors {result['errors']}", flush=True)
+
+    bench.fill()
     load("put=1")
     load("get=1")
     load("get=1", "-r", "one")
-    load("get=6,put=3,delete=1", *ALONE, seconds=10)
-    if cluster.durability == "os":
+    load("get=6,put=3,delete=1", LIGHT, seconds=10)
+    if cluster.server.settings["durability"] == "os":
         load("scan=1")
-        load("get=1,put=1", "--value-size", "64KiB", "--bucket", create(cluster, "large", "lww"))
-        load("get=1,put=1", "--bucket", create(cluster, "siblings", "siblings"), seconds=2)
-        load("get=1,cas=1", "--bucket", create(cluster, "atomic", "linearizable"))
-        cluster.nodes[1].stop()
-        load("get=1,put=1", *ALONE)
-        cluster.start(1)
-        cluster.add()
-        load("get=1,put=1", *ALONE, seconds=10)
+        load("get=1,put=1", value_bytes=64 << 10, conflict="lww")
+        load("get=1,put=1", seconds=2, conflict="siblings")
+        load("get=1,cas=1", conflict="linearizable")
+        stop(cluster.nodes[1])
+        load("get=1,put=1", LIGHT)
+        cluster.start()
+        cluster.add_node()
+        cluster.wait_until("the join", cluster.is_ready)
+        load("get=1,put=1", LIGHT, seconds=10)
 
 
-def main():
-    with tempfile.TemporaryDirectory(prefix="torc-train-") as folder:
-        bench = Bench(sys.argv[1], folder)
-        for durability in ["os", "fsync"]:
-            cluster = Cluster(sys.argv[1], folder, durability)
+def main() -> None:
+    if len(sys.argv) != 2:
+        raise SystemExit(__doc__)
+    for durability in ("os", "fsync"):
+        with tempfile.TemporaryDirectory(prefix="torc-train-") as directory:
+            cluster = Torc(Server(sys.argv[1], {"durability": durability}), Path(directory), 3)
             try:
-                work(bench, cluster)
-                # A profile is written by a process that ends by itself.
+                cluster.create()
+                work(Bench(cluster, sys.argv[1], Scale(), KEYS), cluster)
                 for node in cluster.nodes:
-                    node.stop()
+                    stop(node)
             finally:
                 cluster.kill()
 

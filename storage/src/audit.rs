@@ -14,18 +14,19 @@
 //! An edit that a power cut interrupted has none of these symptoms: RocksDB acts on an edit only after syncing it.
 //! The check opens the database read-only and stores nothing.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rocksdb::{DB, properties};
 
 use crate::error::StorageError;
 use crate::options::Options;
-use crate::place::Place;
-use crate::{blobs, mark, tune};
+use crate::place::DataDir;
+use crate::schema::RECORDS;
+use crate::{blobs, mark, open, tune};
 
 /// Fails unless recovery will find every write that `prior`, the last run's mark, records as durable.
 pub(crate) fn check(
-    place: &Place,
+    place: &DataDir,
     options: &Options,
     prior: mark::State,
     boot: [u8; 16],
@@ -56,6 +57,37 @@ pub(crate) fn check(
     Ok(())
 }
 
+/// Returns the SST and blob files that the MANIFEST does not name. Fails unless the database passes [`check`].
+pub(crate) fn unused_files(
+    place: &DataDir,
+    options: &Options,
+    prior: mark::State,
+    boot: [u8; 16],
+) -> Result<Vec<PathBuf>, StorageError> {
+    check(place, options, prior, boot)?;
+    if !place.has_db() {
+        return Ok(Vec::new());
+    }
+    let view = View::open(&place.db(), place.path(), options)?;
+    let live = view.files()?;
+    // The blob files are parsed from a text, so count them independently before trusting that list.
+    let listed = live
+        .iter()
+        .filter(|path| path.extension() == Some("blob".as_ref()));
+    let counted = view.db.cf_handle(RECORDS).and_then(|records| {
+        let count = view
+            .db
+            .property_int_value_cf(records, "rocksdb.num-blob-files");
+        count.ok().flatten()
+    });
+    if counted != Some(listed.count() as u64) {
+        return Ok(Vec::new());
+    }
+    let mut files = open::files(&place.db(), &["sst", "blob"])?;
+    files.retain(|file| live.iter().all(|it| it.file_name() != file.file_name()));
+    Ok(files)
+}
+
 /// A read-only database with the column families that its MANIFEST knows.
 struct View {
     db: DB,
@@ -78,12 +110,19 @@ impl View {
         Ok(Self { db, families })
     }
 
-    /// RocksDB opens only some SST files and no blob files at startup, and would miss the others at their first read.
-    fn check_files(&self) -> Result<(), StorageError> {
+    /// Returns the SST and blob files that the MANIFEST names.
+    fn files(&self) -> Result<Vec<PathBuf>, StorageError> {
         let failed = || StorageError::rocks("list the database's files", self.db.path());
         let ssts = self.db.live_files().map_err(failed())?.into_iter();
         let ssts = ssts.map(|file| self.db.path().join(file.name.trim_start_matches('/')));
-        for path in ssts.chain(blobs::files(&self.db).map_err(failed())?) {
+        Ok(ssts
+            .chain(blobs::files(&self.db).map_err(failed())?)
+            .collect())
+    }
+
+    /// RocksDB opens only some SST files and no blob files at startup, and would miss the others at their first read.
+    fn check_files(&self) -> Result<(), StorageError> {
+        for path in self.files()? {
             if !path.try_exists().map_err(StorageError::io("find", &path))? {
                 return Err(StorageError::Damaged { path });
             }

@@ -32,13 +32,13 @@ thread_local! {
 /// then (`FullFilterBlockBuilder::Add` in full_filter_block.cc 11.8).
 pub(crate) fn between_keys() -> SliceTransform {
     let has_prefix = |_: &[u8]| {
-        take_turns();
+        yield_if_due();
         false
     };
     SliceTransform::create("torc.no-prefix", |key| key, Some(has_prefix))
 }
 
-fn take_turns() {
+fn yield_if_due() {
     if TURN_BEGAN.get().is_some_and(|at| at.elapsed() >= TURN) {
         std::thread::yield_now();
         TURN_BEGAN.set(Some(Instant::now()));
@@ -119,7 +119,7 @@ mod tests {
         let work = || {
             let first = TURN_BEGAN.get().expect("it is a background thread");
             while first.elapsed() < TURN {}
-            take_turns();
+            yield_if_due();
             assert!(TURN_BEGAN.get() >= Some(first + TURN));
         };
         let named = thread::Builder::new().name("rocksdb:low".to_owned());

@@ -31,7 +31,7 @@ pub(crate) struct Backlog {
 
 /// One sample of RocksDB's compaction state.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct CompactionSample {
     tables: u64,
     is_compacting: bool,
     failures: u64,
@@ -58,7 +58,7 @@ impl Backlog {
                 .flatten()
                 .unwrap_or(0)
         };
-        let seen = Seen {
+        let seen = CompactionSample {
             tables: tables(inner),
             is_compacting: number(properties::NUM_RUNNING_COMPACTIONS) > 0,
             failures: number(properties::BACKGROUND_ERRORS),
@@ -66,7 +66,7 @@ impl Backlog {
         self.is_stuck(seen, Instant::now())
     }
 
-    fn is_stuck(&mut self, seen: Seen, now: Instant) -> bool {
+    fn is_stuck(&mut self, seen: CompactionSample, now: Instant) -> bool {
         if seen.failures > self.failures {
             (self.failures, self.failed_at) = (seen.failures, Some(now));
         }
@@ -93,7 +93,7 @@ mod tests {
         let mut backlog = Backlog::default();
         let begin = Instant::now();
         let mut at = |seconds: u64, tables, is_compacting, failures| {
-            let seen = Seen {
+            let seen = CompactionSample {
                 tables,
                 is_compacting,
                 failures,

@@ -34,6 +34,8 @@ pub type Observe = Arc<dyn Fn(usize, Duration) + Send + Sync>;
 
 /// Maximum number of batches in one write.
 const GROUP_BATCHES_MAX: usize = 4096;
+/// A group of this many batches indicates concurrent writers.
+const BUSY_GROUP: usize = 2;
 /// The disk counts as slow if a write on the caller's thread blocks and takes longer than this.
 const QUICK_MAX: Duration = Duration::from_millis(1);
 /// How long the disk then counts as slow, before a write on a caller's thread is tried again.
@@ -56,7 +58,7 @@ pub(crate) struct Shared {
     limits: Limits,
     /// Held while a group is dequeued and written, so that groups are written in queue order. `None` once the
     /// thread has exited.
-    desk: Mutex<Option<Desk>>,
+    writer: Mutex<Option<GroupWriter>>,
     syncs_apart: bool,
 }
 
@@ -107,11 +109,12 @@ impl Committer {
     pub(crate) fn start(
         limits: Limits,
         backend: impl Backend,
-        (deliver, observe): (Deliver, Option<Observe>),
+        deliver: Deliver,
+        observe: Option<Observe>,
     ) -> std::io::Result<(Self, JoinHandle<()>)> {
         let sync_log = backend.sync_log();
         let syncer = sync_log.map(|sync_log| Syncer::start(sync_log, Arc::clone(&deliver)));
-        let desk = Desk {
+        let writer = GroupWriter {
             backend: Box::new(backend),
             syncer: syncer.transpose()?,
             unsynced: Vec::new(),
@@ -126,8 +129,8 @@ impl Committer {
             queue: Mutex::default(),
             wake: Condvar::new(),
             limits,
-            syncs_apart: desk.syncer.is_some(),
-            desk: Mutex::new(Some(desk)),
+            syncs_apart: writer.syncer.is_some(),
+            writer: Mutex::new(Some(writer)),
         });
         let of_thread = shared.clone();
         let thread = std::thread::Builder::new()
@@ -156,7 +159,7 @@ impl Committer {
         batch: Batch,
     ) -> Result<(), (CommitId, Batch)> {
         self.submit_quietly(shard, commit, batch)?;
-        self.handle.shared.rouse();
+        self.handle.shared.wake_if_queued();
         Ok(())
     }
 
@@ -176,7 +179,7 @@ impl Committer {
 
     /// Wakes the committer thread to write the queued batches.
     pub fn commit_there(&self) {
-        self.handle.shared.rouse();
+        self.handle.shared.wake_if_queued();
     }
 
     /// Whether batches that need an fsync complete later than others, out of order.
@@ -193,12 +196,13 @@ impl Committer {
     /// in order must wait for those first, and use [`Committer::commit_there`] meanwhile.
     pub fn commit_here(&self, shard: usize, outcomes: &mut Vec<Outcome>) {
         let shared = &self.handle.shared;
-        let done = shared.desk.try_lock().is_some_and(|mut desk| {
-            desk.as_mut()
-                .is_some_and(|desk| desk.commit_at_once(shared, (shard, outcomes)))
+        let done = shared.writer.try_lock().is_some_and(|mut writer| {
+            writer
+                .as_mut()
+                .is_some_and(|writer| writer.commit_at_once(shared, (shard, outcomes)))
         });
         if !done {
-            shared.rouse();
+            shared.wake_if_queued();
         }
     }
 
@@ -241,7 +245,7 @@ impl Shared {
     }
 
     /// Wakes the committer thread if batches are queued.
-    fn rouse(&self) {
+    fn wake_if_queued(&self) {
         let mut queue = self.queue.lock();
         if !queue.waiting.is_empty() && std::mem::take(&mut queue.asleep) {
             drop(queue);
@@ -280,7 +284,7 @@ impl Shared {
     }
 
     /// Returns a group to the front of the queue.
-    fn give_back(&self, group: &mut Vec<Waiting>) {
+    fn requeue(&self, group: &mut Vec<Waiting>) {
         let mut queue = self.queue.lock();
         queue.bytes += group.iter().map(|waiting| waiting.bytes).sum::<usize>();
         for waiting in group.drain(..).rev() {
@@ -290,21 +294,26 @@ impl Shared {
 
     /// The committer's thread.
     fn run(&self) {
+        let mut last_group = 0;
         while self.wait() {
-            if let Some(desk) = self.desk.lock().as_mut() {
-                desk.commit(self);
+            // Waking up can preempt a shard that has more to submit. Under load, larger groups are worth the delay.
+            if last_group >= BUSY_GROUP {
+                std::thread::yield_now();
+            }
+            if let Some(writer) = self.writer.lock().as_mut() {
+                last_group = writer.commit(self);
             }
         }
         // Release the backend even if clones of the committer are still alive.
-        drop(self.desk.lock().take());
+        drop(self.writer.lock().take());
     }
 }
 
 /// Aborts the process if a commit panics. The group's outcome is unknown, and a restart is better than shards
 /// that wait forever.
-pub(crate) struct EndOnPanic;
+pub(crate) struct AbortOnPanic;
 
-impl Drop for EndOnPanic {
+impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             tracing::error!("commit panicked; exiting");
@@ -314,7 +323,7 @@ impl Drop for EndOnPanic {
 }
 
 /// The state needed to write a group, used by one thread at a time.
-struct Desk {
+struct GroupWriter {
     backend: Box<dyn Backend>,
     /// Syncs and completes the batches that need a separate fsync.
     syncer: Option<Syncer>,
@@ -328,16 +337,18 @@ struct Desk {
     slow_until: Option<Instant>,
 }
 
-impl Desk {
-    fn commit(&mut self, shared: &Shared) {
-        let _guard = EndOnPanic;
+impl GroupWriter {
+    /// Writes one group, and returns its number of batches.
+    fn commit(&mut self, shared: &Shared) -> usize {
+        let _guard = AbortOnPanic;
         shared.take(&mut self.group);
-        if self.group.is_empty() {
-            return;
+        let batches = self.group.len();
+        if batches > 0 {
+            let started = Instant::now();
+            self.backend.write(&self.group, &mut self.outcomes);
+            self.deliver_outcomes(started.elapsed(), None);
         }
-        let started = Instant::now();
-        self.backend.write(&self.group, &mut self.outcomes);
-        self.tell(started.elapsed(), None);
+        batches
     }
 
     /// Writes one group on a shard's thread. Returns false if the committer thread must handle the queue.
@@ -347,25 +358,25 @@ impl Desk {
         if !self.backend.may_be_quick() || self.slow_until.is_some_and(|until| started < until) {
             return false;
         }
-        let _guard = EndOnPanic;
+        let _guard = AbortOnPanic;
         shared.take(&mut self.group);
         if self.group.is_empty() {
             return true;
         }
         if !self.backend.write_at_once(&self.group, &mut self.outcomes) {
-            shared.give_back(&mut self.group);
+            shared.requeue(&mut self.group);
             return false;
         }
         let took = started.elapsed();
         // Preemption does not mean that the disk is slow.
         let waited = took > QUICK_MAX && (waits.is_none() || waits != pace::waits());
         self.slow_until = waited.then(|| started + took + SLOW_PAUSE);
-        self.tell(took, Some(own));
+        self.deliver_outcomes(took, Some(own));
         // Batches that did not fit in the group are left to the committer thread.
         shared.queue.lock().waiting.is_empty()
     }
 
-    fn tell(&mut self, took: Duration, mut own: Option<(usize, &mut Vec<Outcome>)>) {
+    fn deliver_outcomes(&mut self, took: Duration, mut own: Option<(usize, &mut Vec<Outcome>)>) {
         if let Some(observe) = &self.observe {
             observe(self.group.len(), took);
         }
@@ -409,6 +420,7 @@ fn weight(batch: &Batch) -> usize {
         Write::Merge { key, record, .. } => key.key.len() + record.len(),
         Write::HintPut { hint, .. } => hint.key.key.len() + hint.record.len(),
         Write::StatePut { value, .. } => value.len(),
+        Write::LogAppend(append) => append.key.len(),
         Write::Remove { key }
         | Write::IndexPut { key }
         | Write::IndexDelete { key }
@@ -416,6 +428,7 @@ fn weight(batch: &Batch) -> usize {
         | Write::IndexSweep { key } => key.key.len(),
         Write::Drop(_)
         | Write::IndexDrop { .. }
+        | Write::LogTrim { .. }
         | Write::HintDelete { .. }
         | Write::StateDelete { .. } => 0,
     };

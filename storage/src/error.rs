@@ -81,6 +81,14 @@ pub enum StorageError {
         /// The entry's key.
         key: StateKey,
     },
+    /// The head or the last entry of a change log fails its checksum.
+    #[error(
+        "the change log of bucket {bucket} is corrupt; move the data directory aside and join as a replacement"
+    )]
+    CorruptLog {
+        /// The bucket's id.
+        bucket: u32,
+    },
     /// A key of the node state that this version does not know.
     #[error("stored state has an unknown key; it was written by a newer version or is corrupt")]
     UnknownState,
@@ -103,6 +111,17 @@ pub enum StorageError {
         path: PathBuf,
         /// The cause.
         source: rocksdb::Error,
+    },
+    /// The disk has no room for the SST files that replaying the WAL writes.
+    #[error(
+        "cannot open the database in {path}: No space left on device. Recovery needs up to {needed_mib} MiB of \
+         free disk space; free that much, and start again"
+    )]
+    NoSpace {
+        /// The data directory.
+        path: PathBuf,
+        /// The size of the WALs.
+        needed_mib: u64,
     },
     /// The store's committer is already running.
     #[error("the store's committer is already running")]
@@ -129,6 +148,11 @@ impl StorageError {
             _ => Self::Rocks { what, path, source },
         }
     }
+}
+
+/// Returns whether RocksDB ran out of disk space. The binding exposes only the text of its sub-code `kNoSpace`.
+pub(crate) fn is_no_space(error: &rocksdb::Error) -> bool {
+    error.as_ref().contains("No space left on device")
 }
 
 /// The durability step that failed.

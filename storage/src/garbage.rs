@@ -45,7 +45,8 @@ impl Scope {
             Write::HintDelete { .. } => Some(Self::Family(HINTS)),
             Write::StateDelete {
                 key: StateKey::Change(..),
-            } => Some(Self::Family(CHANGES)),
+            }
+            | Write::LogTrim { .. } => Some(Self::Family(CHANGES)),
             _ => None,
         }
     }
@@ -120,7 +121,9 @@ pub(crate) struct Garbage {
 impl Garbage {
     pub(crate) fn add(&mut self, write: &Write, now: Instant) {
         match write {
-            Write::Drop(_) | Write::IndexDrop { .. } => self.range_drops += 1,
+            Write::Drop(_) | Write::IndexDrop { .. } | Write::LogTrim { .. } => {
+                self.range_drops += 1;
+            }
             _ => self.deletes += 1,
         }
         self.burst.get_or_insert([now; 2])[1] = now;

@@ -1,8 +1,8 @@
 //! Reads of the ordered index.
 
 use bytes::Bytes;
-use rocksdb::DBRawIterator;
-use torc_protocol::io::index;
+use rocksdb::{DBRawIterator, ErrorKind};
+use torc_protocol::io::index::IndexReader as _;
 use torc_protocol::io::memory_store::QUERY_KEYS_MAX;
 use torc_protocol::message::RecordKey;
 use torc_protocol::store::{Found, StoreError};
@@ -11,25 +11,30 @@ use torc_ring::BucketId;
 
 pub(crate) use self::gaps::Gaps;
 use self::reader::Reader;
-use crate::read::{KEYS_PIECE, Miss, corrupt, past_the_cache};
+use crate::read::{KEYS_CHUNK, ReadFailure, corrupt, uncached_options};
 use crate::rocks::Inner;
-use crate::schema::{self, Copies, INDEX};
+use crate::schema::{self, Arena, INDEX};
 
 mod gaps;
 mod reader;
 
+/// A scan is short if it asks for at most this many keys, or its range has no more.
+const SHORT_LIMIT: u32 = 64;
+
 fn current_entry(
     inner: &Inner,
     entries: &DBRawIterator<'_>,
-    copies: &mut Copies,
+    arena: &mut Arena,
 ) -> Result<Option<RecordKey>, StoreError> {
     let Some((key, value)) = entries.item() else {
-        return entries
-            .status()
-            .map(|()| None)
-            .map_err(|error| Miss::Rocks(error).judge(inner));
+        return match entries.status() {
+            Ok(()) => Ok(None),
+            // A short scan has met too many deletion markers.
+            Err(error) if error.kind() == ErrorKind::Incomplete => Err(StoreError::Failed),
+            Err(error) => Err(ReadFailure::Rocks(error).classify(inner)),
+        };
     };
-    match schema::parse_index_entry(key, value, copies) {
+    match schema::parse_index_entry(key, value, arena) {
         Some(entry) => Ok(Some(entry)),
         None => Err(corrupt(key, "an index entry is malformed")),
     }
@@ -37,10 +42,28 @@ fn current_entry(
 
 impl Inner {
     pub(crate) fn scan(&self, request: &ScanRequest) -> Result<Found, StoreError> {
-        let mut reader = Reader::new(self, request);
-        let found = index::scan(&mut reader, request, QUERY_KEYS_MAX)?;
-        reader.finish();
-        Ok(found)
+        Reader::new(self, request).scan(request)
+    }
+
+    /// Scans on a thread that should not block, which saves two thread switches. Returns `None` if the scan is long,
+    /// or the disk is slow or fails; [`Inner::scan`] then repeats it.
+    pub(crate) fn short_scan(&self, request: &ScanRequest) -> Option<Found> {
+        self.pace.read(|| {
+            let is_short = request.limit <= SHORT_LIMIT || self.has_few_entries(request);
+            is_short.then(|| Reader::short(self, request).scan(request).ok())?
+        })?
+    }
+
+    /// Counts index entries only, which is cheap beside reading their records twice.
+    fn has_few_entries(&self, request: &ScanRequest) -> bool {
+        let mut reader = Reader::short(self, request);
+        let mut entry = reader.seek(&request.range);
+        for _ in 0..SHORT_LIMIT {
+            if let Ok(Some(_)) = entry {
+                entry = reader.next(request.range.reverse);
+            }
+        }
+        matches!(entry, Ok(None))
     }
 
     pub(crate) fn index_keys(
@@ -50,12 +73,12 @@ impl Inner {
         limit: usize,
     ) -> Result<Found, StoreError> {
         let family = self.family(INDEX);
-        let mut entries = self.db.raw_iterator_cf_opt(family, past_the_cache());
+        let mut entries = self.db.raw_iterator_cf_opt(family, uncached_options());
         entries.seek(schema::index_key(bucket, start));
-        let mut copies = Copies::in_pieces_of(KEYS_PIECE);
+        let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
         let mut keys: Vec<RecordKey> = Vec::new();
         while keys.len() < limit.min(QUERY_KEYS_MAX)
-            && let Some(key) = current_entry(self, &entries, &mut copies)?
+            && let Some(key) = current_entry(self, &entries, &mut arena)?
             && keys.first().is_none_or(|first| first.bucket == key.bucket)
         {
             keys.push(key);

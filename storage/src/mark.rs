@@ -8,7 +8,7 @@
 //! - Different boot: only everything up to `synced` must be present.
 //!
 //! The mark adds no fsync to a commit. After each group it is overwritten in place (64 bytes, in the page cache), which
-//! survives a killed process, and the keeper syncs it every [`crate::keeper::TICK`]. So any loss is detected after a
+//! survives a killed process, and it is synced every [`crate::maintenance::TICK`]. So any loss is detected after a
 //! kill, and after a power cut any loss of data synced more than one tick earlier. The mark cannot detect a loss within
 //! that window, or a rollback of the whole disk (peers detect that; protocol section 4).
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use torc_protocol::changes::Lane;
+use torc_protocol::io::change_log::LogSize;
 use torc_protocol::io::memory_store::{PageLimits, Tables};
 use torc_protocol::message::RecordKey;
 use torc_protocol::store::{Found, HintCounter, Leftover, Query, StateKey, StoreError};
@@ -90,7 +91,7 @@ impl MemStore {
         let backend = MemWriter {
             shared: self.shared.clone(),
         };
-        let (committer, _) = Committer::start(limits, backend, (deliver, None))
+        let (committer, _) = Committer::start(limits, backend, deliver, None)
             .map_err(StorageError::io("start the committer for", "memory"))?;
         Ok(committer)
     }
@@ -170,6 +171,13 @@ impl MemStore {
             count: all.len() as u64,
             last: all.last().map_or(0, |(number, _)| *number),
         })
+    }
+
+    /// As [`crate::Store::change_logs`].
+    pub fn change_logs(&self) -> Vec<LogSize> {
+        let data = self.shared.data.lock();
+        let logs = data.tables.logs.iter();
+        logs.map(|(bucket, log)| log.head.size(*bucket)).collect()
     }
 
     /// As [`crate::Store::is_empty`].

@@ -32,7 +32,7 @@ pub(crate) fn full_merge(
 }
 
 fn merge_all<'a>(key: &[u8], operands: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let mut sum = Sum::default();
+    let mut sum = Merged::default();
     for operand in operands {
         sum.add(key, operand);
     }
@@ -41,13 +41,13 @@ fn merge_all<'a>(key: &[u8], operands: impl Iterator<Item = &'a [u8]>) -> Vec<u8
 
 /// The merge result so far. `plain` borrows, so a value is copied only once, at the end.
 #[derive(Default)]
-struct Sum<'a> {
+struct Merged<'a> {
     plain: Option<&'a [u8]>,
     other: Option<Record>,
     odd: Vec<&'a [u8]>,
 }
 
-impl<'a> Sum<'a> {
+impl<'a> Merged<'a> {
     fn add(&mut self, key: &[u8], operand: &'a [u8]) {
         match (
             self.plain,
@@ -67,11 +67,11 @@ impl<'a> Sum<'a> {
             && let Some(parts) = parts_of(operand)
         {
             for part in parts {
-                self.add_quietly(part);
+                self.add_or_quarantine(part);
             }
             return;
         }
-        if !self.add_quietly(operand) {
+        if !self.add_or_quarantine(operand) {
             tracing::error!(
                 key = %key.escape_ascii(),
                 len = operand.len(),
@@ -81,7 +81,7 @@ impl<'a> Sum<'a> {
     }
 
     /// Merges the operand and returns true, or quarantines it and returns false.
-    fn add_quietly(&mut self, operand: &'a [u8]) -> bool {
+    fn add_or_quarantine(&mut self, operand: &'a [u8]) -> bool {
         let so_far = self
             .plain
             .map(|bytes| Record::parse(Bytes::copy_from_slice(bytes)));

@@ -69,7 +69,7 @@ impl Options {
             queue_batches: 16_384,
             queue_bytes: 128 << 20,
             group_bytes: 4 << 20,
-            on_fatal: Arc::new(end_process),
+            on_fatal: Arc::new(abort_process),
             inject: None,
         }
     }
@@ -89,7 +89,7 @@ impl fmt::Debug for Options {
     }
 }
 
-fn end_process(fatal: &Fatal) {
+fn abort_process(fatal: &Fatal) {
     if tracing::dispatcher::has_been_set() {
         tracing::error!(path = %fatal.path.display(), "{fatal}");
     } else {

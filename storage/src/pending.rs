@@ -12,7 +12,7 @@ pub(crate) enum Source {
     Commit,
     /// The thread that syncs the WAL on request.
     Syncer,
-    /// The keeper's periodic fsyncs.
+    /// The maintenance thread's periodic fsyncs.
     MaintenanceThread,
 }
 

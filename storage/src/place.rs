@@ -24,7 +24,7 @@ const DB: &str = "db";
 const PREFIX: &str = "torc data, format ";
 
 /// A locked data directory.
-pub(crate) struct Place {
+pub(crate) struct DataDir {
     path: PathBuf,
     /// Whether an earlier run created it.
     pub(crate) used: bool,
@@ -33,7 +33,7 @@ pub(crate) struct Place {
     _lock: File,
 }
 
-impl Place {
+impl DataDir {
     /// Locks the directory, creating it if missing, and checks that it is empty or belongs to torc.
     pub(crate) fn enter(path: &Path) -> Result<Self, StorageError> {
         // Owner only: it holds all values and the cluster's secret.
@@ -43,7 +43,7 @@ impl Place {
             .create(path)
             .map_err(StorageError::io("create", path))?;
         // Check this before creating the LOCK file.
-        let foreign = !path.join(LOCK).exists() && holds_anything(path)?;
+        let foreign = !path.join(LOCK).exists() && has_entries(path)?;
         if foreign {
             return Err(StorageError::Foreign { path: path.into() });
         }
@@ -132,7 +132,7 @@ fn lock(path: &Path) -> Result<File, StorageError> {
     }
 }
 
-fn holds_anything(path: &Path) -> Result<bool, StorageError> {
+fn has_entries(path: &Path) -> Result<bool, StorageError> {
     let entries = fs::read_dir(path).map_err(StorageError::io("list", path))?;
     // The root of a dedicated file system contains `lost+found`.
     Ok(entries

@@ -55,7 +55,7 @@ impl Properties {
         };
         let sum = |name| FAMILIES.iter().map(|family| of_family(name, family)).sum();
         let (free_bytes, disk_full) = inner.space.free_and_full();
-        let (record_cache_hits, record_cache_misses) = inner.recent.looks();
+        let (record_cache_hits, record_cache_misses) = inner.recent.hits_and_misses();
         Self {
             memtable_bytes: sum(names::SIZE_ALL_MEM_TABLES),
             compaction_debt_bytes: sum(names::ESTIMATE_PENDING_COMPACTION_BYTES),

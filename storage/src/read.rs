@@ -13,13 +13,13 @@ use torc_protocol::version::Digest;
 use torc_ring::{BucketId, NodeId, PartitionId, Token};
 
 use crate::error::StorageError;
-use crate::recent::Look;
+use crate::recent::Lookup;
 use crate::rocks::{ChangeTotal, Inner};
-use crate::schema::{self, CHANGES, Copies, HINTS, RECORDS, States};
+use crate::schema::{self, Arena, CHANGES, HINTS, RECORDS, States};
 
 /// Sizes of the shared buffers that keys, and records with their keys, are copied into.
-pub(crate) const KEYS_PIECE: usize = 4 << 10;
-const RECORDS_PIECE: usize = 64 << 10;
+pub(crate) const KEYS_CHUNK: usize = 4 << 10;
+const RECORDS_CHUNK: usize = 64 << 10;
 
 /// The parameters of [`Query::List`] and [`Query::Page`].
 struct Listing<'a> {
@@ -50,12 +50,12 @@ struct Digests {
 }
 
 impl Digests {
-    fn goes_on(&self, limit: usize) -> bool {
+    fn wants_more(&self, limit: usize) -> bool {
         self.entries.len() < limit.clamp(1, QUERY_KEYS_MAX) && self.bytes < QUERY_BYTES_MAX as u64
     }
 
     /// Adds a record's digest and expiry times.
-    fn look_at(&mut self, key: RecordKey, value: &[u8], digest: Digest) {
+    fn visit(&mut self, key: RecordKey, value: &[u8], digest: Digest) {
         self.bytes += (key.key.len() + value.len()) as u64;
         self.entries.push(DigestEntry {
             token: key.token,
@@ -124,13 +124,13 @@ impl<T> Default for Page<T> {
 
 impl<T> Page<T> {
     /// Whether the limits allow reading another key.
-    fn goes_on(&self, listing: &Listing<'_>) -> bool {
+    fn wants_more(&self, listing: &Listing<'_>) -> bool {
         self.entries.len() < listing.limit.max(1)
             && self.looked_at < QUERY_KEYS_MAX
             && (self.bytes < listing.bytes || self.looked_at == 0)
     }
 
-    fn look_at(
+    fn visit(
         &mut self,
         key: RecordKey,
         len: usize,
@@ -156,6 +156,7 @@ impl Inner {
         match query {
             Query::Record(key) => self.cached_record(key).map(Found::Record),
             Query::Scan(request) => self.scan(request),
+            Query::Log(request) => self.log_page(request).map(Found::Log),
             Query::IndexKeys {
                 bucket,
                 start,
@@ -182,9 +183,10 @@ impl Inner {
                     limit: *limit,
                     bytes: QUERY_BYTES_MAX,
                 };
-                let keys = (ReadOptions::default(), KEYS_PIECE);
-                let (entries, reached) =
-                    self.page(&listing, keys, |_, value| record::check_outline(value))?;
+                let options = ReadOptions::default();
+                let (entries, reached) = self.page(&listing, options, KEYS_CHUNK, |_, value| {
+                    record::check_outline(value)
+                })?;
                 Ok(Found::List { entries, reached })
             }
             Query::Page {
@@ -203,10 +205,11 @@ impl Inner {
                     limit: QUERY_KEYS_MAX,
                     bytes: (*bytes).min(QUERY_BYTES_MAX),
                 };
-                let whole = (past_the_cache(), RECORDS_PIECE);
-                let (entries, reached) = self.page(&listing, whole, |copies, value| {
-                    Record::parse(copies.copy(value))
-                })?;
+                let options = uncached_options();
+                let (entries, reached) =
+                    self.page(&listing, options, RECORDS_CHUNK, |arena, value| {
+                        Record::parse(arena.copy(value))
+                    })?;
                 Ok(Found::Records { entries, reached })
             }
             Query::Digests {
@@ -224,7 +227,7 @@ impl Inner {
             }),
             Query::Keys { keys, bytes } => self::keys(keys, *bytes, |key| {
                 self.record(key, &self.anywhere)
-                    .map_err(|miss| miss.judge(self))
+                    .map_err(|miss| miss.classify(self))
             }),
             Query::Hints {
                 target,
@@ -238,48 +241,58 @@ impl Inner {
     /// Reads a record through the record cache.
     pub(crate) fn cached_record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
         self.recent_or(key, &self.anywhere)
-            .map_err(|miss| miss.judge(self))
+            .map_err(|miss| miss.classify(self))
     }
 
     /// Reads a record past the record cache; `Err` if it cannot be read.
-    pub(crate) fn stored(&self, key: &RecordKey) -> Result<Option<Record>, Miss> {
+    pub(crate) fn stored(&self, key: &RecordKey) -> Result<Option<Record>, ReadFailure> {
         self.record(key, &self.anywhere)
     }
 
     /// Reads a record from memory only. Returns `None` if that would need disk I/O.
     pub(crate) fn record_in_memory(&self, key: &RecordKey) -> Option<Result<Found, StoreError>> {
         match self.recent_or(key, &self.from_memory) {
-            Err(Miss::Rocks(error)) if error.kind() == ErrorKind::Incomplete => None,
-            other => Some(other.map(Found::Record).map_err(|miss| miss.judge(self))),
+            Err(ReadFailure::Rocks(error)) if error.kind() == ErrorKind::Incomplete => None,
+            other => Some(other.map(Found::Record).map_err(|miss| miss.classify(self))),
         }
     }
 
     /// Reads from the record cache, or on a miss from RocksDB, and caches the result.
-    fn recent_or(&self, key: &RecordKey, options: &ReadOptions) -> Result<Option<Record>, Miss> {
+    fn recent_or(
+        &self,
+        key: &RecordKey,
+        options: &ReadOptions,
+    ) -> Result<Option<Record>, ReadFailure> {
         let ticket = match self.recent.look(key) {
-            Look::Hit(record) => return Ok(Some(record)),
-            Look::Miss(ticket) => ticket,
+            Lookup::Hit(record) => return Ok(Some(record)),
+            Lookup::Miss(ticket) => ticket,
         };
         let found = self.record(key, options)?;
         self.recent.keep(key, found.as_ref(), ticket);
         Ok(found)
     }
 
-    fn record(&self, key: &RecordKey, options: &ReadOptions) -> Result<Option<Record>, Miss> {
+    fn record(
+        &self,
+        key: &RecordKey,
+        options: &ReadOptions,
+    ) -> Result<Option<Record>, ReadFailure> {
         let at = schema::record_key(key.bucket, key.token, &key.key);
         let found = self
             .db
             .get_pinned_cf_opt(self.family(RECORDS), &at, options)
-            .map_err(Miss::Rocks)?;
+            .map_err(ReadFailure::Rocks)?;
         found
-            .map(|bytes| parse(&at, &bytes).map_err(Miss::Store))
+            .map(|bytes| parse(&at, &bytes).map_err(ReadFailure::Store))
             .transpose()
     }
 
     /// An iterator over the records of a range; `None` when the range is empty.
     fn range(
         &self,
-        (bucket, first, last): (BucketId, Token, Token),
+        bucket: BucketId,
+        first: Token,
+        last: Token,
         after: Option<&(Token, Bytes)>,
         mut options: ReadOptions,
     ) -> Option<DBRawIterator<'_>> {
@@ -302,25 +315,25 @@ impl Inner {
 
     /// Scans digests from RocksDB, bypassing the record cache and leaving the block cache to client reads.
     fn digests(&self, scan: &Scan<'_>) -> Result<Found, StoreError> {
-        let mut options = past_the_cache();
+        let mut options = uncached_options();
         options.set_verify_checksums(true);
-        let range = (scan.bucket, scan.first, scan.last);
         let mut found = Digests::default();
-        let mut copies = Copies::in_pieces_of(KEYS_PIECE);
-        let Some(mut records) = self.range(range, scan.after, options) else {
+        let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
+        let records = self.range(scan.bucket, scan.first, scan.last, scan.after, options);
+        let Some(mut records) = records else {
             return Ok(found.finish(true));
         };
-        while found.goes_on(scan.limit) {
+        while found.wants_more(scan.limit) {
             let Some((key, value)) = records.item() else {
                 records
                     .status()
-                    .map_err(|error| Miss::Rocks(error).judge(self))?;
+                    .map_err(|error| ReadFailure::Rocks(error).classify(self))?;
                 return Ok(found.finish(true));
             };
-            let place = schema::parse_record_key(key, &mut copies)
+            let place = schema::parse_record_key(key, &mut arena)
                 .ok_or_else(|| corrupt(key, "a record's key is malformed"))?;
             let digest = record::check_digest(value).map_err(|error| damaged(key, &error))?;
-            found.look_at(place, value, digest);
+            found.visit(place, value, digest);
             records.next();
         }
         Ok(found.finish(false))
@@ -330,26 +343,33 @@ impl Inner {
     fn page<T>(
         &self,
         listing: &Listing<'_>,
-        (options, piece): (ReadOptions, usize),
-        take: impl Fn(&mut Copies, &[u8]) -> Result<T, RecordError>,
+        options: ReadOptions,
+        chunk: usize,
+        take: impl Fn(&mut Arena, &[u8]) -> Result<T, RecordError>,
     ) -> Result<Paged<T>, StoreError> {
-        let range = (listing.bucket, listing.first, listing.last);
         let mut page = Page::default();
-        let mut copies = Copies::in_pieces_of(piece);
-        let Some(mut records) = self.range(range, listing.after, options) else {
+        let mut arena = Arena::with_chunk_size(chunk);
+        let records = self.range(
+            listing.bucket,
+            listing.first,
+            listing.last,
+            listing.after,
+            options,
+        );
+        let Some(mut records) = records else {
             return Ok(page.finish(true));
         };
-        while page.goes_on(listing) {
+        while page.wants_more(listing) {
             let Some((key, value)) = records.item() else {
                 records
                     .status()
-                    .map_err(|error| Miss::Rocks(error).judge(self))?;
+                    .map_err(|error| ReadFailure::Rocks(error).classify(self))?;
                 return Ok(page.finish(true));
             };
-            let place = schema::parse_record_key(key, &mut copies)
+            let place = schema::parse_record_key(key, &mut arena)
                 .ok_or_else(|| corrupt(key, "a record's key is malformed"))?;
-            page.look_at(place, value.len(), listing, || {
-                take(&mut copies, value).map_err(|error| damaged(key, &error))
+            page.visit(place, value.len(), listing, || {
+                take(&mut arena, value).map_err(|error| damaged(key, &error))
             })?;
             records.next();
         }
@@ -365,16 +385,16 @@ impl Inner {
         let mut records = self
             .db
             .raw_iterator_cf_opt(self.family(RECORDS), ReadOptions::default());
-        let mut copies = Copies::in_pieces_of(KEYS_PIECE);
+        let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
         leftovers(bits, limit, keeps, |bucket, token| {
             records.seek(schema::record_key(bucket, token, &[]));
             let Some(key) = records.key() else {
                 records
                     .status()
-                    .map_err(|error| Miss::Rocks(error).judge(self))?;
+                    .map_err(|error| ReadFailure::Rocks(error).classify(self))?;
                 return Ok(None);
             };
-            let at = schema::parse_record_key(key, &mut copies)
+            let at = schema::parse_record_key(key, &mut arena)
                 .ok_or_else(|| corrupt(key, "a record's key is malformed"))?;
             Ok(Some((at.bucket, at.token)))
         })
@@ -411,7 +431,7 @@ impl Inner {
             let Some((key, value)) = hints.item() else {
                 hints
                     .status()
-                    .map_err(|error| Miss::Rocks(error).judge(self))?;
+                    .map_err(|error| ReadFailure::Rocks(error).classify(self))?;
                 break;
             };
             // A corrupt hint is returned as `None`, so the caller deletes it. Malformed keys were logged at startup.
@@ -532,19 +552,19 @@ impl Inner {
 }
 
 /// Read options that do not fill the block cache, so that one-off reads do not evict clients' data.
-pub(crate) fn past_the_cache() -> ReadOptions {
+pub(crate) fn uncached_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options
 }
 
-pub(crate) enum Miss {
+pub(crate) enum ReadFailure {
     Rocks(rocksdb::Error),
     Store(StoreError),
 }
 
-impl Miss {
-    pub(crate) fn judge(self, inner: &Inner) -> StoreError {
+impl ReadFailure {
+    pub(crate) fn classify(self, inner: &Inner) -> StoreError {
         match self {
             Self::Store(error) => error,
             Self::Rocks(error) => {

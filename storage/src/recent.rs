@@ -5,7 +5,7 @@
 //! 2023, as implemented by `quick_cache`), so a scan of cold keys does not evict hot ones.
 //!
 //! Invariant: once a write is acknowledged, no lookup returns an older state. The writer calls
-//! [`Recent::written`] after the write is visible in RocksDB and before it is acknowledged. A reader that
+//! [`RecordCache::written`] after the write is visible in RocksDB and before it is acknowledged. A reader that
 //! started earlier caches nothing, because the slot's write count has changed since its [`Ticket`].
 //!
 //! Between those two moments, some readers see the write and others do not. So a reader's result is merged into
@@ -29,11 +29,14 @@ const RECORD_BYTES_MAX: usize = 64 << 10;
 const GROUPS: usize = 256;
 /// Overhead of an entry besides its key and record: hash table entries and their allocations.
 const ENTRY_BYTES: u64 = 160;
+/// A full slot admits the record of one miss in this many. Most misses are of cold keys, whose entries would be evicted
+/// unread, and a hot key soon has its turn.
+const ADMIT_ONE_IN: u32 = 8;
 /// Assumed record size, from which the cache estimates how many evicted keys to remember.
 const RECORD_BYTES_TYPICAL: usize = 1 << 10;
 
 /// A bounded cache of records. With zero capacity it caches nothing.
-pub(crate) struct Recent {
+pub(crate) struct RecordCache {
     slots: Box<[Mutex<Slot>]>,
     hits: AtomicU64,
     misses: AtomicU64,
@@ -48,10 +51,10 @@ struct Slot {
 }
 
 /// The result of a cache lookup.
-pub(crate) enum Look {
+pub(crate) enum Lookup {
     /// The record, including the last acknowledged write.
     Hit(Record),
-    /// Not cached: read from RocksDB, and pass the result to [`Recent::keep`].
+    /// Not cached: read from RocksDB, and pass the result to [`RecordCache::keep`].
     Miss(Ticket),
 }
 
@@ -76,7 +79,7 @@ impl Weighter<RecordKey, Record> for Weight {
     }
 }
 
-impl Recent {
+impl RecordCache {
     /// Creates a cache with a capacity of `bytes`.
     pub(crate) fn new(bytes: usize) -> Self {
         let each = bytes / SLOTS;
@@ -100,19 +103,19 @@ impl Recent {
         self.slots.get(key.token.0 as usize % SLOTS)
     }
 
-    pub(crate) fn look(&self, key: &RecordKey) -> Look {
+    pub(crate) fn look(&self, key: &RecordKey) -> Lookup {
         let Some(slot) = self.slot(key) else {
-            return Look::Miss(Ticket::default());
+            return Lookup::Miss(Ticket::default());
         };
         let slot = slot.lock();
         if let Some(record) = slot.records.get(key) {
             let record = record.clone();
             drop(slot);
             self.hits.fetch_add(1, Ordering::Relaxed);
-            return Look::Hit(record);
+            return Lookup::Hit(record);
         }
         let (writes, shown) = (slot.writes, slot.shown[group(key)]);
-        Look::Miss(Ticket { writes, shown })
+        Lookup::Miss(Ticket { writes, shown })
     }
 
     /// Counts the miss and caches RocksDB's result, unless the slot was written since `ticket`. If another read
@@ -130,7 +133,7 @@ impl Recent {
         };
         if slot.records.peek(key).is_some() {
             slot.merge(key, Some(record));
-        } else if is_first && is_small(record) {
+        } else if is_first && is_small(record) && slot.admits(key, record, ticket) {
             slot.records.insert(key.detached(), record.clone());
         }
     }
@@ -156,6 +159,8 @@ impl Recent {
             | Write::IndexSweep { .. }
             | Write::IndexRetire { .. }
             | Write::IndexDrop { .. }
+            | Write::LogAppend(_)
+            | Write::LogTrim { .. }
             | Write::StatePut { .. }
             | Write::StateDelete { .. } => {}
         }
@@ -170,7 +175,7 @@ impl Recent {
     }
 
     /// Returns the numbers of hits and misses.
-    pub(crate) fn looks(&self) -> (u64, u64) {
+    pub(crate) fn hits_and_misses(&self) -> (u64, u64) {
         let count = |of: &AtomicU64| of.load(Ordering::Relaxed);
         (count(&self.hits), count(&self.misses))
     }
@@ -183,6 +188,11 @@ impl Recent {
 }
 
 impl Slot {
+    fn admits(&self, key: &RecordKey, record: &Record, ticket: Ticket) -> bool {
+        self.records.weight() + Weight.weight(key, record) <= self.records.capacity()
+            || ticket.shown.is_multiple_of(ADMIT_ONE_IN)
+    }
+
     /// Merges `news` into the key's entry, if there is one. Evicts the entry if `news` is `None`, or the merge
     /// fails or is too large.
     fn merge(&mut self, key: &RecordKey, news: Option<&Record>) {
@@ -240,15 +250,15 @@ mod tests {
         Write::merge(key.clone(), record.clone())
     }
 
-    fn known(recent: &Recent, key: &RecordKey) -> Option<Record> {
+    fn known(recent: &RecordCache, key: &RecordKey) -> Option<Record> {
         match recent.look(key) {
-            Look::Hit(record) => Some(record),
-            Look::Miss(_) => None,
+            Lookup::Hit(record) => Some(record),
+            Lookup::Miss(_) => None,
         }
     }
 
-    fn keep(recent: &Recent, key: &RecordKey, record: &Record) {
-        let Look::Miss(ticket) = recent.look(key) else {
+    fn keep(recent: &RecordCache, key: &RecordKey, record: &Record) {
+        let Lookup::Miss(ticket) = recent.look(key) else {
             panic!("expected a miss");
         };
         recent.keep(key, Some(record), ticket);
@@ -256,7 +266,7 @@ mod tests {
 
     #[test]
     fn cached_record_follows_writes() {
-        let recent = Recent::new(1 << 20);
+        let recent = RecordCache::new(1 << 20);
         let (old, new) = (record(1, 10), record(2, 20));
         keep(&recent, &key(5), &old);
         assert_eq!(known(&recent, &key(5)), Some(old.clone()));
@@ -268,8 +278,8 @@ mod tests {
 
     #[test]
     fn read_racing_a_write_is_not_cached() {
-        let recent = Recent::new(1 << 20);
-        let Look::Miss(ticket) = recent.look(&key(5)) else {
+        let recent = RecordCache::new(1 << 20);
+        let Lookup::Miss(ticket) = recent.look(&key(5)) else {
             panic!("expected a miss");
         };
         recent.written(&merge(&key(5), &record(2, 10)), true);
@@ -288,10 +298,10 @@ mod tests {
             } else {
                 [&new, &old]
             };
-            let recent = Recent::new(1 << 20);
+            let recent = RecordCache::new(1 << 20);
             let look = || match recent.look(&key(5)) {
-                Look::Miss(ticket) => ticket,
-                Look::Hit(_) => panic!("expected a miss"),
+                Lookup::Miss(ticket) => ticket,
+                Lookup::Hit(_) => panic!("expected a miss"),
             };
             let (one, other, late) = (look(), look(), look());
             recent.keep(&key(5), Some(first), one);
@@ -308,10 +318,10 @@ mod tests {
 
     #[test]
     fn uncached_read_still_blocks_older_record() {
-        let recent = Recent::new(1 << 20);
+        let recent = RecordCache::new(1 << 20);
         let look = || match recent.look(&key(5)) {
-            Look::Miss(ticket) => ticket,
-            Look::Hit(_) => panic!("expected a miss"),
+            Lookup::Miss(ticket) => ticket,
+            Lookup::Hit(_) => panic!("expected a miss"),
         };
         let overtaken = look();
         // A write to another key in the same slot.
@@ -338,7 +348,7 @@ mod tests {
             ),
         ];
         for (write, taken) in forgets {
-            let recent = Recent::new(1 << 20);
+            let recent = RecordCache::new(1 << 20);
             keep(&recent, &key(5), &record(1, 10));
             recent.written(&write, taken);
             assert_eq!(known(&recent, &key(5)), None, "{write:?}");
@@ -346,8 +356,22 @@ mod tests {
     }
 
     #[test]
+    fn full_cache_admits_a_key_that_keeps_missing() {
+        let recent = RecordCache::new(1 << 20);
+        for token in 0..10_000 {
+            keep(&recent, &key(token), &record(1, 1_000));
+        }
+        let hot = key(20_000);
+        let misses = (0..100).take_while(|_| {
+            keep(&recent, &hot, &record(1, 1_000));
+            known(&recent, &hot).is_none()
+        });
+        assert!((1..ADMIT_ONE_IN as usize).contains(&misses.count()));
+    }
+
+    #[test]
     fn cache_stays_within_its_capacity() {
-        let recent = Recent::new(1 << 20);
+        let recent = RecordCache::new(1 << 20);
         for token in 0..10_000 {
             keep(&recent, &key(token), &record(1, 1_000));
         }
@@ -356,7 +380,7 @@ mod tests {
             "{}",
             recent.bytes()
         );
-        let none = Recent::new(0);
+        let none = RecordCache::new(0);
         keep(&none, &key(5), &record(1, 10));
         assert_eq!((known(&none, &key(5)), none.bytes()), (None, 0));
     }

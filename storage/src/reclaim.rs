@@ -10,6 +10,7 @@ use torc_ring::BucketId;
 use crate::blobs::BlobBytes;
 use crate::compact::CompactError;
 use crate::garbage::{BYTES_MIN, DELETED_ONE_IN, Garbage, Scope};
+use crate::properties::Properties;
 use crate::rocks::Inner;
 use crate::schema::{CHANGES, FAMILIES, HINTS, RECORDS, STATE};
 
@@ -22,6 +23,8 @@ const BACKOFF: Duration = Duration::from_secs(60);
 const BLOB_POLL: Duration = Duration::from_millis(100);
 /// Less garbage than one in this many bytes never justifies rewriting blob files.
 const NEGLIGIBLE_ONE_IN: u64 = 64;
+/// On a full disk, a removal frees the WALs if the memtables hold this many bytes.
+const LARGE_WAL_BYTES: u64 = 16 << 20;
 /// A compaction that may free nothing is followed by a pause of this many times its duration.
 const SPECULATION_PAUSE: u32 = 50;
 
@@ -155,9 +158,13 @@ impl Reclaimer {
                 _ => {}
             }
         }
-        // Compacting this small family flushes, on a nearly full disk too, and leaves no tiny SST files behind.
-        inner.erase_wals(|| self.compact(inner, Scope::Family(STATE), false))?;
+        self.erase_wals(inner)?;
         inner.erase_info_logs()
+    }
+
+    fn erase_wals(&self, inner: &Inner) -> Result<(), CompactError> {
+        // Compacting this small family flushes, on a nearly full disk too, and leaves no tiny SST files behind.
+        inner.erase_wals(|| self.compact(inner, Scope::Family(STATE), false))
     }
 
     /// Sleeps. Returns false when the store is closing.
@@ -172,6 +179,10 @@ impl Reclaimer {
 
     fn reclaim(&self, inner: &Inner, scope: Scope, garbage: &Garbage) -> Result<(), CompactError> {
         let (started, disk_full) = (Instant::now(), inner.space.free_and_full().1);
+        // The removed data may not be in any SST file yet.
+        if disk_full && Properties::of(inner).memtable_bytes >= LARGE_WAL_BYTES {
+            self.erase_wals(inner)?;
+        }
         let ssts = scope.size(inner);
         let size = ssts.with_blobs(scope, inner);
         if garbage.is_worth_compacting(size, disk_full) {

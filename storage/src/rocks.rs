@@ -13,23 +13,26 @@ use rocksdb::{
     WriteOptions, properties,
 };
 use torc_protocol::changes::Lane;
+use torc_protocol::io::change_log::LogSize;
 use torc_protocol::store::{Found, HintCounter, HintTotal, Leftover, Query, StateKey, StoreError};
-use torc_ring::{BucketId, Feature, PartitionId, Token};
+use torc_ring::{BucketId, PartitionId, Token};
 
 use crate::audit;
 use crate::backlog;
+use crate::change_log::LogHeads;
 use crate::commit::{self, Committer, Deliver, Limits, Observe};
-use crate::error::{Fatal, FatalStep, StorageError};
+use crate::error::{Fatal, FatalStep, StorageError, is_no_space};
 use crate::index::Gaps;
-use crate::keeper::MaintenanceThread;
+use crate::maintenance::MaintenanceThread;
 use crate::manifest;
 use crate::mark::{self, Mark, Progress};
+use crate::open;
 use crate::options::{Durability, Options};
 use crate::pace::Pace;
 use crate::pending::PendingWrites;
-use crate::place::Place;
+use crate::place::DataDir;
 use crate::properties::Properties;
-use crate::recent::Recent;
+use crate::recent::RecordCache;
 use crate::reclaim::{Compaction, Reclaimer};
 use crate::schema::{self, FAMILIES, HINTS, RECORDS, States};
 use crate::space::{Space, WritesAllowed};
@@ -74,8 +77,9 @@ pub(crate) struct Inner {
     pub(crate) db: DB,
     pub(crate) rocks: rocksdb::Options,
     pub(crate) cache: Cache,
-    pub(crate) recent: Recent,
+    pub(crate) recent: RecordCache,
     pub(crate) gaps: Gaps,
+    pub(crate) logs: LogHeads,
     pub(crate) from_memory: ReadOptions,
     pub(crate) anywhere: ReadOptions,
     pub(crate) pace: Pace,
@@ -88,7 +92,7 @@ pub(crate) struct Inner {
     /// Set by a [`Fatal`] that did not exit the process. All further writes fail.
     pub(crate) broken: AtomicBool,
     pub(crate) corrupt: AtomicBool,
-    pub(crate) place: Place,
+    pub(crate) place: DataDir,
 }
 
 /// A store's background threads. None may outlive it: process exit destroys RocksDB's global state, and a
@@ -96,7 +100,7 @@ pub(crate) struct Inner {
 #[derive(Default)]
 struct Threads {
     committer: Mutex<Option<Running>>,
-    keeper: Mutex<Option<MaintenanceThread>>,
+    maintenance: Mutex<Option<MaintenanceThread>>,
     reclaimer: Mutex<Option<(Weak<Inner>, JoinHandle<()>)>>,
 }
 
@@ -112,7 +116,7 @@ impl Store {
     /// The error names the problem and its remedy. [`StorageError::Amnesia`] and [`StorageError::Corrupt`]
     /// mean that this data directory must not serve again: the node joins as a replacement.
     pub fn open(options: Options) -> Result<(Self, Opened), StorageError> {
-        let place = Place::enter(&options.path)?;
+        let place = DataDir::enter(&options.path)?;
         let prior = Mark::read(place.path())?;
         if prior.is_none() && (place.used || place.has_db()) {
             return Err(place.mark_missing());
@@ -132,21 +136,17 @@ impl Store {
         }
         let cache = tune::cache(&options);
         let rocks = tune::database(&options);
-        let families = FAMILIES.map(|name| {
-            let mut family = tune::family(name, &options, &cache);
-            family.set_enable_blob_files(
-                name == RECORDS && place.format() >= Feature::BlobFiles.version(),
-            );
-            (name, family)
-        });
         manifest::check(&place.db())?;
         if let Some(prior) = prior {
             audit::check(&place, &options, prior, boot)?;
             start.counter = prior.counter;
             start.suspect = prior.is_dirty(boot);
         }
-        let db = DB::open_cf_with_opts(&rocks, place.db(), families)
-            .map_err(StorageError::rocks("open the database", place.path()))?;
+        let db = open::database(&place, &options, &rocks, &cache, |place| {
+            prior.map_or(Ok(Vec::new()), |prior| {
+                audit::unused_files(place, &options, prior, boot)
+            })
+        })?;
         let found = db.latest_sequence_number();
         // Opening has flushed the replayed WAL to SST files, and synced them.
         (start.written, start.synced) = (found, found);
@@ -163,10 +163,11 @@ impl Store {
         let mut from_memory = ReadOptions::default();
         from_memory.set_read_tier(ReadTier::BlockCache);
         let inner = Arc::new(Inner {
+            logs: LogHeads::load(&db, place.path())?,
             db,
             rocks,
             cache,
-            recent: Recent::new(options.record_cache),
+            recent: RecordCache::new(options.record_cache),
             gaps: Gaps::default(),
             from_memory,
             anywhere: ReadOptions::default(),
@@ -181,10 +182,10 @@ impl Store {
             corrupt: AtomicBool::new(false),
             place,
         });
-        let keeper = MaintenanceThread::start(&inner)
+        let maintenance = MaintenanceThread::start(&inner)
             .map_err(StorageError::io("start a thread for", inner.place.path()))?;
         let threads = Arc::new(Threads::default());
-        *threads.keeper.lock() = Some(keeper);
+        *threads.maintenance.lock() = Some(maintenance);
         let shared = Arc::clone(&inner);
         let thread = thread::Builder::new()
             .name("torc-reclaim".into())
@@ -226,7 +227,7 @@ impl Store {
             group_bytes: options.group_bytes,
         };
         let (committer, thread) =
-            Committer::start(limits, Writer::new(self.inner.clone()), (deliver, observe))
+            Committer::start(limits, Writer::new(self.inner.clone()), deliver, observe)
                 .map_err(StorageError::io("start the committer for", &options.path))?;
         *running = Some(Running {
             shared: committer.shared().clone(),
@@ -272,6 +273,11 @@ impl Store {
         self.inner.count_changes(lane)
     }
 
+    /// Returns the size and age of each stored change log. Never blocks on the disk.
+    pub fn change_logs(&self) -> Vec<LogSize> {
+        self.inner.logs.sizes()
+    }
+
     /// Whether there is neither a record (a tombstone is one) nor a hint. May block.
     ///
     /// # Errors
@@ -295,10 +301,11 @@ impl Store {
         self.inner.leftovers(bits, limit, keeps)
     }
 
-    /// Runs a query if memory alone can serve it, which is only ever the case for [`Query::Record`].
+    /// Runs a query if memory alone can serve it: [`Query::Record`], or [`Query::Log`] at the log's end.
     pub fn query_cached(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         match query {
             Query::Record(key) => self.inner.record_in_memory(key),
+            Query::Log(request) => self.inner.logs.empty_page(request).map(Found::Log).map(Ok),
             Query::List { .. }
             | Query::Digests { .. }
             | Query::Page { .. }
@@ -311,8 +318,11 @@ impl Store {
     }
 
     /// Runs a query for a thread that should not block: from memory, or from the disk if no recent read has
-    /// blocked. Serves only [`Query::Record`]. An occasional read may still block.
+    /// blocked. Only [`Query::Record`] and a short [`Query::Scan`] read the disk. An occasional read may still block.
     pub fn query_here(&self, query: &Query) -> Option<Result<Found, StoreError>> {
+        if let Query::Scan(request) = query {
+            return self.inner.short_scan(request).map(Ok);
+        }
         let cached = self.query_cached(query);
         if cached.is_some() || !matches!(query, Query::Record(_)) {
             return cached;
@@ -416,8 +426,8 @@ impl Threads {
             shared.stop();
             join(thread);
         }
-        if let Some(keeper) = self.keeper.lock().take() {
-            join(keeper.stop());
+        if let Some(maintenance) = self.maintenance.lock().take() {
+            join(maintenance.stop());
         }
         if let Some((inner, thread)) = self.reclaimer.lock().take() {
             if let Some(inner) = inner.upgrade() {
@@ -506,7 +516,7 @@ impl Inner {
         };
         match synced {
             Ok(()) => self.advance(Progress::Synced(written)),
-            Err(failure) => Err(self.judge(FatalStep::SyncLog, failure)),
+            Err(failure) => Err(self.classify(FatalStep::SyncLog, failure)),
         }
     }
 
@@ -532,7 +542,7 @@ impl Inner {
     }
 
     /// Classifies a failed write, and exits if the failure is fatal.
-    fn judge(&self, step: FatalStep, failure: Failure) -> StoreError {
+    fn classify(&self, step: FatalStep, failure: Failure) -> StoreError {
         match failure {
             // Part of the group may have reached the WAL and reappear after a restart. So do not return `Full`,
             // which promises that nothing was written.
@@ -621,10 +631,10 @@ impl Inner {
         bytes: u64,
         sync: bool,
     ) -> Result<(), StoreError> {
-        written.map_err(|failure| self.judge(FatalStep::Commit, failure))?;
+        written.map_err(|failure| self.classify(FatalStep::Commit, failure))?;
         self.space.note_written(bytes);
         self.stall.unchecked.fetch_add(bytes, Ordering::Relaxed);
-        // The caller holds the committer's `desk` lock, so no other group has been written since.
+        // The caller holds the committer's `writer` lock, so no other group has been written since.
         let sequence = self.db.latest_sequence_number();
         self.advance(if sync {
             Progress::Synced(sequence)
@@ -642,8 +652,7 @@ enum Failure {
 impl Failure {
     fn is_no_space(&self) -> bool {
         match self {
-            // The binding exposes only RocksDB's message. This is the text of its sub-code `kNoSpace`.
-            Self::Rocks(error) => error.as_ref().contains("No space left on device"),
+            Self::Rocks(error) => is_no_space(error),
             Self::Injected(error) => error.kind() == io::ErrorKind::StorageFull,
         }
     }

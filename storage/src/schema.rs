@@ -11,6 +11,8 @@ use torc_protocol::store::{Hint, HintKey, StateKey, StoreError};
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub(crate) mod log;
+
 pub(crate) const RECORDS: &str = "records";
 pub(crate) const HINTS: &str = "hints";
 pub(crate) const AGREEMENT: &str = "agreement";
@@ -43,6 +45,7 @@ const TREE: u8 = 4;
 const FLOOR: u8 = 5;
 const NEWEST_BOUND: u8 = 6;
 const INDEX_STATE: u8 = 7;
+const UNSETTLED: u8 = 8;
 
 /// A group of [`StateKey`]s that can be read together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +64,8 @@ pub enum States {
     Tree,
     /// Every [`StateKey::Floor`], by bucket and partition.
     Floor,
+    /// Every [`StateKey::Unsettled`], by bucket and token.
+    Unsettled,
 }
 
 impl States {
@@ -73,6 +78,7 @@ impl States {
             Self::PeerBound => (STATE, PEER_BOUND),
             Self::Tree => (STATE, TREE),
             Self::Floor => (STATE, FLOOR),
+            Self::Unsettled => (STATE, UNSETTLED),
         }
     }
 
@@ -86,6 +92,7 @@ impl States {
                 | (Self::PeerBound, StateKey::PeerBound(_))
                 | (Self::Tree, StateKey::Tree(..))
                 | (Self::Floor, StateKey::Floor(..))
+                | (Self::Unsettled, StateKey::Unsettled(..))
         )
     }
 }
@@ -134,48 +141,44 @@ pub(crate) fn index_bounds(bucket: BucketId) -> [Vec<u8>; 2] {
     ]
 }
 
-pub(crate) fn parse_index_entry(
-    key: &[u8],
-    value: &[u8],
-    copies: &mut Copies,
-) -> Option<RecordKey> {
+pub(crate) fn parse_index_entry(key: &[u8], value: &[u8], arena: &mut Arena) -> Option<RecordKey> {
     let (bucket, key) = key.split_first_chunk()?;
     Some(RecordKey {
         bucket: BucketId(u32::from_be_bytes(*bucket)),
         token: Token(u64::from_be_bytes(value.try_into().ok()?)),
-        key: copies.copy(key),
+        key: arena.copy(key),
     })
 }
 
 /// An arena that copies many small slices into few allocations. Each copy keeps its whole allocation alive, so
 /// use it for data that is dropped together.
-pub(crate) struct Copies {
+pub(crate) struct Arena {
     room: BytesMut,
     /// Size of each allocation in bytes, unless one slice needs more.
-    piece: usize,
+    chunk: usize,
 }
 
-impl Copies {
-    pub(crate) fn in_pieces_of(piece: usize) -> Self {
+impl Arena {
+    pub(crate) fn with_chunk_size(chunk: usize) -> Self {
         let room = BytesMut::new();
-        Self { room, piece }
+        Self { room, chunk }
     }
 
     pub(crate) fn copy(&mut self, bytes: &[u8]) -> Bytes {
         if self.room.capacity() < bytes.len() {
-            self.room = BytesMut::with_capacity(self.piece.max(bytes.len()));
+            self.room = BytesMut::with_capacity(self.chunk.max(bytes.len()));
         }
         self.room.extend_from_slice(bytes);
         self.room.split().freeze()
     }
 }
 
-pub(crate) fn parse_record_key(bytes: &[u8], copies: &mut Copies) -> Option<RecordKey> {
+pub(crate) fn parse_record_key(bytes: &[u8], arena: &mut Arena) -> Option<RecordKey> {
     let (head, key) = bytes.split_at_checked(RECORD_KEY_HEAD)?;
     Some(RecordKey {
         bucket: BucketId(u32_at(head, 0)?),
         token: Token(u64_at(head, 4)?),
-        key: copies.copy(key),
+        key: arena.copy(key),
     })
 }
 
@@ -272,6 +275,10 @@ pub(crate) fn state_key(key: StateKey) -> (&'static str, Vec<u8>) {
         StateKey::Change(lane, number) => (CHANGES, with_u64(lane_tag(lane), number)),
         StateKey::Tree(bucket, partition) => (STATE, of_partition(TREE, bucket, partition)),
         StateKey::Floor(bucket, partition) => (STATE, of_partition(FLOOR, bucket, partition)),
+        StateKey::Unsettled(bucket, token) => (
+            STATE,
+            [&[UNSETTLED], &record_key(bucket, token, &[])[..]].concat(),
+        ),
     }
 }
 
@@ -305,6 +312,10 @@ pub(crate) fn parse_state_key(family: &str, bytes: &[u8]) -> Option<StateKey> {
         (STATE, PEER_BOUND, 8) => Some(StateKey::PeerBound(NodeId(number?))),
         (CHANGES, CHANGE_FIRST, 8) => Some(StateKey::Change(Lane::First, number?)),
         (CHANGES, CHANGE_LATER, 8) => Some(StateKey::Change(Lane::Later, number?)),
+        (STATE, UNSETTLED, RECORD_KEY_HEAD) => Some(StateKey::Unsettled(
+            BucketId(u32_at(rest, 0)?),
+            Token(u64_at(rest, 4)?),
+        )),
         (STATE, TREE | FLOOR, 6) => {
             let bucket = BucketId(u32_at(rest, 0)?);
             let partition = PartitionId(u16::from_be_bytes([rest[4], rest[5]]));
@@ -398,8 +409,8 @@ mod tests {
         fn record_keys_sort_as_bucket_token_key(a in any::<(u32, u64, Vec<u8>)>(), b in any::<(u32, u64, Vec<u8>)>()) {
             let encode = |k: &(u32, u64, Vec<u8>)| record_key(BucketId(k.0), Token(k.1), &k.2);
             prop_assert_eq!(encode(&a).cmp(&encode(&b)), a.cmp(&b));
-            let mut copies = Copies::in_pieces_of(64);
-            let parsed = parse_record_key(&encode(&a), &mut copies).expect("parses");
+            let mut arena = Arena::with_chunk_size(64);
+            let parsed = parse_record_key(&encode(&a), &mut arena).expect("parses");
             prop_assert_eq!((parsed.bucket.0, parsed.token.0, parsed.key.to_vec()), a);
         }
 

@@ -3,7 +3,7 @@
 //! The reserve is the main defence against a full disk. If RocksDB itself runs out of space, it stops all
 //! writes, including votes and deletes, until it can flush again. So client writes are refused early.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::statvfs;
@@ -40,6 +40,9 @@ pub(crate) fn needs(batch: &Batch) -> WritesAllowed {
         | Write::IndexSweep { .. }
         | Write::IndexRetire { .. }
         | Write::IndexDrop { .. }
+        // Its record decides.
+        | Write::LogAppend(_)
+        | Write::LogTrim { .. }
         | Write::Remove { .. }
         | Write::HintDelete { .. }
         | Write::StatePut { .. }
@@ -51,6 +54,12 @@ pub(crate) fn needs(batch: &Batch) -> WritesAllowed {
         .map(each)
         .max()
         .unwrap_or(WritesAllowed::State)
+}
+
+/// Returns the space that unprivileged users may still use on the file system of `path`, in bytes.
+#[allow(clippy::useless_conversion, reason = "32 bits on macOS")]
+pub(crate) fn free_bytes(path: &Path) -> nix::Result<u64> {
+    statvfs(path).map(|stat| u64::from(stat.blocks_available()) * stat.fragment_size())
 }
 
 /// Watches the free bytes of one file system.
@@ -157,10 +166,8 @@ impl Space {
     }
 
     fn measure(&self) -> Option<u64> {
-        match statvfs(&self.path) {
-            // Count only space available to unprivileged users, not the file system's reserved blocks.
-            #[allow(clippy::useless_conversion, reason = "32 bits on macOS")]
-            Ok(stat) => Some(u64::from(stat.blocks_available()) * stat.fragment_size()),
+        match free_bytes(&self.path) {
+            Ok(free) => Some(free),
             Err(error) => {
                 tracing::warn!(path = %self.path.display(), %error, "cannot measure free disk space");
                 None

@@ -9,7 +9,7 @@ use std::thread::{self, JoinHandle};
 
 use torc_protocol::store::{CommitId, StoreError};
 
-use crate::commit::{Deliver, EndOnPanic, Outcome};
+use crate::commit::{AbortOnPanic, Deliver, Outcome};
 use crate::rocks::join;
 
 /// Syncs everything that was written before the call.
@@ -56,7 +56,7 @@ impl Drop for Syncer {
 }
 
 fn run(queue: &Receiver<Written>, sync_log: &SyncLog, deliver: &Deliver) {
-    let _guard = EndOnPanic;
+    let _guard = AbortOnPanic;
     while let Ok(first) = queue.recv() {
         let written: Vec<Written> = std::iter::once(first).chain(queue.try_iter()).collect();
         let synced = sync_log();

@@ -44,8 +44,8 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(store: &Store) -> Self {
-        let (tell, outcomes) = channel();
-        let deliver = Arc::new(move |_, outcomes| drop(tell.send(outcomes)));
+        let (sender, outcomes) = channel();
+        let deliver = Arc::new(move |_, outcomes| drop(sender.send(outcomes)));
         let committer = store.committer(deliver).unwrap();
         Self {
             committer,

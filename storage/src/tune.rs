@@ -1,6 +1,7 @@
 //! RocksDB's options, each with its reason.
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::path::Path;
 
 use rocksdb::statistics::StatsLevel;
 use rocksdb::{
@@ -9,9 +10,9 @@ use rocksdb::{
 
 use crate::background;
 use crate::blobs::BLOB_BYTES_MIN;
-use crate::merge;
 use crate::options::Options;
-use crate::schema::{CHANGES, HINTS, INDEX, RECORDS};
+use crate::schema::{CHANGES, HINTS, INDEX, RECORDS, STATE};
+use crate::{merge, space};
 
 /// Number of successive merge operands of a key in the memtable at which they are folded into one value. Bounds
 /// the merge work of reading a hot key.
@@ -23,12 +24,21 @@ const ALWAYS_FOLD: &str = "strict_max_successive_merges=true";
 const TOTAL_ORDER: &str = "prefix_seek_opt_in_only=true";
 /// Memtable size of the column families with little traffic.
 const SMALL_BUFFER: usize = 1 << 20;
-/// Number of level 0 files that triggers a compaction (RocksDB's default, named because sizes derive from it).
-const LEVEL0_TABLES: u64 = 4;
+/// Number of level 0 files of records that triggers a compaction. Keys are hashes, so every such compaction
+/// rewrites the whole next level, and collecting more files makes that rarer.
+const LEVEL0_TABLES: u64 = 8;
+/// The same on a disk with little free space, which must hold the compaction's output.
+const LEVEL0_TABLES_CRAMPED: u64 = 4;
+/// A disk has ample space if this many memtables fit. A level 0 compaction then needs at most an eighth of it.
+const AMPLE_MEMTABLES: u64 = 16 * LEVEL0_TABLES;
+/// Maximum size of the SST and blob files that compactions write, which keeps each step below level 0 small.
+const FILE_BYTES_MAX: usize = 64 << 20;
 /// Number of level 0 files at which writes slow down (RocksDB's default, which the flush on close checks).
 pub(crate) const TABLES_SLOW: u64 = 20;
 /// Flushed WALs that are kept for reuse.
 pub(crate) const RECYCLED_WALS: usize = 4;
+/// RocksDB reserves a whole memtable's worth of disk space at a WAL's first write. Above this, that wastes too much.
+const PREALLOCATED_BYTES_MAX: usize = 32 << 20;
 const LOG_FILE_BYTES: usize = 4 << 20;
 
 /// A lock-free block cache, so that reader threads do not contend (measured: 10 % of a cached read).
@@ -74,8 +84,9 @@ pub(crate) fn database(options: &Options) -> Rocks {
     rocks.enable_statistics();
     // Counters without timers: reading the clock is what makes statistics expensive.
     rocks.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
+    let preallocate = options.write_buffer <= PREALLOCATED_BYTES_MAX;
     rocks
-        .get_options_from_string(TOTAL_ORDER)
+        .get_options_from_string(format!("{TOTAL_ORDER};allow_fallocate={preallocate}"))
         .expect("RocksDB knows the option")
 }
 
@@ -104,11 +115,18 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
             // Make level 1 as large as a full level 0, so that a compaction rewrites no more than necessary and
             // needs only a few memtables' worth of disk space.
             let buffer = options.write_buffer.max(SMALL_BUFFER) as u64;
-            rocks.set_target_file_size_base(buffer);
-            rocks.set_max_bytes_for_level_base(LEVEL0_TABLES * buffer);
+            // Half suffices: free space has changed since the memtable was sized from it.
+            let tables = if buffer / 2 <= write_buffer_max(&options.path) {
+                LEVEL0_TABLES
+            } else {
+                LEVEL0_TABLES_CRAMPED
+            };
+            rocks.set_level_zero_file_num_compaction_trigger(tables as i32);
+            rocks.set_max_bytes_for_level_base(tables * buffer);
+            rocks.set_target_file_size_base(file_bytes(options));
             // These apply once the data format allows blob files.
             rocks.set_min_blob_size(BLOB_BYTES_MIN as u64);
-            rocks.set_blob_file_size(buffer);
+            rocks.set_blob_file_size(file_bytes(options));
             rocks.set_blob_compression_type(DBCompressionType::Lz4);
             rocks.set_blob_cache(cache);
         }
@@ -127,8 +145,17 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
             rocks.add_compact_on_deletion_collector_factory(1024, 256, 0.25);
         }
         CHANGES => {
-            rocks.set_write_buffer_size((options.write_buffer / 8).max(SMALL_BUFFER));
+            let buffer = (options.write_buffer / 4).max(SMALL_BUFFER);
+            rocks.set_write_buffer_size(buffer);
+            // A flush holds both ends of a change log, so it overlaps all of level 1. Keep that level small.
+            rocks.set_target_file_size_base(buffer as u64);
+            rocks.set_max_bytes_for_level_base(buffer as u64);
             // A queue, too.
+            rocks.add_compact_on_deletion_collector_factory(1024, 256, 0.25);
+        }
+        STATE => {
+            rocks.set_write_buffer_size((options.write_buffer / 8).max(SMALL_BUFFER));
+            // The short-lived markers of transactions.
             rocks.add_compact_on_deletion_collector_factory(1024, 256, 0.25);
         }
         _ => rocks.set_write_buffer_size(SMALL_BUFFER),
@@ -138,7 +165,20 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
 
 /// Maximum input of one compaction: RocksDB's default of 25 SST files.
 pub(crate) fn compaction_bytes_max(options: &Options) -> u64 {
-    25 * options.write_buffer.max(SMALL_BUFFER) as u64
+    25 * file_bytes(options)
+}
+
+fn file_bytes(options: &Options) -> u64 {
+    options.write_buffer.clamp(SMALL_BUFFER, FILE_BYTES_MAX) as u64
+}
+
+/// Returns the largest memtable, in bytes, for which the disk of a data directory has ample free space. The
+/// directory need not exist yet. Returns 0 if the free space is unknown.
+#[must_use]
+pub fn write_buffer_max(path: &Path) -> u64 {
+    let path = std::path::absolute(path).unwrap_or_default();
+    let free = path.ancestors().find_map(|it| space::free_bytes(it).ok());
+    free.unwrap_or(0) / AMPLE_MEMTABLES
 }
 
 /// Reduces a memtable size at random by up to a quarter. Replicas take the same writes, so with equal sizes
@@ -175,6 +215,13 @@ mod tests {
     use super::*;
     use crate::Store;
     use crate::testing::{Writer, key, record};
+
+    #[test]
+    fn free_space_is_known_before_the_directory_exists() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(write_buffer_max(&folder.path().join("not/yet")) > 0);
+        assert!(write_buffer_max(Path::new("relative/data")) > 0);
+    }
 
     #[test]
     fn merges_fold_when_base_value_is_in_sst() {

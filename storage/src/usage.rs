@@ -7,7 +7,7 @@ use torc_ring::{BucketId, Token};
 use crate::blobs::BLOB_BYTES_MIN;
 use crate::error::StorageError;
 use crate::rocks::Inner;
-use crate::schema::{self, Copies, RECORDS};
+use crate::schema::{self, Arena, RECORDS};
 
 /// Minimum budget that each record costs, so that the budget bounds the number of records too.
 const RECORD_COST_MIN: usize = 4 << 10;
@@ -52,7 +52,9 @@ impl Inner {
                 large_bytes += value.len() as u64;
             }
             let outline = record::check_outline(value);
-            if outline.is_ok_and(|it| it.live && it.expiry.is_none_or(|at| at > now_micros)) {
+            if outline.is_ok_and(|it| {
+                record::holds_value(value) && it.expiry.is_none_or(|at| at > now_micros)
+            }) {
                 usage.keys += 1;
                 usage.bytes += (key.len() + value.len()) as u64;
             }
@@ -65,7 +67,7 @@ impl Inner {
             // File sizes stay accurate for unevenly filled partitions; tokens also work for data in memtables.
             let share = match self.sst_bytes(RECORDS, &first, next) {
                 sampled @ SST_SAMPLE_MIN.. => sampled as f64 / usage.disk_bytes as f64,
-                _ => schema::parse_record_key(next, &mut Copies::in_pieces_of(0))
+                _ => schema::parse_record_key(next, &mut Arena::with_chunk_size(0))
                     .map_or(1.0, |key| share_up_to(key.token)),
             };
             if share > 0.0 && share < 1.0 {

@@ -8,6 +8,7 @@ use torc_protocol::io::index::{holds_deletion, needs_entry};
 use torc_protocol::message::RecordKey;
 use torc_protocol::store::{StoreError, Sync, Write};
 
+use crate::change_log::StagedLogs;
 use crate::commit::{Backend, Waiting};
 use crate::options::Durability;
 use crate::pending::Source;
@@ -42,7 +43,11 @@ impl Writer {
         }
     }
 
-    fn batch(&self, group: &[Waiting], takes: impl Fn(&Waiting) -> bool) -> WriteBatch {
+    fn batch(
+        &self,
+        group: &[Waiting],
+        takes: impl Fn(&Waiting) -> bool,
+    ) -> (WriteBatch, StagedLogs) {
         let bytes: usize = group.iter().map(|waiting| waiting.bytes).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes + 64);
         let taken = group.iter().filter(|waiting| takes(waiting));
@@ -56,10 +61,12 @@ impl Writer {
                 );
             }
         }
+        let mut logs = StagedLogs::default();
         for write in writes {
-            self.encode(write, &mut batch);
+            self.encode(write, &mut logs, &mut batch);
         }
-        batch
+        logs.finish(&self.inner, &mut batch);
+        (batch, logs)
     }
 
     /// Returns the key whose index entry a conditional write removes.
@@ -76,8 +83,14 @@ impl Writer {
         }
     }
 
-    /// Has the records in memory follow, before anybody hears of the outcome.
-    fn note(&self, group: &[Waiting], takes: impl Fn(&Waiting) -> bool, taken: bool) {
+    /// Updates the state in memory before the outcome is delivered.
+    fn note(
+        &self,
+        group: &[Waiting],
+        takes: impl Fn(&Waiting) -> bool,
+        logs: StagedLogs,
+        taken: bool,
+    ) {
         let writes = group.iter().filter(|waiting| takes(waiting));
         for write in writes.flat_map(|waiting| &waiting.batch.writes) {
             self.inner.recent.written(write, taken);
@@ -86,9 +99,13 @@ impl Writer {
             }
         }
         self.inner.gaps.end_writes();
+        // Last, so that a read that an entry causes finds its record in the cache.
+        if taken {
+            logs.publish(&self.inner);
+        }
     }
 
-    fn encode(&self, write: &Write, out: &mut WriteBatch) {
+    fn encode(&self, write: &Write, logs: &mut StagedLogs, out: &mut WriteBatch) {
         let inner = &self.inner;
         match write {
             Write::Merge {
@@ -139,6 +156,8 @@ impl Writer {
                 out.delete_cf(inner.family(INDEX), schema::index_key(key.bucket, &key.key));
             }
             Write::IndexSweep { .. } | Write::IndexRetire { .. } => {}
+            Write::LogAppend(append) => logs.append(inner, append, out),
+            Write::LogTrim { bucket, bytes_max } => logs.trim(inner, *bucket, *bytes_max, out),
             Write::IndexDrop { bucket } => {
                 let [first, last] = schema::index_bounds(*bucket);
                 out.delete_range_cf(inner.family(INDEX), first, last);
@@ -169,7 +188,7 @@ impl Backend for Writer {
         let fits = |waiting: &Waiting| Some(space::needs(&waiting.batch)) <= room;
         let sync = inner.options.durability == Durability::Fsync
             && group.iter().any(|waiting| waiting.batch.sync != Sync::Lazy);
-        let batch = self.batch(group, fits);
+        let (batch, logs) = self.batch(group, fits);
         outcomes.extend(group.iter().map(|waiting| {
             if fits(waiting) {
                 Ok(())
@@ -185,7 +204,7 @@ impl Backend for Writer {
                 .filter(|outcome| outcome.is_ok())
                 .for_each(|outcome| *outcome = Err(error));
         }
-        self.note(group, fits, written.is_ok());
+        self.note(group, fits, logs, written.is_ok());
     }
 
     fn sync_log(&self) -> Option<SyncLog> {
@@ -221,10 +240,10 @@ impl Backend for Writer {
         if inner.space.room() != WritesAllowed::All || inner.memtables_are_full() {
             return false;
         }
-        let batch = self.batch(group, |_| true);
+        let (batch, logs) = self.batch(group, |_| true);
         let written = inner.write_unless_stalled(batch, &self.unwaiting);
         if let Some(outcome) = written {
-            self.note(group, |_| true, outcome.is_ok());
+            self.note(group, |_| true, logs, outcome.is_ok());
             outcomes.extend(group.iter().map(|_| outcome));
         }
         written.is_some()

@@ -15,8 +15,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use bytes::Bytes;
-use torc_protocol::store::{Batch, StateKey, StoreError, Sync, Write};
-use torc_storage::{Options, Store};
+use torc_protocol::store::{Batch, Leftover, StateKey, StoreError, Sync, Write};
+use torc_ring::{BucketId, ClusterVersion, Token};
+use torc_storage::{Options, StorageError, Store};
 
 use common::*;
 
@@ -93,9 +94,11 @@ fn options(place: &Path, reserve: u64) -> Options {
 
 fn fill(place: &Path, leave: u64, name: &str) -> PathBuf {
     let ballast = place.join(name);
-    let stat = nix::sys::statvfs::statvfs(place).unwrap();
-    let free = stat.blocks_available() * stat.fragment_size();
-    fs::write(&ballast, vec![1; free.saturating_sub(leave) as usize]).unwrap();
+    fs::write(
+        &ballast,
+        vec![1; free(place).saturating_sub(leave) as usize],
+    )
+    .unwrap();
     ballast
 }
 
@@ -267,4 +270,79 @@ fn copy(from: &Path, to: &Path) {
             fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
         }
     }
+}
+
+fn free(place: &Path) -> u64 {
+    let stat = nix::sys::statvfs::statvfs(place).unwrap();
+    stat.blocks_available() * stat.fragment_size()
+}
+
+/// Options with a memtable that holds 32 MiB without a flush.
+fn large_memtable(place: &Path, reserve: u64) -> Options {
+    let mut options = options(place, reserve);
+    options.write_buffer = 64 << 20;
+    options
+}
+
+#[test]
+fn a_drop_frees_a_full_disk_though_nothing_was_flushed() {
+    let test = "a_drop_frees_a_full_disk_though_nothing_was_flushed";
+    let Some(place) = small_disk(test, 192) else {
+        return;
+    };
+    let (store, _) = Store::open(large_memtable(&place, 64 << 20)).unwrap();
+    let mut commits = Commits::of(&store);
+    (0..2_000).for_each(|number| commits.commit(put(number)).unwrap());
+    fill(&place, 60 << 20, "ballast");
+    let next = write_until_full(&mut commits, 2_000);
+    let all = Leftover {
+        bucket: BucketId(1),
+        first: Token(0),
+        last: Token(u64::MAX),
+    };
+    assert_eq!(commits.write(vec![Write::Drop(all)]), Ok(()));
+    write_when_there_is_room(&mut commits, next);
+    assert_eq!(read(&store, &key(1, 0, b"k")), Ok(None));
+}
+
+#[test]
+fn a_start_without_room_uses_up_no_space_and_loses_nothing() {
+    let test = "a_start_without_room_uses_up_no_space_and_loses_nothing";
+    let Some(place) = small_disk(test, 192) else {
+        return;
+    };
+    // The first round leaves live SST and blob files. The second is not closed, and so stays in the WAL.
+    for numbers in [0..100, 100..2_000] {
+        let (store, _) = Store::open(large_memtable(&place, 0)).unwrap();
+        store.raise_format(ClusterVersion::LATEST).unwrap();
+        let mut commits = Commits::of(&store);
+        for number in numbers.clone() {
+            let mut batch = put(number);
+            if let Write::Merge { newest, .. } = &mut batch.writes[0] {
+                *newest = true;
+            }
+            commits.commit(batch).unwrap();
+        }
+        if numbers.start == 0 {
+            store.close().unwrap();
+        }
+    }
+    let ballast = fill(&place, 16 << 20, "ballast");
+    for _ in 0..2 {
+        let error = Store::open(large_memtable(&place, 0)).err().unwrap();
+        assert!(
+            matches!(
+                error,
+                StorageError::NoSpace {
+                    needed_mib: 30..40,
+                    ..
+                }
+            ),
+            "{error}"
+        );
+        assert!(free(&place) > 15 << 20);
+    }
+    fs::remove_file(ballast).unwrap();
+    let (store, _) = Store::open(large_memtable(&place, 0)).unwrap();
+    check(&store, 0..2_000);
 }

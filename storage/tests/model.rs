@@ -267,6 +267,7 @@ fn check_all(disk: &impl Disk, model: &Model, opened: &Opened) {
                 States::PeerBound => matches!(key, StateKey::PeerBound(_)),
                 States::Tree => matches!(key, StateKey::Tree(..)),
                 States::Floor => matches!(key, StateKey::Floor(..)),
+                States::Unsettled => matches!(key, StateKey::Unsettled(..)),
             })
             .map(|(key, value)| (*key, value.clone()))
             .collect();

@@ -39,7 +39,8 @@ type Place3 = (Token, Bytes, Digest);
 
 fn digests(
     disk: &impl Disk,
-    (first, last): (u64, u64),
+    first: u64,
+    last: u64,
     after: Option<(Token, Bytes)>,
     limit: usize,
 ) -> (Vec<Place3>, Option<(Token, Bytes)>) {
@@ -84,17 +85,17 @@ fn digests_come_in_order_by_pages_and_are_those_of_the_records(place: &impl Plac
         .write(vec![merge(&key(2, 5, b"another bucket"), &value(1, b"x"))])
         .unwrap();
     assert_eq!(
-        digests(&disk, (0, u64::MAX), None, 100),
+        digests(&disk, 0, u64::MAX, None, 100),
         (expected.clone(), None)
     );
     assert_eq!(
-        digests(&disk, (5, 7), None, 100),
+        digests(&disk, 5, 7, None, 100),
         (expected[1..4].to_vec(), None)
     );
-    assert_eq!(digests(&disk, (10, 20), None, 100), (Vec::new(), None));
+    assert_eq!(digests(&disk, 10, 20, None, 100), (Vec::new(), None));
     let (mut found, mut after) = (Vec::new(), None);
     loop {
-        let (page, reached) = digests(&disk, (0, u64::MAX), after, 2);
+        let (page, reached) = digests(&disk, 0, u64::MAX, after, 2);
         assert!(page.len() <= 2);
         found.extend(page);
         match reached {

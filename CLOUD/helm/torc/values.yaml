@@ -1,4 +1,4 @@
-# Your build of docker/Dockerfile, pinned by tag or digest.
+# Your build of docker/Dockerfile, as one string with its tag or digest.
 image: registry.example/torc:0.3.0
 imagePullSecrets: []
 
@@ -6,6 +6,8 @@ imagePullSecrets: []
 replicas: 3
 clusterDomain: cluster.local
 
+# The region of all pods (docs/regions.md). It cannot be changed later. Empty: `default`.
+region: ""
 # Zones that the pods are spread over. Empty: all zones.
 zones: []
 nodeSelector: {}
@@ -27,6 +29,12 @@ security:
   # Additional names in the certificates, such as a load balancer's.
   dnsNames: []
 
+# The Redis protocol, on port 6379 of the service `torc`.
+resp:
+  enabled: false
+  # The buckets of the databases 0, 1 and so on.
+  buckets: [default]
+
 durability: fsync
 # Appended to torc.toml; see `torc config default`.
 extraConfig: ""
@@ -36,6 +44,8 @@ networkPolicy:
   prometheusNamespace: monitoring
   prometheusLabels:
     app.kubernetes.io/name: prometheus
+  # The networks of nodes in other regions, which may exchange peer traffic with the pods.
+  peerCidrs: []
   # Additional rules, for example for Redis, RabbitMQ or a node-local DNS cache.
   extraEgress: []
 

@@ -272,6 +272,8 @@ fn kept_data_is_there_the_next_time() {
         demo.output().contains("Ctrl-C stops")
     });
     assert_eq!(demo.nodes().len(), 2);
+    let output = demo.output();
+    assert!(output.contains("redis-cli -p 244"), "{output}");
     assert_eq!(demo.ask(&["get", "own", "--node", &http]).1, "value");
 }
 
@@ -299,6 +301,26 @@ fn a_kept_cluster_starts_again_without_the_node_that_has_left() {
             "good morning"
         );
     }
+}
+
+#[test]
+fn a_region_outage_under_load_loses_nothing() {
+    let home = TempDir::new().expect("a folder");
+    fs::create_dir(home.path().join("tmp")).expect("a folder");
+    let run = |more: &str| {
+        let words = format!("demo region-outage --base-port 22981 --output json {more}");
+        let words: Vec<&str> = words.split(' ').collect();
+        torc(home.path(), &words).output().expect("run torc")
+    };
+    for bad in ["--regions eu", "--regions eu,eu", "--cut ap", "--nodes 9"] {
+        assert_eq!(run(bad).status.code(), Some(2), "{bad}");
+    }
+    let output = run("--regions eu=2,us=1 --rtt 20ms --keys 200 --pause 1 --durability os");
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    let verdict: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(verdict["kept"], true, "{verdict}");
+    assert!(verdict["checks"].as_u64() > Some(100), "{verdict}");
+    assert_eq!(verdict["steps"][1]["what"], "us is cut off", "{verdict}");
 }
 
 #[test]

@@ -1,4 +1,5 @@
 //! The `torc` binary, run as a user runs it.
 
+mod changes;
 mod commands;
 mod demo;

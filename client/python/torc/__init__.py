@@ -1,15 +1,24 @@
 """Client for the torc key-value store."""
 
+from ._admin import Admin, AsyncAdmin
 from ._async import AsyncBucket, AsyncClient
 from ._errors import ConditionFailed, Conflict, LockLost, LockTimeout, OutcomeUnknown, TorcError, Unavailable
+from ._follow import Change
 from ._lock import Lease
+from ._mirror import Mirror
 from ._sync import Bucket, Client
-from ._types import Delete, Entry, Expire, Get, Incr, Put, Result, ScanOptions, Siblings, Value, Written
+from ._transaction import AsyncTransaction, Transaction
+from ._types import Check, Delete, Entry, Expire, Get, Incr, Put, Result, ScanOptions, Siblings, Value, Written
 
 __all__ = [
+    "Admin",
+    "AsyncAdmin",
     "AsyncBucket",
     "AsyncClient",
+    "AsyncTransaction",
     "Bucket",
+    "Change",
+    "Check",
     "Client",
     "ConditionFailed",
     "Conflict",
@@ -21,12 +30,14 @@ __all__ = [
     "Lease",
     "LockLost",
     "LockTimeout",
+    "Mirror",
     "OutcomeUnknown",
     "Put",
     "Result",
     "ScanOptions",
     "Siblings",
     "TorcError",
+    "Transaction",
     "Unavailable",
     "Value",
     "Written",

@@ -4,14 +4,17 @@ import asyncio
 import functools
 import math
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Concatenate, ParamSpec, Self, Unpack, cast
 
+from ._follow import Change, Follower
 from ._http import AsyncTransport, Request, TransportError
 from ._lock import Lease, Lock
+from ._mirror import Mirror, Updater
 from ._nodes import Nodes, Steps, T
 from ._operations import Operations
+from ._transaction import AsyncTransaction, Runs
 from ._types import Data, Entry, ScanOptions, Value
 from ._watch import PrefixWatch, next_value
 
@@ -58,6 +61,25 @@ class AsyncBucket:
     expire = method(Operations.expire)
     update = method(Operations.update)
     batch = method(Operations.batch)
+    transact = method(Operations.transact)
+
+    async def transaction(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
+        """Awaits `function`, and commits its writes if nothing that it read has changed. Returns its result.
+
+        Otherwise it calls it again, for up to 30 seconds, so it should have no other effects. If it raises, nothing is
+        written. The commit takes effect at most once, also when it is retried on another node.
+        """
+        runs = Runs(self._operations)
+        while True:
+            run = runs.start()
+            try:
+                result = await function(AsyncTransaction(run, self._run))
+            except Exception:
+                if await self._run(runs.finish(run, has_raised=True)):
+                    raise
+            else:
+                if await self._run(runs.finish(run, has_raised=False)):
+                    return result
 
     async def scan(
         self, prefix: Data = "", *, page_size: int = 1000, **options: Unpack[ScanOptions]
@@ -91,6 +113,39 @@ class AsyncBucket:
         watch = PrefixWatch(self._operations, prefix, values, retry_for)
         while True:
             yield await self._run(watch.next_entries())
+
+    async def follow(
+        self, prefix: Data = "", *, cursor: str | None = None, values: bool = True, retry_for: float = math.inf
+    ) -> AsyncIterator[Change]:
+        """Yields the changes of a bucket that has the setting `changes`, without end; see `Change`.
+
+        Without a cursor it begins with a scan, and it scans again if it has fallen too far behind. It reconnects
+        like `watch`.
+        """
+        follower = Follower(self._operations, prefix, cursor, values, retry_for)
+        while True:
+            for change in await self._run(follower.next_changes()):
+                yield change
+
+    @asynccontextmanager
+    async def mirror(self, prefix: Data = "") -> AsyncIterator[Mirror]:
+        """Loads the keys with this prefix into a dictionary, which a task keeps current from the change stream."""
+        updater = Updater(self._operations, prefix)
+
+        async def update() -> None:
+            try:
+                await self._run(updater.run())
+            except Exception as error:
+                updater.error = error
+
+        await self._run(updater.load())
+        task = asyncio.create_task(update())
+        try:
+            yield Mirror(updater)
+        finally:
+            updater.stop()
+            task.cancel()
+            await asyncio.wait([task])
 
     @asynccontextmanager
     async def lock(self, key: Data, *, ttl: float = 10, wait: float = 60) -> AsyncIterator[Lease]:

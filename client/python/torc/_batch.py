@@ -1,17 +1,17 @@
-"""The request lines of a batch."""
+"""The request lines of a batch or a transaction."""
 
 import json
 from base64 import b64encode
 
 from ._nodes import duration
-from ._types import Delete, Expire, Get, Incr, Operation, Put, as_bytes, default_type
+from ._types import Check, Delete, Expire, Get, Incr, Operation, Put, Quorum, as_bytes, default_type
 
 
-def batch_line(operation: Operation) -> str:
+def batch_line(operation: Operation | Check, r: Quorum | None = None, w: Quorum | None = None) -> str:
     line: dict[str, str | int | None]
     match operation:
         case Get():
-            line = {"op": "get"}
+            line = {"op": "get", "r": r}
         case Put():
             line = {
                 "op": "put",
@@ -25,13 +25,16 @@ def batch_line(operation: Operation) -> str:
             line = {"op": "incr", "by": operation.by}
         case Expire():
             line = {"op": "expire", "ttl": duration(operation.ttl) or "never"}
+        case Check():
+            line = {"op": "check", "if_match": operation.if_match}
+            line["if_none_match"] = "*" if operation.if_absent else None
         case _:
-            raise TypeError(f"expected Get, Put, Delete, Incr or Expire, not {type(operation).__name__}")
+            raise TypeError(f"expected Get, Put, Delete, Incr, Expire or Check, not {type(operation).__name__}")
     line.update(encoding="base64", key=b64encode(as_bytes(operation.key)).decode())
     if isinstance(operation, Put | Incr):
         line["ttl"] = duration(operation.ttl)
         line["keep_ttl"] = True if operation.keep_ttl else None
         line["if_none_match"] = "*" if operation.if_absent else None
-    if not isinstance(operation, Get):
-        line.update(if_match=operation.if_match, idempotency_key=operation.idempotency_key)
+    if not isinstance(operation, Get | Check):
+        line.update(if_match=operation.if_match, idempotency_key=operation.idempotency_key, w=w)
     return json.dumps({name: value for name, value in line.items() if value is not None})

@@ -4,16 +4,22 @@ from typing import Any
 
 # Errors that precede any work on a request, and so have no `outcome`.
 NOT_STARTED = ("urn:torc:problem:not-ready", "urn:torc:problem:too-many-connections")
+# Failures that are recorded under an idempotency key, so that no earlier attempt can take effect afterwards.
+RECORDED = ("condition-failed", "counter-overflow", "no-such-key", "not-a-number")
 
 
 class TorcError(Exception):
-    """A failed operation. `problem` is the node's error document, and `kind` the last part of its type."""
+    """A failed operation. `problem` is the node's error document, and `kind` the last part of its type.
+
+    `index` is the position of the operation that made a transaction fail.
+    """
 
     def __init__(self, message: str, problem: dict[str, Any] | None = None) -> None:
         super().__init__(message)
         self.problem = problem or {}
         self.status: int | None = self.problem.get("status")
         self.kind = str(self.problem.get("type", "")).rpartition(":")[2]
+        self.index: int | None = self.problem.get("index")
 
 
 class Unavailable(TorcError):

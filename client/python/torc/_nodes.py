@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Self, TypeVar
 from urllib.parse import quote, unquote_to_bytes, urlencode, urlsplit
 
-from ._errors import OutcomeUnknown, TorcError, Unavailable, from_problem
+from ._errors import RECORDED, OutcomeUnknown, TorcError, Unavailable, from_problem
 from ._http import Request, Response, TransportError
 
 T = TypeVar("T")
@@ -47,7 +47,8 @@ def failure(response: Response, writes: bool) -> TorcError | None:
     except (ValueError, TypeError):
         problem = {"detail": response.body[:200].decode(errors="replace")}
     error = from_problem(problem | {"status": response.status}, writes)
-    return None if error.kind == ABSENT else error
+    # An absent key is a result, unless it made a transaction fail.
+    return None if error.kind == ABSENT and error.index is None else error
 
 
 class Node:
@@ -155,6 +156,8 @@ class Nodes:
                         self.preferred.index = index
                     return response
                 error = refusal
+            if error.index is not None and error.kind in RECORDED:
+                raise error
             if not isinstance(error, Unavailable | OutcomeUnknown):
                 break
             if self.preferred.index == index:

@@ -12,6 +12,7 @@ from ._errors import ConditionFailed, Conflict, OutcomeUnknown, Unavailable, fro
 from ._http import Response
 from ._nodes import ABSENT, Nodes, Steps, backoff, duration
 from ._types import (
+    Check,
     Data,
     Entry,
     Get,
@@ -236,8 +237,13 @@ class Operations:
         options: WriteOptions = {} if idempotency_key is None else {"idempotency_key": idempotency_key}
         return int((yield from self.write("POST", key, query, options)).body)
 
-    def batch(self, operations: Iterable[Operation]) -> Steps[list[Result]]:
-        """Runs up to 1,000 operations in one request. Each succeeds or fails on its own."""
+    def batch(
+        self, operations: Iterable[Operation], *, r: Quorum | None = None, w: Quorum | None = None
+    ) -> Steps[list[Result]]:
+        """Runs up to 1,000 operations in one request. Each succeeds or fails on its own.
+
+        `r` applies to every read, and `w` to every write.
+        """
         operations = list(operations)
         if not operations:
             return []
@@ -246,11 +252,37 @@ class Operations:
             "POST",
             f"{self.path}/_batch",
             headers={"Content-Type": "application/x-ndjson"},
-            body="\n".join(map(batch_line, operations)).encode(),
+            body="\n".join(batch_line(operation, r, w) for operation in operations).encode(),
             writes=any(writes),
         )
         lines = (line for line in map(json.loads, response.body.splitlines()) if "status" in line)
         return [batch_result(next(lines, None), is_write) for is_write in writes]
+
+    def transact(
+        self, operations: Iterable[Operation | Check], *, idempotency_key: str | None = None
+    ) -> Steps[list[Result] | None]:
+        """Runs operations on up to 256 keys of a linearizable bucket, so that all take effect or none.
+
+        Gets alone read a consistent snapshot. With an `idempotency_key` an unknown outcome is retried, and the result
+        is None if an earlier request with that key committed.
+        """
+        operations = list(operations)
+        if not operations:
+            return []
+        writes = not all(isinstance(operation, Get | Check) for operation in operations)
+        response = yield from self.nodes.send(
+            "POST",
+            f"{self.path}/_txn",
+            headers={"Content-Type": "application/json", "Idempotency-Key": idempotency_key},
+            body=f'{{"ops":[{",".join(map(batch_line, operations))}]}}'.encode(),
+            writes=writes,
+            idempotent=idempotency_key is not None,
+        )
+        try:
+            document = response.json()
+            return None if document.get("replayed") else [batch_result(line, False) for line in document["results"]]
+        except (ValueError, KeyError, AttributeError):
+            raise (OutcomeUnknown if writes else Unavailable)("the transaction's response is malformed") from None
 
     def page(
         self, prefix: Data, limit: int, cursor: str | None, options: ScanOptions

@@ -1,6 +1,7 @@
 """The blocking client."""
 
 import functools
+import inspect
 import math
 import os
 import threading
@@ -9,10 +10,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Concatenate, ParamSpec, Self, Unpack, cast
 
+from ._follow import Change, Follower
 from ._http import Request, Transport, TransportError
 from ._lock import Lease, Lock
+from ._mirror import Mirror, Updater
 from ._nodes import Nodes, Steps, T
 from ._operations import Operations
+from ._transaction import Runs, Transaction
 from ._types import Data, Entry, ScanOptions, Value
 from ._watch import PrefixWatch, next_value
 
@@ -43,6 +47,30 @@ class Bucket:
     expire = method(Operations.expire)
     update = method(Operations.update)
     batch = method(Operations.batch)
+    transact = method(Operations.transact)
+
+    def transaction(self, function: Callable[[Transaction], T]) -> T:
+        """Calls `function`, and commits its writes if nothing that it read has changed. Returns its result.
+
+        Otherwise it calls it again, for up to 30 seconds, so it should have no other effects. If it raises, nothing is
+        written. The commit takes effect at most once, also when it is retried on another node.
+        """
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("the function must not yield; calling it would not run its body")
+        runs = Runs(self._operations)
+        while True:
+            run = runs.start()
+            try:
+                result = function(Transaction(run, self._run))
+            except Exception:
+                if self._run(runs.finish(run, has_raised=True)):
+                    raise
+            else:
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError("an async function needs AsyncClient")
+                if self._run(runs.finish(run, has_raised=False)):
+                    return result
 
     def scan(
         self, prefix: Data = "", *, page_size: int = 1000, **options: Unpack[ScanOptions]
@@ -75,6 +103,37 @@ class Bucket:
         watch = PrefixWatch(self._operations, prefix, values, retry_for)
         while True:
             yield self._run(watch.next_entries())
+
+    def follow(
+        self, prefix: Data = "", *, cursor: str | None = None, values: bool = True, retry_for: float = math.inf
+    ) -> Iterator[Change]:
+        """Yields the changes of a bucket that has the setting `changes`, without end; see `Change`.
+
+        Without a cursor it begins with a scan, and it scans again if it has fallen too far behind. It reconnects
+        like `watch`.
+        """
+        follower = Follower(self._operations, prefix, cursor, values, retry_for)
+        while True:
+            yield from self._run(follower.next_changes())
+
+    @contextmanager
+    def mirror(self, prefix: Data = "") -> Iterator[Mirror]:
+        """Loads the keys with this prefix into a dictionary, which a thread keeps current from the change stream."""
+        updater = Updater(self._operations, prefix)
+
+        def update() -> None:
+            try:
+                self._run(updater.run())
+            except Exception as error:
+                updater.error = error
+
+        try:
+            self._run(updater.load())
+            threading.Thread(target=update, name="torc-mirror", daemon=True).start()
+            yield Mirror(updater)
+        finally:
+            # The thread ends with its current request.
+            updater.stop()
 
     @contextmanager
     def lock(self, key: Data, *, ttl: float = 10, wait: float = 60) -> Iterator[Lease]:

@@ -6,7 +6,7 @@ from typing import Literal, TypedDict
 from ._errors import TorcError
 
 Data = str | bytes
-Quorum = int | Literal["one", "quorum", "all"]
+Quorum = int | Literal["one", "quorum", "all", "local", "each"]
 
 
 def as_bytes(data: Data) -> bytes:
@@ -142,12 +142,22 @@ class Expire:
     idempotency_key: str | None = None
 
 
+@dataclass(frozen=True)
+class Check:
+    """A condition in a transaction: the key has this ETag, or any value for "*", or with `if_absent` none."""
+
+    key: Data
+    _: KW_ONLY
+    if_match: str | None = None
+    if_absent: bool = False
+
+
 Operation = Get | Put | Delete | Incr | Expire
 
 
 @dataclass(frozen=True)
 class Result:
-    """The result of one batch operation. A `Get` or `Expire` of an absent key has status 404 and no error.
+    """The result of one operation. A `Get` or `Expire` of an absent key has status 404 and no error.
 
     `etag` and `revision` are those of the key after the operation, also if its condition failed.
     """

@@ -1,7 +1,9 @@
 //! Rolling upgrades and forced recovery.
 
 use super::Admin;
-use crate::api::{ClusterView, RecoveryOptions, RecoveryPlan, RecoveryPreview, UpgradeStatus};
+use crate::api::{
+    ClusterDetails, ClusterView, RecoveryOptions, RecoveryPlan, RecoveryPreview, UpgradeStatus,
+};
 use crate::{Decided, Error};
 
 impl Admin {
@@ -10,6 +12,14 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn cluster(&self) -> Result<ClusterView, Error> {
+        Ok(self.cluster_details().await?.cluster)
+    }
+
+    /// Returns [`Admin::cluster`] together with the state of the regions.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn cluster_details(&self) -> Result<ClusterDetails, Error> {
         self.get("/cluster".to_owned())
             .await?
             .json("the cluster's state")

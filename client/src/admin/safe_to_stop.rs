@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::Admin;
 use crate::api::ClusterView;
 use crate::quorums::{Names, ReplicaSets, full_disks, impaired_node, lost_by_coordinator};
-use crate::{Error, RingView};
+use crate::{Error, RingReport, RingView};
 
 /// How long members get to show that they are alive, for every 64 of them: three rounds of pings.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -20,8 +20,16 @@ impl Admin {
     /// Like [`Admin::ring`].
     pub async fn safe_to_stop(&self, node: &str) -> Result<Result<(), String>, Error> {
         let responsive = self.responsive_members().await?;
-        let (ring, cluster) = (self.ring().await?, self.cluster().await?);
-        Ok(check(&ring, &cluster, &responsive, node))
+        let (RingReport { ring, regions }, seen) =
+            (self.ring_report().await?, self.cluster_details().await?);
+        let sets = ReplicaSets::of(&ring, &regions.regions, &seen.regions.placement);
+        Ok(check(
+            &ring,
+            sets.as_ref(),
+            &seen.cluster,
+            &responsive,
+            node,
+        ))
     }
 
     /// Returns the ids of the members heard from after this call began. The failure detector alone would
@@ -46,6 +54,7 @@ impl Admin {
 
 fn check(
     ring: &RingView,
+    sets: Option<&ReplicaSets<'_>>,
     cluster: &ClusterView,
     responsive: &[String],
     node: &str,
@@ -65,9 +74,8 @@ fn check(
     lost.extend(full_disks(cluster));
     lost.extend((!cluster.ready).then_some(cluster.seen_from.name.as_str()));
 
-    let sets = ReplicaSets::of(ring);
     let shortage = |lost: &Names<'_>| {
-        let spare = sets.as_ref().and_then(|sets| sets.spare(lost));
+        let spare = sets.and_then(|sets| sets.spare(lost));
         let names = lost.iter().copied().collect::<Vec<_>>().join(", ");
         if !spare.map_or(ring.buckets.is_empty(), |spare| spare >= 0) {
             Some(format!("some partitions have no quorum without {names}"))
@@ -110,7 +118,17 @@ mod tests {
             findings,
             ..ClusterView::default()
         };
-        let is_safe = |n: &u64| check(&ring, &cluster, &responsive, &format!("node-{n}")).is_ok();
+        let sets = ReplicaSets::of(&ring, &[], &[]);
+        let is_safe = |n: &u64| {
+            check(
+                &ring,
+                sets.as_ref(),
+                &cluster,
+                &responsive,
+                &format!("node-{n}"),
+            )
+            .is_ok()
+        };
         (1..=members).filter(is_safe).collect()
     }
 

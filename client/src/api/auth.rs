@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 pub use torc_ring::auth::Role;
 use utoipa::ToSchema;
 
+use super::buckets::nullable;
+
 /// A token's secret. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenSecret(pub String);
@@ -35,6 +37,51 @@ pub struct TokenRequest {
     /// Register this secret instead of generating one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<TokenSecret>,
+}
+
+/// Changes to a token. Omitted fields keep their value, and `null` removes a limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+#[allow(clippy::option_option, reason = "`null` differs from an omitted field")]
+pub struct TokenUpdate {
+    /// Its role.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, pattern = "^(read|write|admin|metrics)$")]
+    pub role: Option<Role>,
+    /// Limit it to this bucket.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "nullable")]
+    #[schema(value_type = Option<String>)]
+    pub bucket: Option<Option<String>>,
+    /// Limit it to keys with this prefix.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "nullable")]
+    #[schema(value_type = Option<String>)]
+    pub prefix: Option<Option<String>>,
+    /// Its lifetime from now, such as `90d`.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "nullable")]
+    #[schema(value_type = Option<String>)]
+    pub expires: Option<Option<String>>,
+    /// Replace its secret even if its permissions stay the same.
+    pub rotate: bool,
+}
+
+/// A changed token.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UpdatedToken {
+    /// Its new secret, which cannot be shown again; null if the old one stays valid.
+    pub token: Option<TokenSecret>,
+    /// Its name and permissions.
+    #[serde(flatten)]
+    pub info: TokenInfo,
+}
+
+impl UpdatedToken {
+    /// Combines a token and its new secret, if it has one.
+    #[must_use]
+    pub fn new(info: TokenInfo, token: Option<TokenSecret>) -> Self {
+        Self { token, info }
+    }
 }
 
 /// A token without its secret.

@@ -1,7 +1,7 @@
 //! Buckets and their settings.
 
 use serde::{Deserialize, Serialize};
-use torc_ring::{ConfigError, ConflictMode, Quorum, ReadRepair};
+use torc_ring::{ConfigError, ConflictMode, Quorum, ReadRepair, Replicas};
 use utoipa::ToSchema;
 
 use crate::{BucketView, RingBucket};
@@ -43,6 +43,50 @@ pub struct Bucket {
     /// Microseconds by which revisions run ahead of the clock, if clocks were ever set back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision_offset: Option<u64>,
+}
+
+/// A bucket, with the settings that [`Bucket`] lacks.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BucketDetails {
+    /// The other settings.
+    #[serde(flatten)]
+    pub bucket: Bucket,
+    /// Whether writes are refused.
+    #[serde(default)]
+    pub read_only: bool,
+    /// The size of the change log on each node, such as `256MiB`; null if the bucket has none.
+    pub changes: Option<String>,
+    /// When its last backup completed, in milliseconds since 1970; omitted if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_backup_ms: Option<u64>,
+    /// Replicas of each key by region, if the cluster has regions. `n` is their sum.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<std::collections::BTreeMap<String, u8>>)]
+    pub replicas: Option<Replicas>,
+    /// Only in the response to a change: likely mistakes, each with its remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+impl From<Bucket> for BucketDetails {
+    fn from(bucket: Bucket) -> Self {
+        Self {
+            bucket,
+            read_only: false,
+            changes: None,
+            last_backup_ms: None,
+            replicas: None,
+            warnings: Vec::new(),
+        }
+    }
+}
+
+/// All buckets, with all their settings.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BucketList {
+    /// The buckets, by name.
+    pub buckets: Vec<BucketDetails>,
 }
 
 /// A completed backup.
@@ -115,9 +159,64 @@ pub struct BucketRequest {
     pub revision_floor: Option<u64>,
 }
 
+/// Settings to change. Omitted ones keep their value or get their default. A `GET` response may be sent back.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BucketUpdate {
+    /// The other settings.
+    #[serde(flatten)]
+    pub settings: BucketRequest,
+    /// Whether writes are refused. With `true`, a success means that no write is in flight any more.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_only: Option<bool>,
+    /// The size of the change log on each node, from `4KiB` to `1TiB`; `null` or `off` deletes the log.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "nullable")]
+    #[schema(value_type = Option<String>)]
+    pub changes: Option<Option<String>>,
+    /// Ignored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_backup_ms: Option<u64>,
+    /// Replicas of each key by region, such as `{"eu":3,"us":3}`; at most 16 in total. Changing them moves data. The
+    /// first region runs a `linearizable` bucket's consensus; if your JSON library sorts keys, send the text `eu=3,us=3`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "object_or_text")]
+    #[schema(value_type = Option<std::collections::BTreeMap<String, u8>>)]
+    pub replicas: Option<Replicas>,
+}
+
+impl From<BucketRequest> for BucketUpdate {
+    fn from(settings: BucketRequest) -> Self {
+        Self {
+            settings,
+            ..Self::default()
+        }
+    }
+}
+
 #[allow(clippy::option_option, reason = "`null` differs from an omitted field")]
-fn nullable<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
+pub(super) fn nullable<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> Result<Option<Option<String>>, D::Error> {
     Option::deserialize(from).map(Some)
+}
+
+fn object_or_text<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Replicas>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(
+        untagged,
+        expecting = "`replicas` must be counts by region, such as {\"eu\":3,\"us\":3}"
+    )]
+    enum Given {
+        Object(Replicas),
+        Text(String),
+    }
+    match Option::deserialize(from)? {
+        None => Ok(None),
+        Some(Given::Object(replicas)) => Ok(Some(replicas)),
+        Some(Given::Text(text)) => text.parse().map(Some).map_err(serde::de::Error::custom),
+    }
 }
 
 /// A quorum as a number or a word.
@@ -126,7 +225,7 @@ fn nullable<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Option<S
 pub enum QuorumSetting {
     /// A number of replicas.
     Number(u8),
-    /// `one`, `quorum`, `all` or a number.
+    /// `one`, `quorum`, `all`, `local`, `each` or a number.
     Word(String),
 }
 
@@ -138,5 +237,29 @@ impl TryFrom<QuorumSetting> for Quorum {
             QuorumSetting::Number(number) => number.to_string().parse(),
             QuorumSetting::Word(word) => word.parse(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_takes_old_and_new_settings_and_no_others() {
+        let parse = serde_json::from_str::<BucketUpdate>;
+        let update = parse(r#"{"ttl":null,"r":2,"read_only":true}"#).expect("valid");
+        assert_eq!(
+            (update.settings.ttl, update.read_only),
+            (Some(None), Some(true))
+        );
+        for text in [
+            r#"{"replicas":{"us":3,"eu":2}}"#,
+            r#"{"replicas":"us=3,eu=2"}"#,
+        ] {
+            let replicas = parse(text).expect("valid").replicas.expect("replicas");
+            assert_eq!(replicas.to_string(), "us=3,eu=2");
+        }
+        let error = parse(r#"{"n":3,"readonly":true}"#).expect_err("misspelled");
+        assert!(error.to_string().contains("unknown field `readonly`"));
     }
 }

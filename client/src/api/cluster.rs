@@ -102,7 +102,7 @@ pub struct ClusterNode {
     #[serde(default)]
     #[schema(required)]
     pub hint_bytes: u64,
-    /// HTTP requests per second, over the last few seconds.
+    /// HTTP requests per second, over the last few seconds; absent for a dead member.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u64>,
     /// Time since anti-entropy last verified all of its replicas.

@@ -23,6 +23,8 @@ impl Finding {
     pub const DISK_STALLED: &str = "disk-stalled";
     /// The kind reported by a node that hears nothing from a live member.
     pub const PEER_UNREACHABLE: &str = "peer-unreachable";
+    /// The kind reported by a node that considers all members of another region dead.
+    pub const REGION_UNREACHABLE: &str = "region-unreachable";
 
     /// Creates the finding that `node` cannot reach `peer`.
     ///

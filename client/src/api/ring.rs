@@ -3,10 +3,11 @@
 use serde::de::{Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use torc_ring::Replicas;
 use utoipa::ToSchema;
 
 use super::BucketBrief;
-use crate::{Change, Owner, OwnersView, PlanView, RingMember, RingTable};
+use crate::{Change, Owner, OwnersView, PlanView, RingMember, RingTable, plural};
 
 /// The ring, with everything that a client needs to compute the replicas of a key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -68,13 +69,70 @@ pub struct PlanReport {
     /// Likely mistakes, each with its remedy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// In a cluster with regions, the buckets whose replica counts would change.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<PlannedReplicas>,
+}
+
+/// A bucket's replica counts by region, before and after a ring change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PlannedReplicas {
+    /// The bucket.
+    pub bucket: String,
+    /// The present counts.
+    #[schema(value_type = BTreeMap<String, u8>)]
+    pub before: Replicas,
+    /// The new counts.
+    #[schema(value_type = BTreeMap<String, u8>)]
+    pub after: Replicas,
+}
+
+impl PlannedReplicas {
+    /// Describes the change of one bucket.
+    #[must_use]
+    pub fn new(bucket: String, before: Replicas, after: Replicas) -> Self {
+        Self {
+            bucket,
+            before,
+            after,
+        }
+    }
 }
 
 impl PlanReport {
-    /// Combines a plan and its warnings.
+    /// Combines a plan and warnings, and adds those that follow from the plan's figures unless they are present.
     #[must_use]
-    pub fn new(plan: PlanView, warnings: Vec<String>) -> Self {
-        Self { plan, warnings }
+    pub fn new(plan: PlanView, mut warnings: Vec<String>) -> Self {
+        for layout in &plan.layouts {
+            let (n, buckets) = (layout.n_after, layout.buckets.join(", "));
+            let have = layout.replicas_after / plan.partitions.max(1);
+            let too_few = (have < u32::from(n)).then(|| {
+                format!(
+                    "too few nodes would remain for n = {n} ({buckets}): each key would have {}.",
+                    plural(have, "replica")
+                )
+            });
+            let abandoned = layout.partitions_majority_abandoned;
+            let loss = (abandoned > 0).then(|| {
+                format!(
+                    "{} would lose a majority of replicas ({buckets}): writes that only the removed \
+                     nodes acknowledged would be lost. If possible, restart those nodes and use \
+                     `torc ring leave` instead.",
+                    plural(abandoned, "partition")
+                )
+            });
+            for warning in too_few.into_iter().chain(loss) {
+                if !warnings.contains(&warning) {
+                    warnings.push(warning);
+                }
+            }
+        }
+        Self {
+            plan,
+            warnings,
+            replicas: Vec::new(),
+        }
     }
 }
 
@@ -91,16 +149,120 @@ pub struct RingChanges {
     pub config_version: Option<u64>,
 }
 
-/// Refuses unknown fields, which a `Change` on its own ignores.
 fn strict_changes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Change>, D::Error> {
-    let parse = |given: Value| {
-        let change = Change::deserialize(&given).map_err(D::Error::custom)?;
-        let known = serde_json::json!(change);
-        let mut fields = given.as_object().into_iter().flatten();
-        match fields.find(|(name, _)| known.get(name).is_none()) {
-            Some((name, _)) => Err(D::Error::custom(format!("unknown field `{name}`"))),
-            None => Ok(change),
+    let changes = Vec::<Value>::deserialize(from)?;
+    changes.iter().map(strict_change).collect()
+}
+
+/// Refuses unknown fields, which a `Change` on its own ignores.
+fn strict_change<E: serde::de::Error>(given: &Value) -> Result<Change, E> {
+    let change = Change::deserialize(given).map_err(E::custom)?;
+    let known = serde_json::json!(change);
+    let mut fields = given.as_object().into_iter().flatten();
+    match fields.find(|(name, _)| known.get(name).is_none()) {
+        Some((name, _)) => Err(E::custom(format!("unknown field `{name}`"))),
+        None => Ok(change),
+    }
+}
+
+/// Ring changes to plan or commit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = RingChanges)]
+#[non_exhaustive]
+pub struct RingEdits {
+    /// The changes.
+    #[schema(min_items = 1, max_items = 256)]
+    pub changes: Vec<RingEdit>,
+    /// Commit only if the configuration still has this version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config_version: Option<u64>,
+}
+
+/// A ring change of any kind.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(untagged)]
+#[non_exhaustive]
+pub enum RingEdit {
+    /// A change of the members, or of a bucket's `n`.
+    Change(Change),
+    /// A change of a bucket's regions.
+    Regions(RegionChange),
+}
+
+/// A ring change that names regions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(tag = "change", rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum RegionChange {
+    /// Set a bucket's replica count in each region.
+    Replicas {
+        /// Name of the bucket.
+        bucket: String,
+        /// The new counts, such as `{"eu":3,"us":3}`. A region that is omitted loses its replicas.
+        #[schema(value_type = BTreeMap<String, u8>)]
+        replicas: Replicas,
+    },
+}
+
+impl RingEdit {
+    /// Creates the change that gives `bucket` these replicas.
+    pub fn replicas(bucket: impl Into<String>, replicas: Replicas) -> Self {
+        let bucket = bucket.into();
+        Self::Regions(RegionChange::Replicas { bucket, replicas })
+    }
+}
+
+impl From<Change> for RingEdit {
+    fn from(change: Change) -> Self {
+        Self::Change(change)
+    }
+}
+
+impl<'de> Deserialize<'de> for RingEdit {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        /// A `Value` would sort the regions.
+        #[derive(Deserialize)]
+        #[serde(expecting = "a ring change")]
+        struct Fields {
+            replicas: Option<Replicas>,
+            #[serde(flatten)]
+            others: serde_json::Map<String, Value>,
         }
-    };
-    Vec::deserialize(from)?.into_iter().map(parse).collect()
+        let Fields { replicas, others } = Fields::deserialize(from)?;
+        let Some(replicas) = replicas else {
+            return strict_change(&Value::Object(others)).map(Self::Change);
+        };
+        let text = |name: &str| others.get(name).and_then(Value::as_str);
+        match (text("change"), text("bucket"), others.len()) {
+            (Some("replicas"), Some(bucket), 2) => Ok(Self::replicas(bucket, replicas)),
+            _ => Err(D::Error::custom(
+                "a change with `replicas` has only two other fields: `bucket`, and `change` with the value `replicas`",
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_take_a_count_or_regions_but_not_both() {
+        let parse = serde_json::from_str::<RingEdit>;
+        for text in [
+            r#"{"change":"replicas","bucket":"b","replicas":{"us":3,"eu":2}}"#,
+            r#"{"change":"replicas","bucket":"b","n":3}"#,
+        ] {
+            let edit = parse(text).expect("valid");
+            assert_eq!(serde_json::to_string(&edit).expect("JSON"), text);
+        }
+        for bad in [
+            r#"{"change":"replicas","bucket":"b","n":3,"replicas":{"eu":3}}"#,
+            r#"{"change":"leave","bucket":"b","replicas":{"eu":3}}"#,
+            r#"{"change":"leave","node":"a","force":true}"#,
+        ] {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
+    }
 }

@@ -4,7 +4,7 @@ FROM ${BASE}
 RUN groupadd --system --gid 101 nginx \
  && useradd --system --uid 101 --gid nginx --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin nginx \
  && apt-get update \
- && apt-get install -y --no-install-recommends nginx-light curl \
+ && apt-get install -y --no-install-recommends nginx-light libnginx-mod-stream curl \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/archives/*.deb \
  && mkdir -p /docker-entrypoint.d \
  && ln -sf /dev/stdout /var/log/nginx/access.log \

@@ -74,6 +74,34 @@ groups:
           description: "A node without a zone can get a replica of every key. `torc status` names it; move it with `torc ring rezone`."
           runbook: "docs/runbook.md#torczonemissing"
 
+      - alert: TorcRegionUnreachable
+        expr: min by (job, region) (torc_region_nodes_live) == 0 and max by (job, region) (torc_region_nodes) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "region {{ $labels.region }} is unreachable"
+          description: "Requests with `local` continue in each region that runs. Check the network between the regions, and that region's nodes."
+          runbook: "docs/runbook.md#torcregionunreachable"
+
+      - alert: TorcRegionLag
+        expr: max by (job, region) (torc_region_lag_seconds) > 300
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "region {{ $labels.region }} is {{ $value | humanizeDuration }} behind"
+          description: "Its `local` reads may miss writes of other regions, and losing those regions would lose the writes."
+          runbook: "docs/runbook.md#torcregionlag"
+
+      - alert: TorcWanTrafficHigh
+        # 80 Mbit/s. Set this to what your links carry, or to what you want to pay for.
+        expr: sum by (job, region) (rate(torc_wan_bytes_total{direction="out"}[10m])) > 10e6
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "region {{ $labels.region }} receives {{ $value | humanize }}B/s from other regions"
+          description: "This is expected while a region fills or catches up. Otherwise look for large writes, and for reads with `quorum` or `each`."
+          runbook: "docs/runbook.md#torcwantraffichigh"
+
       - alert: TorcQuorumFailures
         expr: job:torc_quorum_failures:ratio_rate5m > 0.01
         for: 1m
@@ -194,6 +222,15 @@ groups:
           summary: "{{ $labels.instance }} refuses large values for lack of memory"
           description: "Restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."
           runbook: "docs/runbook.md#torcmemoryexhausted"
+
+      - alert: TorcIntentsStuck
+        expr: torc_finding{kind="intents-stuck"} == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot finish transactions, so their keys stay locked"
+          description: "`torc status` names the keys. Restore a majority of their replicas."
+          runbook: "docs/runbook.md#torcintentsstuck"
 
       - alert: TorcMajorityLost
         expr: torc_finding{kind="majority-lost"} == 1

@@ -341,6 +341,20 @@ tests:
               summary: "node-1:9081 refuses large values for lack of memory"
               description: "Restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."
               runbook: "docs/runbook.md#torcmemoryexhausted"
+  - name: a node reports intents-stuck
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="intents-stuck"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcIntentsStuck, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TorcIntentsStuck
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: intents-stuck, severity: ticket}
+            exp_annotations:
+              summary: "node-1:9081 cannot finish transactions, so their keys stay locked"
+              description: "`torc status` names the keys. Restore a majority of their replicas."
+              runbook: "docs/runbook.md#torcintentsstuck"
   - name: a node reports majority-lost
     interval: 1m
     input_series:
@@ -528,3 +542,50 @@ tests:
               summary: "load shedding refuses 10 requests/s: requests"
               description: "The cluster is overloaded, or a limit is too low for the load. Add nodes, or raise the limit."
               runbook: "docs/runbook.md#torcshedding"
+  - name: a region is cut off and falls behind
+    interval: 15s
+    input_series:
+      - {series: 'torc_region_nodes{job="torc", instance="node-1:9081", region="eu"}', values: '3x80'}
+      - {series: 'torc_region_nodes{job="torc", instance="node-1:9081", region="us"}', values: '3x80'}
+      # A region whose first node is still joining has no members.
+      - {series: 'torc_region_nodes{job="torc", instance="node-1:9081", region="ap"}', values: '0x80'}
+      - {series: 'torc_region_nodes_live{job="torc", instance="node-1:9081", region="eu"}', values: '2x80'}
+      - {series: 'torc_region_nodes_live{job="torc", instance="node-1:9081", region="us"}', values: '3x20 0x60'}
+      - {series: 'torc_region_nodes_live{job="torc", instance="node-1:9081", region="ap"}', values: '0x80'}
+      - {series: 'torc_region_lag_seconds{job="torc", instance="node-1:9081", region="eu"}', values: '1x80'}
+      - {series: 'torc_region_lag_seconds{job="torc", instance="node-1:9081", region="us"}', values: '0x20 15+15x60'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: TorcRegionUnreachable, exp_alerts: []}
+      - eval_time: 6m15s
+        alertname: TorcRegionUnreachable
+        exp_alerts:
+          - exp_labels: {job: torc, region: us, severity: page}
+            exp_annotations:
+              summary: "region us is unreachable"
+              description: "Requests with `local` continue in each region that runs. Check the network between the regions, and that region's nodes."
+              runbook: "docs/runbook.md#torcregionunreachable"
+      - {eval_time: 15m, alertname: TorcRegionLag, exp_alerts: []}
+      - eval_time: 16m
+        alertname: TorcRegionLag
+        exp_alerts:
+          - exp_labels: {job: torc, region: us, severity: ticket}
+            exp_annotations:
+              summary: "region us is 11m 0s behind"
+              description: "Its `local` reads may miss writes of other regions, and losing those regions would lose the writes."
+              runbook: "docs/runbook.md#torcregionlag"
+  - name: two nodes together send a region more than its link should carry
+    interval: 1m
+    input_series:
+      - {series: 'torc_wan_bytes_total{job="torc", instance="node-1:9081", direction="out", region="us"}', values: '0+360000000x60'}
+      - {series: 'torc_wan_bytes_total{job="torc", instance="node-2:9081", direction="out", region="us"}', values: '0+360000000x60'}
+      - {series: 'torc_wan_bytes_total{job="torc", instance="node-1:9081", direction="in", region="ap"}', values: '0+900000000x60'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: TorcWanTrafficHigh, exp_alerts: []}
+      - eval_time: 45m
+        alertname: TorcWanTrafficHigh
+        exp_alerts:
+          - exp_labels: {job: torc, region: us, severity: ticket}
+            exp_annotations:
+              summary: "region us receives 12MB/s from other regions"
+              description: "This is expected while a region fills or catches up. Otherwise look for large writes, and for reads with `quorum` or `each`."
+              runbook: "docs/runbook.md#torcwantraffichigh"

@@ -32,7 +32,7 @@ pub struct Availability {
 impl Availability {
     /// Of the moments of a measurement, and of the numbers of all operations that were answered and that failed:
     /// some answers come after the last moment.
-    pub(crate) fn of(moments: &[Moment], (answered, failed): (u64, u64)) -> Self {
+    pub(crate) fn of(moments: &[Moment], answered: u64, failed: u64) -> Self {
         let part = |some: u64, others: u64| {
             if some + others == 0 {
                 1.0
@@ -160,11 +160,8 @@ mod tests {
     /// Of these moments, in which all operations ended.
     fn of(moments: &[Moment]) -> Availability {
         let total = |of: fn(&Moment) -> u32| moments.iter().map(of).map(u64::from).sum();
-        let ended = (
-            total(|moment| moment.answered),
-            total(|moment| moment.failed),
-        );
-        Availability::of(moments, ended)
+        let answered = total(|moment| moment.answered);
+        Availability::of(moments, answered, total(|moment| moment.failed))
     }
 
     fn moments(text: &str) -> Vec<Moment> {

@@ -265,7 +265,7 @@ impl RunResult {
         let phase = PhaseResult::of(run);
         let totals = phase.totals.clone();
         let answered = totals.operations - totals.errors;
-        let availability = Availability::of(&run.record.moments, (answered, totals.errors));
+        let availability = Availability::of(&run.record.moments, answered, totals.errors);
         phases.insert("run", phase);
         Self {
             target: target.kind,
@@ -367,7 +367,7 @@ pub(crate) mod tests {
             seed: 1,
             totals,
             phases: BTreeMap::from([("run", phase)]),
-            availability: Availability::of(&[], (operations, 0)),
+            availability: Availability::of(&[], operations, 0),
             longest_gap_ms: 0.0,
             instrument: Instrument::default(),
             series: Vec::new(),

@@ -6,7 +6,7 @@ use super::html::{Page, loop_of};
 use super::modes::{MODES_WORKLOAD, ModeResult, modes_table};
 use super::plot::{Frame, Line};
 use super::result::{PhaseResult, RunResult, Totals, WorkloadView};
-use super::table::{millis, missing, number, scan_note};
+use super::table::{latency_cells, missing, number, scan_note};
 use super::{Availability, Environment, Instrument, Point};
 use crate::pace::Pace;
 use crate::staleness::Staleness;
@@ -151,8 +151,8 @@ impl SweepResult {
             ));
         }
         let counted = self.combinations.iter().map(|one| one.run.missing());
-        let counted = counted.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-        lines.extend(missing(counted));
+        let (count, reads) = counted.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        lines.extend(missing(count, reads));
         let mut scan_notes: Vec<String> = self
             .combinations
             .iter()
@@ -286,19 +286,9 @@ impl SweepResult {
         ];
         let rows = self.combinations.iter().flat_map(|combination| {
             combination.run.kinds.iter().map(|(kind, totals)| {
-                let latency = totals.latency_us;
                 let mut row = vec![combination.name(), (*kind).to_owned()];
                 row.extend([totals.operations, totals.errors].map(|count| number(count as f64)));
-                row.extend(
-                    [
-                        latency.p50,
-                        latency.p90,
-                        latency.p99,
-                        latency.p999,
-                        latency.max,
-                    ]
-                    .map(millis),
-                );
+                row.extend(latency_cells(totals));
                 row
             })
         });
@@ -374,22 +364,13 @@ impl SweepResult {
 
 fn row(combination: &Combination) -> Vec<String> {
     let totals = &combination.run.totals;
-    let latency = totals.latency_us;
+
     let mut row = [combination.n, combination.r, combination.w]
         .map(|number| number.to_string())
         .to_vec();
     row.push(if combination.overlaps { "yes" } else { "no" }.to_owned());
     row.push(number(totals.throughput));
-    row.extend(
-        [
-            latency.p50,
-            latency.p90,
-            latency.p99,
-            latency.p999,
-            latency.max,
-        ]
-        .map(millis),
-    );
+    row.extend(latency_cells(totals));
     match &combination.staleness {
         Some(staleness) => row.extend([
             number(staleness.misses as f64),

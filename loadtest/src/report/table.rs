@@ -1,6 +1,6 @@
 //! Results as rows of a table.
 
-use super::result::{RunResult, Totals};
+use super::result::{PhaseResult, RunResult, Totals};
 use crate::target::ScanMethod;
 
 /// Heads of the columns of [`run_rows`].
@@ -44,7 +44,8 @@ pub fn run_rows(result: &RunResult) -> Vec<Vec<String>> {
 #[must_use]
 pub fn notes(result: &RunResult) -> Vec<String> {
     let run = result.phases.get("run");
-    let missing = run.and_then(|run| missing(run.missing()));
+    let counts = run.map(PhaseResult::missing);
+    let missing = counts.and_then(|(count, reads)| missing(count, reads));
     let notes = scan_note(result.scans).into_iter().chain(missing);
     notes
         .map(|note| format!("{}: {note}", result.target.name()))
@@ -57,23 +58,24 @@ pub(super) fn scan_note(scans: Option<ScanMethod>) -> Option<String> {
 }
 
 /// Returns a note if any reads found no record.
-pub(crate) fn missing((missing, reads): (u64, u64)) -> Option<String> {
+pub(crate) fn missing(missing: u64, reads: u64) -> Option<String> {
     let [of, all] = [missing, reads].map(|count| number(count as f64));
     (missing > 0).then(|| format!("{of} of {all} reads found no record."))
 }
 
-pub(super) fn cells(totals: &Totals) -> [String; 8] {
-    let latency = totals.latency_us;
-    [
-        number(totals.operations as f64),
-        number(totals.errors as f64),
-        number(totals.throughput),
-        millis(latency.p50),
-        millis(latency.p90),
-        millis(latency.p99),
-        millis(latency.p999),
-        millis(latency.max),
-    ]
+pub(super) fn cells(totals: &Totals) -> Vec<String> {
+    let counts = [
+        totals.operations as f64,
+        totals.errors as f64,
+        totals.throughput,
+    ];
+    [&counts.map(number)[..], &latency_cells(totals)].concat()
+}
+
+/// Returns the percentiles and the maximum, in milliseconds.
+pub(super) fn latency_cells(totals: &Totals) -> [String; 5] {
+    let us = totals.latency_us;
+    [us.p50, us.p90, us.p99, us.p999, us.max].map(millis)
 }
 
 /// Microseconds as milliseconds.

@@ -5,10 +5,12 @@ use std::fmt::Write as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
+use serde_json::json;
 use torc_client::Quorum;
 
 use super::http::{Asked, Http};
 use super::scan::prefix_end;
+use super::transfer::{Account, Bank};
 use super::{Done, Failure, Request, Target};
 
 /// A connection to etcd.
@@ -91,21 +93,13 @@ impl Etcd {
         if !self.body.ends_with('}') {
             self.body.push_str("\"}");
         }
-        let asked = Asked {
-            header: None,
-            method: "POST",
-            path: &[path],
-            content_type: Some("application/json"),
-            body: self.body.as_bytes(),
-        };
-        let answer = self.http.exchange(asked).await?;
-        if answer.status != 200 {
-            return Err(self.http.failure(&answer));
-        }
+        let path = [path];
+        let asked = Asked::post(&path, "application/json", self.body.as_bytes());
+        let body = self.http.fetch(asked).await?;
         if !matches!(request, Request::Get { .. } | Request::Scan { .. }) {
             return Ok(Done::Written);
         }
-        let body = self.http.body(&answer.body);
+
         let range: Range<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         self.revision = 0;
         let enough = range.kvs.len() >= request.records_min();
@@ -122,29 +116,28 @@ impl Etcd {
 
     /// Writes in a transaction, if the key is unchanged since the last read.
     pub(super) async fn swap(&mut self, key: &str, value: &[u8]) -> Result<bool, Failure> {
+        self.put_if_unchanged(&[(key, self.revision, value)]).await
+    }
+
+    /// Writes each key and value in one transaction, if every key has the given revision.
+    async fn put_if_unchanged(&mut self, puts: &[(&str, u64, &[u8])]) -> Result<bool, Failure> {
         #[derive(Deserialize)]
         struct Transaction {
             #[serde(default)]
             succeeded: bool,
         }
-        let key = STANDARD.encode(key);
-        let body = serde_json::json!({
-            "compare": [{"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": self.revision}],
-            "success": [{"request_put": {"key": key, "value": STANDARD.encode(value)}}],
-        }).to_string();
-        let asked = Asked {
-            method: "POST",
-            path: &["/v3/kv/txn"],
-            content_type: Some("application/json"),
-            header: None,
-            body: body.as_bytes(),
-        };
-        let answer = self.http.exchange(asked).await?;
-        if answer.status != 200 {
-            return Err(self.http.failure(&answer));
+        let (mut compare, mut success) = (Vec::new(), Vec::new());
+        for (key, revision, value) in puts {
+            let key = STANDARD.encode(key);
+            compare.push(
+                json!({"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": revision}),
+            );
+            success.push(json!({"request_put": {"key": key, "value": STANDARD.encode(value)}}));
         }
-        let done: Transaction =
-            serde_json::from_slice(self.http.body(&answer.body)).map_err(|_| Failure::Malformed)?;
+        let body = json!({"compare": compare, "success": success}).to_string();
+        let asked = Asked::post(&["/v3/kv/txn"], "application/json", body.as_bytes());
+        let body = self.http.fetch(asked).await?;
+        let done: Transaction = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         Ok(done.succeeded)
     }
 
@@ -160,5 +153,50 @@ impl Etcd {
             "\"}"
         };
         self.body.push_str(rest);
+    }
+}
+
+impl Bank for Etcd {
+    type Version = u64;
+
+    async fn read(&mut self, keys: [&str; 2]) -> Result<Vec<Account<u64>>, Failure> {
+        #[derive(Deserialize)]
+        struct Transaction<'a> {
+            #[serde(borrow)]
+            responses: Vec<Response<'a>>,
+        }
+        #[derive(Deserialize)]
+        struct Response<'a> {
+            #[serde(borrow)]
+            response_range: Range<'a>,
+        }
+        let ranges = keys.map(|key| json!({"request_range": {"key": STANDARD.encode(key)}}));
+        let body = json!({ "success": ranges }).to_string();
+        let asked = Asked::post(&["/v3/kv/txn"], "application/json", body.as_bytes());
+        let body = self.http.fetch(asked).await?;
+        let done: Transaction<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
+        let account = |response: &Response<'_>| {
+            let Some(pair) = response.response_range.kvs.first() else {
+                return Ok(Account::missing());
+            };
+            let value = STANDARD
+                .decode(pair.value)
+                .map_err(|_| Failure::Malformed)?;
+            let revision = pair.mod_revision.parse().map_err(|_| Failure::Malformed)?;
+            Account::parse(&value, revision)
+        };
+        done.responses.iter().map(account).collect()
+    }
+
+    async fn write(&mut self, keys: [&str; 2], accounts: &[Account<u64>]) -> Result<bool, Failure> {
+        let values = [0, 1].map(|at| accounts[at].balance.to_string());
+        let puts = [0, 1].map(|at| {
+            (
+                keys[at],
+                accounts[at].version.unwrap_or(0),
+                values[at].as_bytes(),
+            )
+        });
+        self.put_if_unchanged(&puts).await
     }
 }

@@ -9,6 +9,7 @@ use torc_client::Quorum;
 
 use super::grpc::{Channel, Pool};
 use super::scan::prefix_end;
+use super::transfer::{Account, Bank};
 use super::{Asking, Done, Failure, Request};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -73,6 +74,8 @@ struct Compare {
 
 #[derive(Message)]
 struct RequestOp {
+    #[prost(message, optional, tag = "1")]
+    request_range: Option<RangeRequest>,
     #[prost(message, optional, tag = "2")]
     request_put: Option<PutRequest>,
 }
@@ -89,6 +92,14 @@ struct TxnRequest {
 struct TxnResponse {
     #[prost(bool, tag = "2")]
     succeeded: bool,
+    #[prost(message, repeated, tag = "3")]
+    responses: Vec<ResponseOp>,
+}
+
+#[derive(Message)]
+struct ResponseOp {
+    #[prost(message, optional, tag = "1")]
+    response_range: Option<RangeResponse>,
 }
 
 /// A client of etcd with one request in flight.
@@ -147,18 +158,61 @@ impl EtcdGrpc {
 
     /// Writes the key in a transaction if it is unchanged since the last read. Returns whether it was written.
     pub(super) async fn swap(&mut self, key: &str, value: &Bytes) -> Result<bool, Failure> {
-        let request = TxnRequest {
-            compare: vec![Compare {
+        self.put_if_unchanged(&[(key, self.last.mod_revision, value.clone())])
+            .await
+    }
+
+    /// Writes each key and value in one transaction, if every key has the given revision.
+    async fn put_if_unchanged(&mut self, puts: &[(&str, i64, Bytes)]) -> Result<bool, Failure> {
+        let mut request = TxnRequest::default();
+        for (key, revision, value) in puts {
+            request.compare.push(Compare {
                 target: COMPARE_MOD_REVISION,
-                key: key.into(),
-                mod_revision: Some(self.last.mod_revision),
-            }],
-            success: vec![RequestOp {
+                key: (*key).into(),
+                mod_revision: Some(*revision),
+            });
+            request.success.push(RequestOp {
+                request_range: None,
                 request_put: Some(put(key, value)),
-            }],
-        };
+            });
+        }
         let response: TxnResponse = self.channel.call(TXN, &request).await?;
         Ok(response.succeeded)
+    }
+}
+
+impl Bank for EtcdGrpc {
+    type Version = i64;
+
+    async fn read(&mut self, keys: [&str; 2]) -> Result<Vec<Account<i64>>, Failure> {
+        let range = |key: &str| RequestOp {
+            request_range: Some(RangeRequest {
+                key: key.into(),
+                ..RangeRequest::default()
+            }),
+            request_put: None,
+        };
+        let request = TxnRequest {
+            compare: Vec::new(),
+            success: keys.map(range).into(),
+        };
+        let response: TxnResponse = self.channel.call(TXN, &request).await?;
+        let account = |response: &ResponseOp| {
+            let range = response.response_range.as_ref().ok_or(Failure::Malformed)?;
+            match range.kvs.first() {
+                Some(entry) => Account::parse(&entry.value, entry.mod_revision),
+                None => Ok(Account::missing()),
+            }
+        };
+        response.responses.iter().map(account).collect()
+    }
+
+    async fn write(&mut self, keys: [&str; 2], accounts: &[Account<i64>]) -> Result<bool, Failure> {
+        let puts = [0, 1].map(|at| {
+            let Account { balance, version } = &accounts[at];
+            (keys[at], version.unwrap_or(0), balance.to_string().into())
+        });
+        self.put_if_unchanged(&puts).await
     }
 }
 

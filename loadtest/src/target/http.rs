@@ -71,12 +71,24 @@ pub(crate) struct Asked<'a> {
 
 impl<'a> Asked<'a> {
     pub(crate) fn get(path: &'a [&'a str]) -> Self {
+        Self::new("GET", path, &[])
+    }
+
+    /// A request without a content type or another header.
+    pub(crate) fn new(method: &'static str, path: &'a [&'a str], body: &'a [u8]) -> Self {
         Self {
-            method: "GET",
+            method,
             path,
             content_type: None,
             header: None,
-            body: &[],
+            body,
+        }
+    }
+
+    pub(crate) fn post(path: &'a [&'a str], content_type: &'static str, body: &'a [u8]) -> Self {
+        Self {
+            content_type: Some(content_type),
+            ..Self::new("POST", path, body)
         }
     }
 }
@@ -137,6 +149,15 @@ impl Http {
             self.go_on();
             Err(Failure::Timeout)
         })
+    }
+
+    /// Returns the body of the response, or fails unless its status is 200.
+    pub(crate) async fn fetch(&mut self, asked: Asked<'_>) -> Result<&[u8], Failure> {
+        let response = self.exchange(asked).await?;
+        if response.status != 200 {
+            return Err(self.failure(&response));
+        }
+        Ok(self.body(&response.body))
     }
 
     async fn ask(&mut self, asked: Asked<'_>) -> Result<Answered, Failure> {

@@ -9,6 +9,7 @@ mod redis;
 mod scan;
 mod server;
 mod torc;
+mod transfer;
 
 use std::fmt;
 use std::str::FromStr;
@@ -27,6 +28,8 @@ use crate::error::Error;
 
 /// Time for a target to say that it is there.
 const PROBE_MAX: Duration = Duration::from_secs(5);
+/// The key that a probe reads. It need not exist.
+const PROBE_KEY: &str = "user0";
 
 /// Kinds of targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -190,12 +193,10 @@ impl Target {
     /// connections to the others go on to it.
     ///
     /// # Errors
-    /// When nobody answers, or it would.
+    /// When nobody answers, all who answer refuse a read, or it would.
     pub async fn probe(&self, allow_remote: bool) -> Result<(), Error> {
         let members = match self.kind {
-            TargetKind::TorcClient => torc::members(self)
-                .await
-                .map_err(|error| self.unreachable(&error))?,
+            TargetKind::TorcClient => self.torc_members().await?,
             TargetKind::RedisCluster => redis::members(self)
                 .await
                 .map_err(|error| self.unreachable(&error))?,
@@ -205,14 +206,51 @@ impl Target {
             Address::check(&member, allow_remote)?;
         }
         let connector = Connector::new(self)?;
-        let mut seen = Ok(());
+        let (mut refusal, mut last) = (None, Failure::NotConnected);
         for at in 0..self.addresses.len() {
-            seen = answers(connector.connection(at)).await;
-            if seen.is_ok() {
-                break;
+            match answers(connector.connection(at)).await {
+                Ok(()) => return Ok(()),
+                Err(Failure::Status(status) | Failure::Rejected(status)) => {
+                    refusal = Some((at, status));
+                }
+                Err(failure) => last = failure,
             }
         }
-        seen.map_err(|failure| self.unreachable(&failure))
+        Err(match refusal {
+            Some((at, status)) => self.explain_refusal(at, status).await,
+            None => self.unreachable(&last),
+        })
+    }
+
+    /// Repeats the refused read for the node's explanation, which a [`Failure`] does not keep.
+    async fn explain_refusal(&self, at: usize, status: u16) -> Error {
+        let problem = match self.kind {
+            TargetKind::Torc | TargetKind::TorcClient => {
+                let mut wire = torc::Torc::new(self, at);
+                let asked = tokio::time::timeout(PROBE_MAX, wire.problem_of_get(PROBE_KEY));
+                asked.await.ok().flatten()
+            }
+            _ => None,
+        };
+        let problem = problem.filter(|it| it.status == status);
+        Error::Refused {
+            target: self.kind.name(),
+            address: self.addresses[at].text.clone(),
+            status,
+            reason: problem.map_or_else(|| format!("HTTP {status}"), |it| it.to_string()),
+        }
+    }
+
+    async fn torc_members(&self) -> Result<Vec<String>, Error> {
+        torc::members(self).await.map_err(|error| match error {
+            torc_client::Error::Refused { node, problem, .. } => Error::Refused {
+                target: self.kind.name(),
+                address: node,
+                status: problem.status,
+                reason: problem.to_string(),
+            },
+            other => self.unreachable(&other),
+        })
     }
 
     /// The same torc through all of its nodes that answer here, if one address was given and there are more: who is
@@ -224,9 +262,7 @@ impl Target {
         if self.addresses.len() > 1 {
             return Ok(self.clone());
         }
-        let members = torc::members(self)
-            .await
-            .map_err(|error| self.unreachable(&error))?;
+        let members = self.torc_members().await?;
         if members.len() < 2 {
             return Ok(self.clone());
         }
@@ -266,7 +302,7 @@ impl Target {
 
 /// Whether a connection's first address answers.
 async fn answers(mut connection: Connection) -> Result<(), Failure> {
-    let asked = connection.perform(Request::Get { key: "user0" });
+    let asked = connection.perform(Request::Get { key: PROBE_KEY });
     match tokio::time::timeout(PROBE_MAX, asked).await {
         Ok(answered) => answered.map(|_| ()),
         Err(_) => Err(Failure::Timeout),

@@ -108,11 +108,7 @@ pub(super) async fn scan(
     let (mut found, mut cursor) = (0, None::<String>);
     while began.elapsed() < asking.deadline {
         let path = page_path(asking, selection, count - found, cursor.as_deref());
-        let response = http.exchange(Asked::get(&[&path])).await?;
-        let body = http.body(&response.body);
-        if response.status != 200 {
-            return Err(http.failure(&response));
-        }
+        let body = http.fetch(Asked::get(&[&path])).await?;
         let page: Page<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         found += page.keys.len();
         if found >= count {

@@ -1,17 +1,17 @@
 //! torc over HTTP, and through its own client.
 
 use std::fmt::Write as _;
-use std::ops::Range;
 
 use bytes::Bytes;
 use serde::Deserialize;
 use torc_client::{
-    AtomicOptions, Cause, Client, ClientConfig, Condition, Error as ClientError, Quorum,
-    ReadOptions, ScanOptions, WriteOptions,
+    AtomicOptions, BatchLine, BatchReply, Cause, Client, ClientConfig, Condition,
+    Error as ClientError, Problem, Quorum, ReadOptions, ScanOptions, TransactOptions, WriteOptions,
 };
 
 use super::http::{Asked, Http};
 use super::scan::{ScanMethod, Selection, scan};
+use super::transfer::{Account, Bank};
 use super::{Asking, Done, Failure, Request, Target};
 use crate::error::Error;
 
@@ -62,20 +62,22 @@ impl Torc {
                 return scan(&mut self.http, &self.asking, selection, keys.len()).await;
             }
         };
-        let asked = Asked {
-            header: None,
-            method,
-            path: &[&self.path, key, query],
-            content_type: None,
-            body,
-        };
-        let answer = self.http.exchange(asked).await?;
+        let path = [&self.path, key, query];
+        let answer = self.http.exchange(Asked::new(method, &path, body)).await?;
         match answer.status {
             200 | 300 => Ok(Done::Value(self.http.body(&answer.body))),
             204 => Ok(Done::Written),
             404 if says(self.http.body(&answer.body), b"no-such-key") => Ok(Done::Missing),
             _ => Err(self.http.failure(&answer)),
         }
+    }
+
+    /// Reads a key, and returns the problem document if the read is refused.
+    pub(super) async fn problem_of_get(&mut self, key: &str) -> Option<Problem> {
+        let path = [&self.path, key, &self.read_query];
+        let answer = self.http.exchange(Asked::get(&path)).await.ok()?;
+        let problem = serde_json::from_slice(self.http.body(&answer.body)).ok();
+        problem.filter(|_| answer.status >= 400)
     }
 
     /// Stands in for a scan on a bucket without an ordered index.
@@ -85,27 +87,19 @@ impl Torc {
             push_get(&mut self.lines, key, self.asking.r);
             self.lines.push('\n');
         }
-        let asked = Asked {
-            header: None,
-            method: "POST",
-            path: &[&self.batch],
-            content_type: Some("application/x-ndjson"),
-            body: self.lines.as_bytes(),
-        };
-        let answer = self.http.exchange(asked).await?;
-        if answer.status != 200 {
-            return Err(self.http.failure(&answer));
-        }
-        self.check_lines(&answer.body, keys.len())?;
-        Ok(Done::Value(self.http.body(&answer.body)))
+        let path = [self.batch.as_str()];
+        let asked = Asked::post(&path, "application/x-ndjson", self.lines.as_bytes());
+        let body = self.http.fetch(asked).await?;
+        Self::check_lines(body, keys.len())?;
+        Ok(Done::Value(body))
     }
 
-    fn check_lines(&self, body: &Range<usize>, count: usize) -> Result<(), Failure> {
+    fn check_lines(body: &[u8], count: usize) -> Result<(), Failure> {
         #[derive(Deserialize)]
         struct Line {
             status: u16,
         }
-        let lines = self.http.body(body).split(|byte| *byte == b'\n');
+        let lines = body.split(|byte| *byte == b'\n');
         let mut seen = 0;
         for line in lines.filter(|line| !line.is_empty()) {
             let line: Line = serde_json::from_slice(line).map_err(|_| Failure::Malformed)?;
@@ -155,18 +149,74 @@ impl Torc {
     }
 
     pub(super) async fn increment(&mut self, key: &str) -> Result<(), Failure> {
-        let asked = Asked {
-            method: "POST",
-            path: &[&self.path, key, "?incr=1"],
-            content_type: None,
-            header: None,
-            body: &[],
-        };
+        let path = [&self.path, key, "?incr=1"];
+        let asked = Asked::new("POST", &path, &[]);
+        self.http.fetch(asked).await.map(drop)
+    }
+}
+
+impl Torc {
+    /// Runs the operations in `lines` as a transaction. Returns the response, or `None` if a condition failed.
+    async fn transact(&mut self) -> Result<Option<&[u8]>, Failure> {
+        let (path, body) = (
+            [self.path.as_str(), "_txn"],
+            format!(r#"{{"ops":[{}]}}"#, self.lines.trim_end_matches(',')),
+        );
+        let asked = Asked::post(&path, "application/json", body.as_bytes());
         let answer = self.http.exchange(asked).await?;
         match answer.status {
-            200 => Ok(()),
+            200 => Ok(Some(self.http.body(&answer.body))),
+            412 => Ok(None),
             _ => Err(self.http.failure(&answer)),
         }
+    }
+}
+
+impl Bank for Torc {
+    type Version = String;
+
+    async fn read(&mut self, keys: [&str; 2]) -> Result<Vec<Account<String>>, Failure> {
+        #[derive(Deserialize)]
+        struct Results<'a> {
+            #[serde(borrow)]
+            results: Vec<Entry<'a>>,
+        }
+        #[derive(Deserialize)]
+        struct Entry<'a> {
+            value: Option<&'a str>,
+            etag: Option<String>,
+        }
+        self.lines.clear();
+        for key in keys {
+            push_get(&mut self.lines, key, None);
+            self.lines.push(',');
+        }
+        let body = self.transact().await?.ok_or(Failure::Malformed)?;
+        let Results { results } = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
+        let account = |entry: Entry<'_>| match (entry.value, entry.etag) {
+            (Some(value), Some(etag)) => Account::parse(value.as_bytes(), etag),
+            _ => Ok(Account::missing()),
+        };
+        results.into_iter().map(account).collect()
+    }
+
+    async fn write(
+        &mut self,
+        keys: [&str; 2],
+        accounts: &[Account<String>],
+    ) -> Result<bool, Failure> {
+        self.lines.clear();
+        for (key, Account { balance, version }) in keys.iter().zip(accounts) {
+            let (name, tag) = version
+                .as_deref()
+                .map_or(("if_none_match", "*"), |etag| ("if_match", etag));
+            // Writing into a String cannot fail.
+            let _ = write!(
+                self.lines,
+                r#"{{"op":"put","key":"{key}","value":"{balance}","{name}":"{tag}"}},"#
+            );
+        }
+        Ok(self.transact().await?.is_some())
     }
 }
 
@@ -330,6 +380,45 @@ impl Routed {
             .incr(&self.bucket, key.as_bytes(), 1, &AtomicOptions::default())
             .await;
         added.map(|_| ()).map_err(|error| failure(&error))
+    }
+}
+
+impl Bank for Routed {
+    type Version = String;
+
+    async fn read(&mut self, keys: [&str; 2]) -> Result<Vec<Account<String>>, Failure> {
+        let (gets, options) = (keys.map(BatchLine::get), TransactOptions::default());
+        let read = self.client.transact(&self.bucket, &gets, &options).await;
+        let read = read.map_err(|error| failure(&error))?;
+        let account = |result: &BatchReply| match (result.value(), result.etag()) {
+            (Some(value), Some(etag)) => Account::parse(&value, etag.to_owned()),
+            _ => Ok(Account::missing()),
+        };
+        read.results()
+            .unwrap_or_default()
+            .iter()
+            .map(account)
+            .collect()
+    }
+
+    async fn write(
+        &mut self,
+        keys: [&str; 2],
+        accounts: &[Account<String>],
+    ) -> Result<bool, Failure> {
+        let put = |(key, account): (&&str, &Account<String>)| {
+            let unchanged = account
+                .version
+                .clone()
+                .map_or(Condition::Absent, Condition::Matches);
+            BatchLine::put(key, account.balance.to_string()).condition(&unchanged)
+        };
+        let puts: Vec<_> = keys.iter().zip(accounts).map(put).collect();
+        let options = TransactOptions::default();
+        match self.client.transact(&self.bucket, &puts, &options).await {
+            Err(error) if !error.is_condition_failed() => Err(failure(&error)),
+            result => Ok(result.is_ok()),
+        }
     }
 }
 

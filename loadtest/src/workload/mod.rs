@@ -24,6 +24,8 @@ use crate::error::Error;
 
 /// Records in one scan: uniform from 1 to this, as YCSB's workload E has it.
 pub const SCAN_MAX: u64 = 100;
+/// The balance with which an account of [`Kind::Transfer`] starts.
+pub const OPENING_BALANCE: i64 = 1_000;
 /// Bytes of random data that values are cut from, besides the length of the largest value.
 const POOL_BYTES: usize = 1 << 20;
 
@@ -49,10 +51,12 @@ pub enum Kind {
     Incr,
     /// Read all records that share a prefix; see [`Workload::keys_per_prefix`].
     Prefix,
+    /// Read two accounts and move money between them in a transaction, repeated until that succeeds.
+    Transfer,
 }
 
 /// All kinds, in the order of [`Kind`]'s numbers.
-pub const KINDS: [Kind; 9] = [
+pub const KINDS: [Kind; 10] = [
     Kind::Get,
     Kind::Put,
     Kind::Insert,
@@ -62,6 +66,7 @@ pub const KINDS: [Kind; 9] = [
     Kind::Cas,
     Kind::Incr,
     Kind::Prefix,
+    Kind::Transfer,
 ];
 
 impl Kind {
@@ -78,6 +83,7 @@ impl Kind {
             Self::Cas => "cas",
             Self::Incr => "incr",
             Self::Prefix => "prefix",
+            Self::Transfer => "transfer",
         }
     }
 
@@ -90,7 +96,7 @@ impl Kind {
     pub(crate) fn reads(self) -> bool {
         matches!(
             self,
-            Self::Get | Self::Scan | Self::Prefix | Self::Rmw | Self::Cas
+            Self::Get | Self::Scan | Self::Prefix | Self::Rmw | Self::Cas | Self::Transfer
         )
     }
 }
@@ -124,6 +130,13 @@ impl Mix {
     #[must_use]
     pub fn has(&self, kind: Kind) -> bool {
         self.0[kind as usize] > 0
+    }
+
+    /// Returns whether every operation is of this kind.
+    pub(crate) fn has_only(&self, kind: Kind) -> bool {
+        KINDS
+            .into_iter()
+            .all(|other| self.has(other) == (other == kind))
     }
 
     /// Returns whether it has range or prefix scans.
@@ -236,12 +249,12 @@ impl Workload {
         }
     }
 
-    /// Returns `cas` or `incr` over uniformly chosen keys, or one of YCSB's workloads.
+    /// Returns `cas`, `incr` or `transfer` over uniformly chosen keys, or one of YCSB's workloads.
     ///
     /// # Errors
     /// When there is none of that name.
     pub fn named(name: &str, records: u64, value_size: ValueSize) -> Result<Self, Error> {
-        let Some(kind) = [Kind::Cas, Kind::Incr]
+        let Some(kind) = [Kind::Cas, Kind::Incr, Kind::Transfer]
             .into_iter()
             .find(|kind| kind.name() == name)
         else {
@@ -274,7 +287,7 @@ impl Workload {
                 return Err(Error::UnknownName {
                     what: "workload",
                     given: letter.chars().take(100).collect(),
-                    known: "a, b, c, d, e, f, cas, incr",
+                    known: "a, b, c, d, e, f, cas, incr, transfer",
                 });
             }
         };
@@ -293,6 +306,11 @@ impl Workload {
 #[must_use]
 pub fn key(record: u64) -> String {
     format!("user{}", zipf::hash(record))
+}
+
+/// The key of an account.
+pub(crate) fn account(number: u64) -> String {
+    format!("account{number}")
 }
 
 /// Counts records as they are inserted, by all workers together.
@@ -343,6 +361,8 @@ pub(crate) struct Drawn {
     pub(crate) record: u64,
     /// Records of a scan; 1 for others.
     pub(crate) count: u64,
+    /// The account that a transfer pays, which is never `record`.
+    pub(crate) payee: u64,
 }
 
 /// Draws operations for one worker.
@@ -391,10 +411,15 @@ impl Generator {
             Kind::Prefix => keys_per_prefix.min(self.records.known() - record),
             _ => 1,
         };
+        let payee = match (kind == Kind::Transfer).then(|| self.record()) {
+            Some(other) if other != record => other,
+            _ => (record + 1) % self.records.known().max(2),
+        };
         Drawn {
             kind,
             record,
             count,
+            payee,
         }
     }
 

@@ -218,9 +218,9 @@ fn a_redis_cluster_is_driven() {
     check(&drive(&format!("redis-cluster={}", server.address)));
 }
 
-/// Returns the sum of the counters of `incr`, read through the HTTP gateway.
-fn sum_of_counters(address: SocketAddr) -> u64 {
-    let [key, range_end] = ["counter", "countes"].map(|key| STANDARD.encode(key));
+/// Returns the numbers in a range of keys, read through the HTTP gateway.
+fn numbers(address: SocketAddr, range: [&str; 2]) -> Vec<u64> {
+    let [key, range_end] = range.map(|key| STANDARD.encode(key));
     let body = serde_json::json!({"key": key, "range_end": range_end}).to_string();
     let mut stream = TcpStream::connect(address).expect("a connection");
     let length = body.len();
@@ -237,7 +237,9 @@ fn sum_of_counters(address: SocketAddr) -> u64 {
         String::from_utf8(value).ok()?.parse().ok()
     };
     let entries = range["kvs"].as_array().expect("counters").iter();
-    entries.map(|entry| counter(entry).expect("a number")).sum()
+    entries
+        .map(|entry| counter(entry).expect("a number"))
+        .collect()
 }
 
 fn check_etcd(kind: &str) {
@@ -255,7 +257,15 @@ fn check_etcd(kind: &str) {
         "{atomic:?}"
     );
     let increments = atomic.phases["run"].kinds["incr"].operations;
-    assert_eq!(sum_of_counters(server.address), increments);
+    let counters = numbers(server.address, ["counter", "countes"]);
+    assert_eq!(counters.iter().sum::<u64>(), increments);
+
+    let transfers = drive_mix(&spec, "transfer=1");
+    let totals = &transfers.totals;
+    assert_eq!((totals.errors, totals.missing), (0, 0), "{transfers:?}");
+    let balances = numbers(server.address, ["account", "accounu"]);
+    assert!(balances.iter().any(|&balance| balance != 1_000));
+    assert_eq!(balances.iter().sum::<u64>(), 1_000 * balances.len() as u64);
 
     let deleting = drive_mix(&spec, "get=1,delete=1");
     assert_eq!(deleting.totals.errors, 0, "{deleting:?}");

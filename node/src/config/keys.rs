@@ -12,6 +12,8 @@ use super::units::{format_duration, format_size};
 pub(super) enum Kind {
     /// 1–64 bytes of `a-z A-Z 0-9 _ - .`.
     Name,
+    /// The name of a region.
+    Region,
     /// A path.
     Path,
     /// `IP:port`.
@@ -43,6 +45,7 @@ impl Kind {
     pub(super) fn expected(&self) -> String {
         match self {
             Self::Name => "a name of 1-64 bytes of a-z A-Z 0-9 _ - .".to_owned(),
+            Self::Region => "a name of 1-32 bytes of a-z 0-9 _ -".to_owned(),
             Self::Path => "a path".to_owned(),
             Self::Socket => {
                 "an IP:PORT address with a nonzero port, such as \"127.0.0.1:8081\"".to_owned()
@@ -189,6 +192,19 @@ pub(super) static KEYS: &[Key] = &[
         "Peer listener: QUIC over UDP.",
     ),
     optional(
+        "resp",
+        Kind::Socket,
+        "\"127.0.0.1:6379\"",
+        "Redis protocol listener. Default: none.",
+    ),
+    optional(
+        "resp_buckets",
+        Kind::Buckets,
+        "[\"sessions\", \"cache\"]",
+        "Buckets of the Redis database numbers 0, 1 and so on; use the same list on every node. \
+         Default: the bucket `default`.",
+    ),
+    optional(
         "advertise_http",
         Kind::HostPort,
         "\"node-1.example:8081\"",
@@ -199,6 +215,12 @@ pub(super) static KEYS: &[Key] = &[
         Kind::HostPort,
         "\"node-1.example:7081\"",
         "Address of `peer` to advertise to other nodes. Default: `peer`.",
+    ),
+    optional(
+        "region",
+        Kind::Region,
+        "\"eu\"",
+        "The site that this node runs in; fixed when it joins. Default: `default`.",
     ),
     key(
         "zone",
@@ -274,6 +296,13 @@ pub(super) static KEYS: &[Key] = &[
         "false",
         "Allow non-loopback listeners while authentication is disabled. Anyone who can reach them \
          can then read and write every key.",
+    ),
+    key(
+        "top",
+        Kind::Flag,
+        "true",
+        "Record the busiest keys and the slowest operations in memory, for `torc top` and the \
+         console.",
     ),
     key(
         "partition_bits",
@@ -461,13 +490,15 @@ pub(super) static KEYS: &[Key] = &[
         Kind::Size(MIB..=16 * GIB),
         "\"32MiB\"",
         "Size of RocksDB's memtable. Each start reduces it by a random amount of up to 25%, so \
-         that replicas do not flush at the same time. Default: derived from `memory`.",
+         that replicas do not flush at the same time. Default: derived from `memory` and the \
+         free disk space.",
     ),
     optional(
         "storage.reserve",
         Kind::Size(0..=TIB),
         "\"64MiB\"",
-        "Minimum free disk space; below it, writes are refused. Default: derived from `memory`.",
+        "Minimum free disk space; below it, writes are refused. Default: derived from `memory` and \
+         the free disk space.",
     ),
 ];
 

@@ -213,12 +213,17 @@ impl Layers {
         let http = self.socket("http")?;
         let peer = self.socket("peer")?;
         let memory = self.number_or("memory", default_memory(1))?;
-        let shares = MemoryShares::of(memory);
+        let data = PathBuf::from(self.text("data")?);
+        let shares = MemoryShares::of(memory).on_disk(torc_storage::write_buffer_max(&data));
         let settings = Settings {
             name: self.text("name")?,
-            data: PathBuf::from(self.text("data")?),
+            data,
             http,
             admin: self.socket("admin")?,
+            resp: self.read("resp", |_, raw| socket(raw))?,
+            resp_buckets: self
+                .list("resp_buckets")?
+                .unwrap_or_else(|| vec!["default".to_owned()]),
             peer,
             advertise_peer: self
                 .optional("advertise_peer")?
@@ -226,6 +231,7 @@ impl Layers {
             advertise_http: self
                 .optional("advertise_http")?
                 .unwrap_or_else(|| http.to_string()),
+            region: self.optional("region")?,
             zone: self.text("zone")?,
             weight: self.number("weight")? as u32,
             start: self.start()?,
@@ -233,6 +239,7 @@ impl Layers {
             durability: self.durability()?,
             insecure: self.flag("insecure")?,
             legacy_api: self.flag("legacy_api")?,
+            top: self.flag("top")?,
             security: self.security()?,
             replace: self.optional("replace")?,
             partition_bits: self.number("partition_bits")? as u8,
@@ -306,12 +313,16 @@ impl Layers {
         if settings.replace.is_some() && !matches!(settings.start, Start::Join(_)) {
             return Err(SettingsError::ReplaceWithoutJoin);
         }
-        if settings.http == settings.admin {
-            return Err(SettingsError::SameAddress {
-                first: "http",
-                second: "admin",
-                address: settings.http.to_string(),
-            });
+        let mut listeners = vec![("http", settings.http), ("admin", settings.admin)];
+        listeners.extend(settings.resp.map(|address| ("resp", address)));
+        for (at, &(second, address)) in listeners.iter().enumerate() {
+            if let Some(&(first, _)) = listeners[..at].iter().find(|it| it.1 == address) {
+                return Err(SettingsError::SameAddress {
+                    first,
+                    second,
+                    address: address.to_string(),
+                });
+            }
         }
         for (listener, address, advertise) in [
             ("http", settings.http, "advertise_http"),
@@ -325,7 +336,7 @@ impl Layers {
                 });
             }
         }
-        for (listener, address) in [("http", settings.http), ("admin", settings.admin)] {
+        for (listener, address) in listeners {
             if !address.ip().is_loopback() && !settings.insecure && !settings.expects_tokens() {
                 return Err(SettingsError::Unprotected {
                     listener,
@@ -425,13 +436,7 @@ impl Layers {
     }
 
     fn socket(&self, name: &'static str) -> Result<SocketAddr, SettingsError> {
-        self.required(name, |_, raw| match raw {
-            Raw::Text(text) => text
-                .parse::<SocketAddr>()
-                .ok()
-                .filter(|address| address.port() != 0),
-            _ => None,
-        })
+        self.required(name, |_, raw| socket(raw))
     }
 
     pub(super) fn flag(&self, name: &'static str) -> Result<bool, SettingsError> {
@@ -464,12 +469,19 @@ fn text(kind: &Kind, raw: &Raw) -> Option<String> {
     let Raw::Text(text) = raw else { return None };
     let fits = match kind {
         Kind::Name => torc_ring::config::is_node_name(text),
+        Kind::Region => torc_ring::region::is_region_name(text),
         Kind::Path => !text.is_empty() && !text.contains('\0'),
         Kind::HostPort => is_host_port(text),
         Kind::Word(words) => words.contains(&text.as_str()),
         _ => false,
     };
     fits.then(|| text.clone())
+}
+
+fn socket(raw: &Raw) -> Option<SocketAddr> {
+    let Raw::Text(text) = raw else { return None };
+    let address = text.parse::<SocketAddr>().ok();
+    address.filter(|address| address.port() != 0)
 }
 
 fn number(kind: &Kind, raw: &Raw) -> Option<u64> {

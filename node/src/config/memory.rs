@@ -9,6 +9,9 @@ pub(super) const MIN: u64 = 128 * MIB;
 /// The largest value of `memory`.
 pub(super) const MAX: u64 = 1 << 40;
 
+/// A memtable up to this size does not depend on the free disk space.
+const SMALL_WRITE_BUFFER: u64 = 32 * MIB;
+
 /// Sizes in bytes that follow from `memory`. Each applies unless its own key is set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemoryShares {
@@ -26,16 +29,29 @@ impl MemoryShares {
         Self {
             block_cache: (memory / 8).max((memory / 2).saturating_sub(384 * MIB)),
             record_cache: memory / 8,
-            write_buffer: (memory / 16).min((memory / 512).clamp(32 * MIB, 128 * MIB)),
+            write_buffer: (memory / 16).min(256 * MIB),
             bodies: (memory / 4).min((memory / 64).max(256 * MIB)),
             merkle_trees: (memory / 16).min(64 * MIB),
             commit_queue: (memory / 8).min(128 * MIB),
         }
     }
 
-    /// Disk space to keep free, so that two memtables can be flushed.
+    /// Shrinks a large memtable towards `write_buffer_max`, the size for which the disk has ample free space.
+    pub(super) fn on_disk(self, write_buffer_max: u64) -> Self {
+        let limit = (write_buffer_max / MIB * MIB).max(SMALL_WRITE_BUFFER);
+        Self {
+            write_buffer: self.write_buffer.min(limit),
+            ..self
+        }
+    }
+
+    /// Disk space to keep free: for two flushes of a small memtable, or a level 0 compaction of large ones.
     pub(super) fn disk_reserve(self) -> u64 {
-        (2 * self.write_buffer).max(64 * MIB)
+        if self.write_buffer > SMALL_WRITE_BUFFER {
+            16 * self.write_buffer
+        } else {
+            2 * SMALL_WRITE_BUFFER
+        }
     }
 }
 
@@ -119,13 +135,30 @@ mod tests {
     }
 
     #[test]
+    fn the_memtable_grows_with_memory_and_free_disk_space() {
+        let mib = |memory, max| {
+            MemoryShares::of(memory * MIB)
+                .on_disk(max * MIB)
+                .write_buffer
+                / MIB
+        };
+        assert_eq!(
+            [128, 512, 4096, 32_768].map(|it| mib(it, 999)),
+            [8, 32, 256, 256]
+        );
+        assert_eq!([0, 100].map(|it| mib(4096, it)), [32, 100]);
+        assert_eq!(mib(128, 0), 8);
+        let reserve = |memory| MemoryShares::of(memory * MIB).disk_reserve() / MIB;
+        assert_eq!([128, 512, 4096].map(reserve), [64, 64, 4096]);
+    }
+
+    #[test]
     fn unset_sizes_derive_from_memory() {
         let small = parse_config("memory = \"512MiB\"").unwrap();
         assert_eq!(small.storage.block_cache, 64 << 20);
         assert_eq!(small.limits.bodies, 128 << 20);
         let large = parse_config("memory = \"32GiB\"\nstorage.record_cache = \"0B\"").unwrap();
         assert_eq!(large.storage.block_cache, 16_000 << 20);
-        assert_eq!(large.storage.write_buffer, 64 << 20);
         assert_eq!(large.storage.record_cache, 0);
         assert_eq!(parse_config("").unwrap().memory, default_memory(1));
         let error = parse_config("memory = \"1MiB\"").unwrap_err().to_string();

@@ -48,7 +48,7 @@ pub(super) static KEYS: &[Key] = &[
         "tls.cert",
         Kind::Path,
         "\"pki/node-1.pem\"",
-        "Certificate chain of both HTTP listeners, which then serve TLS only. Reloaded when the file changes.",
+        "Certificate chain of the HTTP and Redis listeners, which then serve TLS only. Reloaded when the file changes.",
     ),
     optional(
         "tls.key",

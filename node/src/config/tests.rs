@@ -364,3 +364,18 @@ fn rabbitmqs_default_password_is_for_loopback_only() {
     let with = "[queue]\nbrokers = [\"10.0.0.1:5672\"]\npassword_file = \"/p\"";
     assert!(parse_config(with).is_ok());
 }
+
+#[test]
+fn resp_listener_follows_the_rules_of_http() {
+    let default = parse_config("").expect("valid");
+    assert_eq!(
+        (default.resp, default.resp_buckets),
+        (None, vec!["default".to_owned()])
+    );
+    let error = |text: &str| parse_config(text).expect_err(text).to_string();
+    assert!(error("resp = \"0.0.0.0:6379\"").contains("resp = 0.0.0.0:6379 is reachable"));
+    assert!(error("resp = \"127.0.0.1:9081\"").contains("resp"));
+    assert!(error("resp_buckets = []").contains("bucket names"));
+    let open = parse_config("resp = \"0.0.0.0:6379\"\nresp_buckets = \"a,b\"\ninsecure = true");
+    assert_eq!(open.expect("valid").resp_buckets, ["a", "b"]);
+}

@@ -3,10 +3,8 @@
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
-use serde_json::{Value, json};
-use torc_client::{Agreement, RingView, Status, VerifyView, api};
-use torc_protocol::client::{ClientOp, ClientReply};
-use torc_protocol::record::KEY_LEN_MAX;
+use serde_json::json;
+use torc_client::{Agreement, RingReport, StatusReport, VerifyView, api};
 use torc_protocol::shard_io::View;
 use torc_ring::config::{DEFAULT_BUCKET, is_bucket_name};
 
@@ -14,10 +12,11 @@ use super::body::Body;
 use super::openapi::params;
 use super::operate::no_parameters;
 use super::path::parse_bucket;
-use super::problem::{Access, Problem, Refused};
-use super::response::{Reply, json_response, json_status, omit};
+use super::problem::{Problem, Refused};
+use super::response::{Reply, json_response, json_status, json_with_regions, omit};
 use super::{Call, keys, query, request};
 use crate::metrics::{Scrape, prometheus};
+use crate::service::keys::check_key;
 use crate::service::views;
 
 const JSON: &str = "application/json";
@@ -51,7 +50,7 @@ pub(super) fn metrics(call: &Call<'_>) -> Response<Body> {
 
 /// Show the ring
 #[utoipa::path(get, path = "/ring", tag = "cluster",
-    responses((status = 200, description = "Members, shares and versions", body = api::Ring)),
+    responses((status = 200, description = "Members, shares and versions", body = api::RingDetails)),
 )]
 pub(super) fn ring(call: &Call<'_>) -> Reply {
     Ok(json_response(&views::ring(call.handle(), &*plain(call)?)))
@@ -91,14 +90,8 @@ pub(super) async fn verify(call: &Call<'_>) -> Reply {
     let Some(bucket) = view.config.bucket(&name) else {
         return Err(Problem::no_bucket(&name));
     };
-    let op = ClientOp::Verify { key: key.clone() };
-    let held = match call.submit(bucket.id, op, call.deadline(None)?).await {
-        ClientReply::Verified { held } => held,
-        ClientReply::Failed(error) => {
-            return Err(Problem::client(error, Access::Read, call.handle().ready()));
-        }
-        _ => return Err(Problem::internal()),
-    };
+    let request = call.request(call.timeout(None)?);
+    let held = call.keys().verify(request, bucket.id, key.clone()).await?;
     let state = call.handle().state();
     let mut verified = json!(views::verified(&view, &state, bucket, &key, &held));
     for owner in verified["owners"].as_array_mut().into_iter().flatten() {
@@ -128,11 +121,7 @@ pub(super) fn named_key(call: &Call<'_>) -> Result<(String, Bytes), Refused> {
     if !is_bucket_name(&name) {
         return Err(Problem::bad_bucket_name());
     }
-    match key.len() {
-        0 => return Err(Problem::empty_key()),
-        len if len > KEY_LEN_MAX => return Err(Problem::key_too_long(len)),
-        _ => {}
-    }
+    check_key(&key)?;
     json_is_accepted(call)?;
     Ok((name, key))
 }
@@ -160,13 +149,12 @@ pub(super) fn repair(call: &Call<'_>) -> Reply {
 
 /// Show the cluster as this node sees it
 #[utoipa::path(get, path = "/cluster", tag = "cluster",
-    responses((status = 200, description = "Members and their load", body = api::ClusterView)),
+    responses((status = 200, description = "Members and their load", body = api::ClusterDetails)),
 )]
 pub(super) fn cluster(call: &Call<'_>) -> Reply {
-    Ok(json_response(&views::cluster(
-        call.handle(),
-        &*plain(call)?,
-    )))
+    let mut seen = views::cluster_details(call.handle(), &*plain(call)?);
+    call.hide_keys(&mut seen.cluster.findings);
+    json_with_regions(call, StatusCode::OK, &seen)
 }
 
 /// Show the cluster's health
@@ -176,10 +164,11 @@ pub(super) fn cluster(call: &Call<'_>) -> Reply {
 pub(super) async fn status(call: &Call<'_>) -> Reply {
     let (handle, view) = (call.handle(), plain(call)?);
     // The status is computed from the client-visible part of `/ring`.
-    let ring: RingView = serde_json::from_value(json!(views::ring(handle, &view)))
+    let ring: RingReport = serde_json::from_value(json!(views::ring(handle, &view)))
         .map_err(|_| Problem::internal())?;
-    let cluster = views::cluster(handle, &view);
-    let change = if ring.changing {
+    let mut seen = views::cluster_details(handle, &view);
+    call.hide_keys(&mut seen.cluster.findings);
+    let change = if ring.ring.changing {
         Some(crate::service::admin::change(handle).await?)
     } else {
         None
@@ -187,16 +176,15 @@ pub(super) async fn status(call: &Call<'_>) -> Reply {
     let age = views::agreement(handle).age_seconds;
     // CPU-heavy: computes the replicas of every partition.
     let status = tokio::task::spawn_blocking(move || {
-        Status::judge(&ring, &cluster, change.as_ref(), Some(age))
+        StatusReport::judge(&ring, seen, change.as_ref(), Some(age))
     });
-    Ok(json_response(
-        &status.await.map_err(|_| Problem::internal())?,
-    ))
+    let status = status.await.map_err(|_| Problem::internal())?;
+    json_with_regions(call, StatusCode::OK, &status)
 }
 
 /// List the buckets
 #[utoipa::path(get, path = "/buckets", tag = "cluster",
-    responses((status = 200, description = "All buckets", body = api::Buckets)),
+    responses((status = 200, description = "All buckets", body = api::BucketList)),
 )]
 pub(super) fn buckets(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
@@ -205,15 +193,15 @@ pub(super) fn buckets(call: &Call<'_>) -> Reply {
         .config
         .buckets
         .iter()
-        .map(|bucket| views::bucket(&view.config, bucket))
+        .map(|bucket| views::bucket(call.handle(), &view.config, bucket))
         .collect();
-    Ok(json_response(&api::Buckets { buckets }))
+    json_with_regions(call, StatusCode::OK, &api::BucketList { buckets })
 }
 
 /// Show a bucket's settings
 #[utoipa::path(get, path = "/buckets/{bucket}", tag = "cluster",
     responses(
-        (status = 200, description = "The bucket", body = api::Bucket),
+        (status = 200, description = "The bucket", body = api::BucketDetails),
         (status = 404, description = "No such bucket"),
     ),
 )]
@@ -223,10 +211,9 @@ pub(super) async fn bucket(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let Some(bucket) = view.config.bucket(&name) else {
         return Err(Problem::no_bucket(&name));
     };
-    Ok(json_response(&api::Bucket {
-        index_percent: call.handle().index_percent(&view.config, bucket.id).await,
-        ..views::bucket(&view.config, bucket)
-    }))
+    let mut details = views::bucket(call.handle(), &view.config, bucket);
+    details.bucket.index_percent = call.keys().index_percent(&view.config, bucket.id).await;
+    json_with_regions(call, StatusCode::OK, &details)
 }
 
 /// The bucket's name in `/buckets/{bucket}`.
@@ -245,17 +232,8 @@ pub(super) fn plain(call: &Call<'_>) -> Result<std::sync::Arc<View>, Refused> {
     call.view()
 }
 
-fn json_is_accepted(call: &Call<'_>) -> Result<(), Refused> {
+pub(super) fn json_is_accepted(call: &Call<'_>) -> Result<(), Refused> {
     request::accepts(call.heads.accept, &[JSON])
         .map(|_| ())
         .ok_or_else(|| Problem::not_acceptable(JSON))
-}
-
-/// Sets a JSON field to `bytes`: as text if they are UTF-8, otherwise as base64 with `"encoding":"base64"`.
-pub(super) fn put_text(object: &mut Value, name: &str, bytes: &[u8]) {
-    let (text, encoding) = views::text(bytes);
-    object[name] = text.into();
-    if let Some(encoding) = encoding {
-        object["encoding"] = encoding.into();
-    }
 }

@@ -11,8 +11,8 @@ use crate::service::backups;
 
 /// Report a completed backup
 ///
-/// Sets `torc_backup_last_success_timestamp_seconds` on every node. It does not create a backup;
-/// `torc backup create` does.
+/// Sets the buckets' `last_backup_ms` and `torc_backup_last_success_timestamp_seconds` on every node.
+/// It does not create a backup; `torc backup create` does.
 #[utoipa::path(post, path = "/backup", tag = "cluster",
     request_body = api::BackupReport,
     responses((status = 204, description = "Recorded")),

@@ -7,8 +7,8 @@
 //! A batch holds its body, the values decoded from it, a bounded number of read values, and one rendered line.
 
 use std::collections::BTreeSet;
+use std::io::BufRead as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,26 +18,23 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Response};
 use hyper::body::Incoming;
 use serde_json::{Value as Json, json};
-use torc_protocol::client::{ClientOp, ClientReply};
 use torc_protocol::record::Record;
-use torc_protocol::register::{Outcome, revision};
+use torc_protocol::register::Outcome;
 use torc_protocol::version::Digest;
 use torc_ring::auth::Role;
-use torc_ring::{Bucket, BucketId};
 
-use self::line::{Planned, Rules, plan};
-use super::admin::put_text;
+use self::line::{Operation, Planned, plan};
 use super::body::{self, Body};
 use super::openapi::{Binary, params};
-use super::path::parse_bucket;
-use super::problem::{Access, Problem, Refused};
+use super::problem::{Problem, Refused};
 use super::query::KeyQuery;
-use super::siblings::{self, Contexts};
-use super::{Call, keys, submit, tags};
-use crate::memory_budget::{self, MemoryBudget};
-use crate::service::Handle;
+use super::{Call, Streamed, audit, keys, siblings, tags};
+use crate::memory_budget;
+use crate::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
+use crate::service::views;
 
-mod line;
+mod common;
+pub(super) mod line;
 
 const NDJSON: &str = "application/x-ndjson";
 const LINES_MAX: usize = 1_000;
@@ -64,15 +61,10 @@ const BATCH: HeaderName = HeaderName::from_static("x-torc-batch");
     ),
 )]
 pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
-    let path = call.parts.uri.path();
-    let raw = path
-        .strip_prefix("/kv/")
-        .and_then(|rest| rest.strip_suffix("/_batch"))
-        .unwrap_or_default();
-    let name = parse_bucket(raw.as_bytes()).map_err(|error| keys::refuse_path(error, path))?;
+    let name = keys::bucket_before(call, "/_batch")?;
     call.guard.caller.require_on(Role::Read, &name, None)?;
-    let asked = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?;
-    let (mut time, together) = call.deadlines(asked.deadline)?;
+    let query = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?;
+    let (mut timeout, is_total) = call.step_timeout(query.deadline)?;
     let media = call
         .heads
         .content_type
@@ -85,61 +77,33 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     else {
         return Err(Problem::media_type(NDJSON));
     };
-    let view = call.view_with(&name, &mut time).await?;
-    let Some(&Bucket { id: bucket, n, .. }) = view.config.bucket(&name) else {
-        return Err(Problem::no_bucket(&name));
-    };
+    let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
     let limits = &call.handle().settings().limits;
-    let most = BYTES_MAX.max(limits.value_bytes.saturating_mul(3) / 2);
-    let text = body::gather(call.guard, body, most).await?;
+    let limit = BYTES_MAX.max(limits.value_bytes.saturating_mul(3) / 2);
+    let text = body::gather(call.guard, body, limit).await?;
     // Of an array with one element on each line, only the last would parse and be applied.
     if text.trim_ascii_start().starts_with(b"[") {
         return Err(Problem::bad_json(
             "the body is a JSON array; send one object per line",
         ));
     }
-    let mut rest = split(&text);
-    let lines: Vec<&[u8]> = rest.by_ref().take(LINES_MAX).collect();
-    if let excess @ 1.. = rest.count() {
-        return Err(Problem::too_many_lines(LINES_MAX + excess, LINES_MAX));
-    }
-    let has_registers = call.handle().has_registers(bucket);
-    let contexts = call.handle().has_siblings(bucket).then(|| Contexts {
-        codec: call.facade.contexts(&view).clone(),
-        bucket,
-    });
-    let rules = Rules {
-        contexts,
-        has_registers,
-        n,
-        value_bytes: limits.value_bytes,
+    let authorized = |line| {
+        let operation = plan(&text.slice_ref(line), &bucket, limits.value_bytes)?;
+        let allowed = bucket.authorize(&call.guard.caller, operation.access(), operation.key());
+        // The response's status does not show the denial of a line, so it is audited here.
+        allowed
+            .map_err(Refused::from)
+            .inspect_err(|problem| audit::denial(call, problem))?;
+        Ok(operation)
     };
-    let planned = lines
-        .into_iter()
-        .map(|line| plan(&text.slice_ref(line), &rules));
-    let authorize = |planned: Planned| {
-        let (key, op) = planned?;
-        let role = match op {
-            ClientOp::Get { .. } => Role::Read,
-            _ => Role::Write,
-        };
-        call.permit_line(role, &name, &key)?;
-        Ok((key, op))
-    };
-    let planned = planned.map(authorize).collect();
+    let planned = lines(&text)?.into_iter().map(authorized).collect();
     let worker = Worker {
-        contexts: rules.contexts,
-        has_registers,
-        handle: call.handle().clone(),
-        room: call.facade.room.clone(),
-        trace: call.trace.clone(),
-        bucket,
-        time,
         // The deadline starts now, because the upload has its own timeout.
-        until: together.then(|| Instant::now() + time),
-        text,
+        stream: Streamed::new(call, bucket, timeout, is_total),
+        _text: text.clone(),
     };
-    let mut response = Response::new(Body::stream(run(Arc::new(worker), planned)));
+    let chunks = common::chunks(run(Arc::new(worker), planned));
+    let mut response = Response::new(Body::stream(chunks));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static(media));
@@ -149,34 +113,33 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     Ok(response)
 }
 
-/// Returns the lines that are not blank.
-fn split(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    text.split(|&byte| byte == b'\n')
-        .map(<[u8]>::trim_ascii)
-        .filter(|line| !line.is_empty())
+/// Returns the lines that are not blank, unless there are too many.
+pub(super) fn lines(mut text: &[u8]) -> Result<Vec<&[u8]>, Refused> {
+    let all = std::iter::from_fn(|| {
+        let start = text;
+        // Unlike `split`, this searches many bytes at a time.
+        let len = text.skip_until(b'\n').ok().filter(|&len| len > 0)?;
+        Some(start[..len].trim_ascii())
+    });
+    let mut rest = all.filter(|line| !line.is_empty());
+    let lines = rest.by_ref().take(LINES_MAX).collect();
+    match rest.count() {
+        0 => Ok(lines),
+        excess => Err(Problem::too_many_lines(LINES_MAX + excess, LINES_MAX)),
+    }
 }
 
 /// State shared by all operations of a batch.
 struct Worker {
-    /// Only in a `siblings` bucket.
-    contexts: Option<Contexts>,
-    has_registers: bool,
-    handle: Handle,
-    room: MemoryBudget,
-    trace: Bytes,
-    bucket: BucketId,
-    /// Timeout per operation.
-    time: Duration,
-    /// Deadline for the whole batch, if the client set one.
-    until: Option<Instant>,
+    stream: Streamed,
     /// The request body, which counts against the memory budget until the last line has its response.
-    #[allow(dead_code, reason = "dropped with the batch")]
-    text: Bytes,
+    _text: Bytes,
 }
 
 /// The result of a line. A value in it counts against the memory budget from the moment it is read.
 enum Completed {
-    Replied(Bytes, Access, ClientReply),
+    Read(Bytes, Result<Found, KeyError>),
+    Written(Bytes, Result<Written, KeyError>),
     /// The batch's deadline passed before the operation on this key started.
     Skipped(Bytes),
     Invalid(Refused),
@@ -199,7 +162,7 @@ fn run(
         ahead: planned.into_iter().peekable(),
         working: FuturesOrdered::new(),
         busy: BTreeSet::new(),
-        value_bytes: worker.handle.settings().limits.value_bytes,
+        value_bytes: worker.stream.keys.settings().limits.value_bytes,
     };
     futures_util::stream::unfold(start, move |mut running| {
         let worker = Arc::clone(&worker);
@@ -211,149 +174,156 @@ fn run(
                 let is_read_ahead_full =
                     running.working.len() * running.value_bytes >= READ_AHEAD_BYTES;
                 let waits = |planned: &Planned| {
-                    planned.as_ref().is_ok_and(|(key, op)| {
-                        running.busy.contains(key)
-                            || (is_read_ahead_full && matches!(op, ClientOp::Get { .. }))
+                    planned.as_ref().is_ok_and(|operation| {
+                        running.busy.contains(operation.key())
+                            || (is_read_ahead_full && matches!(operation, Operation::Get(..)))
                     })
                 };
                 let Some(planned) = running.ahead.next_if(|planned| !waits(planned)) else {
                     break;
                 };
-                if let Ok((key, _)) = &planned {
-                    running.busy.insert(key.clone());
+                if let Ok(operation) = &planned {
+                    running.busy.insert(operation.key().clone());
                 }
                 running
                     .working
                     .push_back(execute(Arc::clone(&worker), planned));
             }
             let completed = running.working.next().await?;
-            if let Completed::Replied(_, _, ClientReply::Found { record, .. }) = &completed {
+            if let Completed::Read(_, Ok(Found { record, .. })) = &completed {
                 let len = record.as_ref().map_or(0, Record::len);
                 running.value_bytes = len.max(running.value_bytes / 2);
             }
-            Some((render(&worker, completed), running))
+            Some((render(&worker.stream, completed), running))
         }
     })
 }
 
 async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
-    let (key, op) = match planned {
-        Ok(planned) => planned,
+    let operation = match planned {
+        Ok(operation) => operation,
         Err(refused) => return Completed::Invalid(refused),
     };
-    let access = if matches!(op, ClientOp::Get { .. }) {
-        Access::Read
-    } else {
-        Access::Write
-    };
-    let time = worker.until.map_or(worker.time, |until| {
-        until.saturating_duration_since(Instant::now())
-    });
-    if worker.until.is_some() && time.is_zero() {
+    let (stream, key) = (&worker.stream, operation.key().clone());
+    let (keys, bucket, request) = (&stream.keys, &stream.bucket, stream.request());
+    if stream.until.is_some() && request.timeout.is_zero() {
         return Completed::Skipped(key);
     }
-    let reply = submit(
-        &worker.handle,
-        worker.trace.clone(),
-        worker.bucket,
-        op,
-        time,
-    )
-    .await;
-    Completed::Replied(key, access, reply)
+    match operation {
+        Operation::Get(read, r) => {
+            let found = keys.get(request, bucket, read, ReadFrom::Replicas(r)).await;
+            Completed::Read(key, found)
+        }
+        Operation::Write(write) => {
+            Completed::Written(key, keys.write(request, bucket, write).await)
+        }
+    }
 }
 
 /// Returns a response line. A large one counts against the memory budget, and becomes an error if that is full.
-fn render(worker: &Worker, completed: Completed) -> Bytes {
-    let text = |answer: &Json| {
-        let mut text = serde_json::to_vec(answer).expect("JSON values serialize");
+fn render(stream: &Streamed, completed: Completed) -> Bytes {
+    if let Some(line) = common::render(&stream.bucket, &completed) {
+        return line;
+    }
+    let text = |json: &Json| {
+        let mut text = serde_json::to_vec(json).expect("JSON values serialize");
         text.push(b'\n');
         // The budget counts only the length.
         Bytes::from(text.into_boxed_slice())
     };
-    let answer = match completed {
-        Completed::Replied(key, access, reply) => reply_line(worker, &key, access, reply),
-        Completed::Skipped(key) => {
-            let mut line = failed(&Problem::batch_over());
-            put_text(&mut line, "key", &key);
-            line
-        }
-        Completed::Invalid(mut refused) => {
-            refused.ensure_outcome();
-            failed(&refused)
-        }
-    };
-    let line = text(&answer);
+    let json = json_line(&stream.bucket, completed);
+    let line = text(&json);
     if line.len() <= memory_budget::SMALL {
         return line;
     }
-    if let Some(share) = worker.room.take(line.len()) {
+    if let Ok(share) = stream.keys.reserve(line.len()) {
         return share.hold(line);
     }
-    let mut refused = failed(&Problem::no_room_for_body());
+    let mut refused = failed(&Problem::buffers_full());
     for name in ["key", "encoding"] {
-        if let Some(value) = answer.get(name) {
+        if let Some(value) = json.get(name) {
             refused[name] = value.clone();
         }
     }
     text(&refused)
 }
 
-fn reply_line(worker: &Worker, key: &[u8], access: Access, reply: ClientReply) -> Json {
-    if let (
-        ClientReply::Found {
-            record: Some(set),
-            now_micros,
-        },
-        Some(contexts),
-    ) = (&reply, &worker.contexts)
-    {
-        let mut line = siblings_line(worker, key, set, *now_micros);
-        line["context"] = json!(contexts.encode(key, set));
-        return line;
+fn json_line(bucket: &OpenBucket, completed: Completed) -> Json {
+    match completed {
+        Completed::Read(key, Ok(found)) => read_line(bucket, &key, found),
+        Completed::Read(key, Err(error)) => with_key(failed(&Refused::from(error)), &key),
+        Completed::Written(key, written) => write_line(bucket, &key, written),
+        Completed::Skipped(key) => with_key(failed(&Problem::batch_deadline_passed()), &key),
+        Completed::Invalid(mut refused) => {
+            refused.ensure_outcome();
+            failed(&refused)
+        }
     }
-    let mut line = match reply {
-        ClientReply::Stored { digest, superseded } => {
-            let mut line = tagged(worker, json!({ "status": 204 }), digest);
+}
+
+fn read_line(bucket: &OpenBucket, key: &[u8], found: Found) -> Json {
+    let absent = || with_key(failed(&Problem::no_key()), key);
+    let Some(record) = found.record else {
+        return absent();
+    };
+    let digest = record.digest();
+    let Some(set) = bucket.siblings(key, &record, found.now_micros) else {
+        return if record.is_visible(found.now_micros) {
+            value_line(bucket, key, &record, digest)
+        } else {
+            absent()
+        };
+    };
+    let mut line = match &set.values[..] {
+        [] => absent(),
+        [value] => value_line(bucket, key, value, digest),
+        values => {
+            let line = json!({ "status": 300, "siblings": siblings::json_values(values) });
+            with_key(tagged(bucket, line, digest), key)
+        }
+    };
+    line["context"] = json!(set.context);
+    line
+}
+
+fn write_line(bucket: &OpenBucket, key: &[u8], written: Result<Written, KeyError>) -> Json {
+    let line = match written {
+        Ok(Written::Stored { digest, superseded }) => {
+            let mut line = tagged(bucket, json!({ "status": 204 }), digest);
             if superseded {
                 line["superseded"] = json!(true);
             }
             line
         }
-        ClientReply::Found {
-            record: Some(record),
-            now_micros,
-        } if record.is_visible(now_micros) => {
-            return value_line(worker, key, &record, record.digest());
+        Ok(Written::Counted { digest, value }) => {
+            let line = tagged(bucket, json!({ "status": 200 }), digest);
+            return with_texts(line, key, value.to_string().as_bytes());
         }
-        ClientReply::Updated(Outcome::Counted(digest, number)) => {
-            let line = tagged(worker, json!({ "status": 200 }), digest);
-            return with_texts(line, key, number.to_string().as_bytes());
+        // Lines are never queued.
+        Ok(Written::Queued { .. }) => failed(&Problem::internal()),
+        Err(KeyError::NotApplied(outcome @ Outcome::ConditionFailed(Some(digest)))) => {
+            tagged(bucket, failed(&Problem::not_applied(outcome)), digest)
         }
-        ClientReply::Updated(outcome @ Outcome::ConditionFailed(Some(digest))) => {
-            tagged(worker, failed(&Problem::not_applied(outcome)), digest)
-        }
-        ClientReply::Updated(outcome) => failed(&Problem::not_applied(outcome)),
-        ClientReply::Found { .. } => failed(&Problem::no_key()),
-        ClientReply::Failed(error) => {
-            let mut problem = Problem::client(error, access, worker.handle.ready());
-            if access == Access::Write {
-                problem.ensure_outcome();
-            }
+        Err(error) => {
+            let mut problem = Refused::from(error);
+            problem.ensure_outcome();
             failed(&problem)
         }
-        ClientReply::Listed { .. }
-        | ClientReply::Scanned { .. }
-        | ClientReply::Changed
-        | ClientReply::Verified { .. }
-        | ClientReply::Prepared { .. } => failed(&Problem::internal()),
     };
-    put_text(&mut line, "key", key);
+    with_key(line, key)
+}
+
+pub(super) fn with_key(mut line: Json, key: &[u8]) -> Json {
+    let (text, encoding) = views::text(key);
+    line["key"] = text.into();
+    if let Some(encoding) = encoding {
+        line["encoding"] = encoding.into();
+    }
     line
 }
 
-fn value_line(worker: &Worker, key: &[u8], value: &Record, digest: Digest) -> Json {
-    let mut line = tagged(worker, json!({ "status": 200 }), digest);
+pub(super) fn value_line(bucket: &OpenBucket, key: &[u8], value: &Record, digest: Digest) -> Json {
+    let mut line = tagged(bucket, json!({ "status": 200 }), digest);
     line["content_type"] = json!(String::from_utf8_lossy(value.content_type()));
     if let Some(expiry) = value.expiry() {
         line["expires_ms"] = json!(expiry / 1_000);
@@ -361,30 +331,16 @@ fn value_line(worker: &Worker, key: &[u8], value: &Record, digest: Digest) -> Js
     with_texts(line, key, &value.value_bytes())
 }
 
-fn siblings_line(worker: &Worker, key: &[u8], set: &Record, now_micros: u64) -> Json {
-    let mut line = match &set.sibling_values(now_micros)[..] {
-        [] => failed(&Problem::no_key()),
-        [value] => return value_line(worker, key, value, set.digest()),
-        values => tagged(
-            worker,
-            json!({ "status": 300, "siblings": siblings::json_values(values) }),
-            set.digest(),
-        ),
-    };
-    put_text(&mut line, "key", key);
-    line
-}
-
 /// Adds the ETag and, in a `linearizable` bucket, the revision.
-fn tagged(worker: &Worker, mut line: Json, digest: Digest) -> Json {
+pub(super) fn tagged(bucket: &OpenBucket, mut line: Json, digest: Digest) -> Json {
     line["etag"] = json!(tags::etag_text(&digest));
-    if worker.has_registers {
-        line["revision"] = json!(revision(digest));
+    if let Some(revision) = bucket.revision(digest) {
+        line["revision"] = json!(revision);
     }
     line
 }
 
-fn failed(problem: &Problem) -> Json {
+pub(super) fn failed(problem: &Problem) -> Json {
     json!({ "status": problem.status.as_u16(), "error": problem.to_json() })
 }
 
@@ -398,7 +354,7 @@ pub(super) fn are_text(key: &[u8], value: &[u8]) -> bool {
 }
 
 /// Adds key and value to a line. They share one encoding: text only if both are text.
-fn with_texts(mut line: Json, key: &[u8], value: &[u8]) -> Json {
+pub(super) fn with_texts(mut line: Json, key: &[u8], value: &[u8]) -> Json {
     if are_text(key, value) {
         line["key"] = json!(String::from_utf8_lossy(key));
         line["value"] = json!(String::from_utf8_lossy(value));

@@ -13,9 +13,9 @@ use http_body::{Body as _, Frame, SizeHint};
 use hyper::body::Incoming;
 
 use super::Guard;
-use super::conn::{PIECE, Taking};
+use super::conn::{CHUNK_BYTES, SendProgress};
 use super::problem::{Problem, Refused};
-use crate::memory_budget::{self, MemoryBudget};
+use crate::memory_budget;
 
 /// A response body. On HTTP/2 it is sent in chunks, to distinguish a stalled peer from a slow one. It holds the
 /// request's guard until hyper has consumed its last byte.
@@ -23,7 +23,7 @@ pub(super) struct Body {
     content: Content,
     guard: Option<Guard>,
     /// HTTP/2 only.
-    taking: Option<Arc<Taking>>,
+    progress: Option<Arc<SendProgress>>,
 }
 
 enum Content {
@@ -37,7 +37,7 @@ impl Body {
         Self {
             content: Content::Empty,
             guard: None,
-            taking: None,
+            progress: None,
         }
     }
 
@@ -51,7 +51,7 @@ impl Body {
         Self {
             content,
             guard: None,
-            taking: None,
+            progress: None,
         }
     }
 
@@ -60,7 +60,7 @@ impl Body {
         Self {
             content: Content::Stream(Box::pin(chunks)),
             guard: None,
-            taking: None,
+            progress: None,
         }
     }
 
@@ -75,7 +75,7 @@ impl Body {
 
     pub(super) fn guarded(mut self, guard: Guard) -> Self {
         if guard.conn.is_http2() && !matches!(self.content, Content::Empty) {
-            self.taking = Some(Taking::begin(&guard.conn, guard.number));
+            self.progress = Some(SendProgress::begin(&guard.conn, guard.number));
         }
         self.guard = Some(guard);
         self
@@ -86,26 +86,26 @@ impl Body {
     ///
     /// # Errors
     /// When the memory budget is exhausted.
-    pub(super) fn within(self, guard: &Guard) -> Result<Self, Refused> {
+    pub(super) fn budgeted(self, guard: &Guard) -> Result<Self, Refused> {
         let Content::Full(bytes) = self.content else {
             return Ok(self);
         };
         let small = bytes.len() <= memory_budget::SMALL;
-        if (small && !guard.conn.is_http2())
-            || (!small && guard.facade.handle.values().holds(&bytes))
-        {
-            guard.leave();
+        if (small && !guard.conn.is_http2()) || (!small && guard.keys().is_budgeted(&bytes)) {
+            guard.slot.release();
             return Ok(Self::full(bytes));
         }
-        match guard.facade.room.take(bytes.len()) {
-            Some(share) => {
-                guard.leave();
-                Ok(Self::full(share.hold(bytes)))
-            }
-            // A small response may acknowledge a write, so it must not be replaced with an error.
-            None if small => Ok(Self::full(bytes)),
-            None => Err(guard.no_room()),
-        }
+        // A small response may acknowledge a write, so it must not be replaced with an error.
+        let share = if small {
+            guard.keys().memory().take(bytes.len())
+        } else {
+            Some(guard.keys().reserve(bytes.len())?)
+        };
+        let Some(share) = share else {
+            return Ok(Self::full(bytes));
+        };
+        guard.slot.release();
+        Ok(Self::full(share.hold(bytes)))
     }
 }
 
@@ -120,8 +120,8 @@ impl http_body::Body for Body {
         let this = self.get_mut();
         let next = match std::mem::replace(&mut this.content, Content::Empty) {
             Content::Empty => Poll::Ready(None),
-            Content::Full(mut bytes) if this.taking.is_some() && bytes.len() > PIECE => {
-                let piece = bytes.split_to(PIECE);
+            Content::Full(mut bytes) if this.progress.is_some() && bytes.len() > CHUNK_BYTES => {
+                let piece = bytes.split_to(CHUNK_BYTES);
                 this.content = Content::Full(bytes);
                 Poll::Ready(Some(piece))
             }
@@ -139,10 +139,10 @@ impl http_body::Body for Body {
                 next
             }
         };
-        let next = match (&this.taking, next) {
-            (Some(taking), Poll::Ready(Some(bytes))) => Poll::Ready(Some(taking.offer(bytes))),
-            (Some(taking), Poll::Pending) => {
-                taking.pause();
+        let next = match (&this.progress, next) {
+            (Some(progress), Poll::Ready(Some(bytes))) => Poll::Ready(Some(progress.offer(bytes))),
+            (Some(progress), Poll::Pending) => {
+                progress.pause();
                 Poll::Pending
             }
             (_, next) => next,
@@ -182,13 +182,13 @@ pub(super) async fn gather(
         return result;
     }
     // The client controls how long the rest takes, so release the request slot meanwhile.
-    let was_placed = guard.leave();
-    let patience = guard.facade.handle.settings().limits.body_timeout;
-    let result = tokio::time::timeout(patience, reading).await;
-    let bytes = result.map_err(|_| Problem::body_too_slow(patience))??;
+    let was_held = guard.slot.release();
+    let timeout = guard.facade.handle.settings().limits.body_timeout;
+    let result = tokio::time::timeout(timeout, reading).await;
+    let bytes = result.map_err(|_| Problem::body_too_slow(timeout))??;
     guard.reauthenticate()?;
-    if was_placed {
-        guard.place()?;
+    if was_held {
+        guard.slot.acquire()?;
     }
     Ok(bytes)
 }
@@ -201,7 +201,7 @@ async fn read_all(
 ) -> Result<Bytes, Refused> {
     // Maximum bytes reserved up front on the basis of `Content-Length` alone.
     const RESERVE_MAX: usize = 1 << 20;
-    let room: &MemoryBudget = &guard.facade.room;
+    let keys = guard.keys();
     let uncounted = if guard.conn.is_http2() {
         0
     } else {
@@ -216,13 +216,13 @@ async fn read_all(
             continue;
         };
         let total = first.len() + rest.len() + data.len();
-        if total > limit || (total > uncounted && !room.widen(&mut share, total)) {
+        if total > limit || (total > uncounted && keys.widen(&mut share, total).is_err()) {
             drop((first, rest, share, data));
             Box::pin(discard(guard, body)).await;
             return Err(if total > limit {
                 Problem::body_too_large(limit)
             } else {
-                guard.no_room()
+                Problem::buffers_full()
             });
         }
         if first.is_empty() && rest.is_empty() {
@@ -261,7 +261,7 @@ async fn read_all(
 pub(super) async fn discard(guard: &Guard, body: &mut Incoming) {
     const TIMEOUT: Duration = Duration::from_secs(3);
     if guard.conn.is_http2() {
-        guard.leave();
+        guard.slot.release();
         let skip = async { while let Some(Ok(_)) = next_frame(body).await {} };
         let _ = tokio::time::timeout(TIMEOUT, skip).await;
     }

@@ -5,24 +5,21 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use torc_client::api;
-use torc_protocol::client::{ClientOp, ClientReply, Value};
+use torc_protocol::client::Value;
 use torc_protocol::record::{KEY_LEN_MAX, Kind, Record};
-use torc_ring::Quorum;
-use torc_ring::auth::Role;
 use torc_ring::config::DEFAULT_BUCKET;
 use utoipa::ToSchema;
 
-use super::Call;
 use super::body::{self, Body};
 use super::json::{self, StringError};
-use super::keys::{self, Target};
-use super::legacy;
-use super::problem::{Access, Problem, Refused};
-use super::query;
+use super::problem::{Problem, Refused};
 use super::response::{json_response, json_status};
-use super::writes;
+use super::{Call, access, keys, legacy, query};
+use crate::service::keys::{
+    Change, Delivery, OpenBucket, ReadFrom, WriteOptions, Written, check_key,
+};
 use crate::service::views;
-use crate::side::cache::CacheState;
+use crate::status::CacheState;
 
 /// Allowance for the JSON around key and value, and for escapes in them.
 const ENVELOPE_BYTES: usize = 64 << 10;
@@ -50,7 +47,7 @@ struct Data {
 )]
 pub(super) fn cache_stats(call: &Call<'_>) -> Response<Body> {
     let handle = call.handle();
-    let state = handle.side().cache.as_ref().map(|cache| cache.state());
+    let state = handle.cache_state();
     let of = |figure: fn(&CacheState) -> u64| state.as_ref().map_or(0, figure);
     let stats = api::CacheStats {
         keys_count: of(|state| state.keys),
@@ -79,11 +76,11 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
     }
     let limits = &call.handle().settings().limits;
     // A JSON escape can take six bytes per byte of the value.
-    let room = limits
+    let limit = limits
         .value_bytes
         .saturating_mul(6)
         .saturating_add(ENVELOPE_BYTES);
-    let text = body::gather(call.guard, body, room).await?;
+    let text = body::gather(call.guard, body, limit).await?;
     let (key, value) = if legacy::applies(call) {
         legacy::pair(&text, limits.value_bytes)?
     } else {
@@ -95,7 +92,7 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
         expires_ms: None,
         ttl_ms: None,
     };
-    write(call, Bytes::from(key), Some(value), "stored").await
+    write(call, Bytes::from(key), Change::Put(value), "stored").await
 }
 
 fn pair(text: &[u8], value_bytes: usize) -> Result<(String, String), Refused> {
@@ -129,7 +126,7 @@ fn pair(text: &[u8], value_bytes: usize) -> Result<(String, String), Refused> {
     ),
 )]
 pub(super) async fn get(call: &Call<'_>) -> Result<Response<Body>, Refused> {
-    let (record, cached) = find(call, key(call)?, true).await?;
+    let (record, cached) = find(call, key(call)?, ReadFrom::Cache).await?;
     let (value, encoding) = views::text(&record.value_bytes());
     let source = if cached { "cache" } else { "database" }.to_owned();
     let data = api::LegacyValue {
@@ -153,9 +150,9 @@ pub(super) async fn delete(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let key = key(call)?;
     if !legacy::applies(call) {
         // Bypass the cache, which may be stale: a key that was just written must be found.
-        find(call, key.clone(), false).await?;
+        find(call, key.clone(), ReadFrom::NoCache).await?;
     }
-    write(call, key, None, "deleted").await
+    write(call, key, Change::Delete, "deleted").await
 }
 
 fn key(call: &Call<'_>) -> Result<Bytes, Refused> {
@@ -178,94 +175,46 @@ fn key(call: &Call<'_>) -> Result<Bytes, Refused> {
     }
 }
 
-fn target(call: &Call<'_>, key: Bytes) -> Result<Target, Refused> {
-    if key.len() > KEY_LEN_MAX {
-        return Err(Problem::key_too_long(key.len()));
-    }
-    let role = if call.parts.method.is_safe() {
-        Role::Read
-    } else {
-        Role::Write
-    };
-    call.permit(role, DEFAULT_BUCKET, &key)?;
-    Target::new(call.view()?, DEFAULT_BUCKET, key)
+/// Checks the key and the token first, so that a denial does not reveal whether the bucket exists.
+fn bucket(call: &Call<'_>, key: &[u8]) -> Result<OpenBucket, Refused> {
+    check_key(key)?;
+    let role = access::of_method(call).role();
+    call.guard
+        .caller
+        .require_on(role, DEFAULT_BUCKET, Some(key))?;
+    Ok(call.keys().bucket(DEFAULT_BUCKET)?)
 }
 
 /// Returns the value and whether it came from the cache, or the legacy service's 404.
-async fn find(call: &Call<'_>, key: Bytes, may_be_cached: bool) -> Result<(Record, bool), Refused> {
-    let target = target(call, key)?;
-    // A read with an explicit `r` above one bypasses the cache.
-    let r = (!may_be_cached).then_some(match target.r {
-        Quorum::One | Quorum::Count(1) => Quorum::Quorum,
-        r => r,
-    });
-    let op = ClientOp::Get { key: target.key, r };
-    let time = call.deadline(None)?;
-    let (reply, cached) = if may_be_cached {
-        call.submit_to_cache(target.bucket, op, time).await
-    } else {
-        (call.submit(target.bucket, op, time).await, false)
-    };
-    match reply {
-        ClientReply::Found {
-            record: Some(record),
-            now_micros,
-        } if record.is_visible(now_micros) && record.kind() == Kind::Value => Ok((record, cached)),
-        ClientReply::Found { .. } => Err(Problem::key_not_found()),
-        ClientReply::Failed(error) => {
-            Err(Problem::client(error, Access::Read, call.handle().ready()))
-        }
-        ClientReply::Stored { .. }
-        | ClientReply::Prepared { .. }
-        | ClientReply::Listed { .. }
-        | ClientReply::Updated(_)
-        | ClientReply::Scanned { .. }
-        | ClientReply::Changed
-        | ClientReply::Verified { .. } => Err(Problem::internal()),
-    }
+async fn find(call: &Call<'_>, key: Bytes, from: ReadFrom) -> Result<(Record, bool), Refused> {
+    let bucket = bucket(call, &key)?;
+    let request = call.request(call.timeout(None)?);
+    let found = call.keys().get(request, &bucket, key, from).await?;
+    let is_value = |it: &Record| it.is_visible(found.now_micros) && it.kind() == Kind::Value;
+    let record = found.record.filter(is_value);
+    Ok((record.ok_or_else(Problem::key_not_found)?, found.is_cached))
 }
 
 /// Writes through the queue if there is one. Otherwise writes directly and responds with `done` as the detail.
 async fn write(
     call: &Call<'_>,
     key: Bytes,
-    value: Option<Value>,
+    change: Change,
     done: &'static str,
 ) -> Result<Response<Body>, Refused> {
-    let target = target(call, key)?;
-    keys::refuse_idempotency_key(call, &target)?;
-    if let Some(queue) = &call.handle().side().queue {
-        let (at, time) = ((target.bucket, target.key), call.deadline(None)?);
-        writes::accept(call, queue, at, (value, None, None), time).await?;
-        return Ok(queued());
-    }
-    let op = ClientOp::Put {
-        key: target.key,
-        value,
-        w: None,
-        sloppy: None,
-        fsync: false,
-        context: None,
+    let bucket = bucket(call, &key)?;
+    keys::check_idempotency_key(call, &bucket)?;
+    let options = WriteOptions {
+        delivery: Delivery::QueuedIfConfigured,
+        ..WriteOptions::default()
     };
-    match call.submit(target.bucket, op, call.deadline(None)?).await {
-        ClientReply::Stored { .. } if legacy::applies(call) => Ok(queued()),
-        ClientReply::Stored { .. } => Ok(json_response(&api::Detail {
-            detail: done.into(),
-        })),
-        ClientReply::Failed(error) => {
-            Err(Problem::client(error, Access::Write, call.handle().ready()))
-        }
-        ClientReply::Found { .. }
-        | ClientReply::Prepared { .. }
-        | ClientReply::Listed { .. }
-        | ClientReply::Updated(_)
-        | ClientReply::Scanned { .. }
-        | ClientReply::Changed
-        | ClientReply::Verified { .. } => Err(Problem::internal()),
-    }
-}
-
-fn queued() -> Response<Body> {
-    let detail = "queued".into();
-    json_status(StatusCode::ACCEPTED, &api::Detail { detail })
+    let write = bucket.prepare(key, change, options)?;
+    let request = call.request(call.timeout(None)?);
+    let written = call.keys().write(request, &bucket, write).await?;
+    let (status, detail) = if legacy::applies(call) || matches!(written, Written::Queued { .. }) {
+        (StatusCode::ACCEPTED, "queued".into())
+    } else {
+        (StatusCode::OK, done.into())
+    };
+    Ok(json_status(status, &api::Detail { detail }))
 }

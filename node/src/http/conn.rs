@@ -27,7 +27,7 @@ use super::problem;
 pub(super) const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Minimum bytes of a response that the peer must read per stall timeout.
-pub(super) const PIECE: usize = 64 << 10;
+pub(super) const CHUNK_BYTES: usize = 64 << 10;
 /// Headers and body are copied into one write up to this total size in bytes.
 const JOINED_BYTES_MAX: usize = 4 << 10;
 
@@ -69,7 +69,7 @@ pub(super) enum Health {
     /// The peer has stopped reading.
     Stalled,
     /// The peer has stopped reading one HTTP/2 response.
-    Untaken,
+    Unread,
     /// No request is in flight.
     Idle,
 }
@@ -110,7 +110,7 @@ impl Conn {
         }
     }
 
-    fn untaken(&self) -> Option<Duration> {
+    fn unsent_for(&self) -> Option<Duration> {
         let offered = self.offered.get()?.lock();
         offered.values().min().map(Instant::elapsed)
     }
@@ -161,11 +161,11 @@ impl Conn {
 
     /// Checks the timeouts: `head` for request headers, `stall` for a peer that has stopped reading.
     pub(super) fn health(&self, head: Duration, stall: Duration) -> Health {
-        let (stalled, untaken) = (self.waiting(&self.stalled_since), self.untaken());
-        if let Some(waited) = stalled.max(untaken) {
+        let (stalled, unsent_for) = (self.waiting(&self.stalled_since), self.unsent_for());
+        if let Some(waited) = stalled.max(unsent_for) {
             return match () {
                 () if stalled.is_some_and(|waited| waited >= stall) => Health::Stalled,
-                () if waited >= stall => Health::Untaken,
+                () if waited >= stall => Health::Unread,
                 () => Health::Fine(stall.saturating_sub(waited)),
             };
         }
@@ -181,12 +181,12 @@ impl Conn {
 /// Tracks an HTTP/2 peer's progress in reading a response. Lives until the last chunk is sent, even if hyper dropped
 /// the body long before.
 #[derive(Debug)]
-pub(super) struct Taking {
+pub(super) struct SendProgress {
     conn: Arc<Conn>,
     request: u32,
 }
 
-impl Taking {
+impl SendProgress {
     /// Starts the stall timer for the first chunk.
     pub(super) fn begin(conn: &Arc<Conn>, request: u32) -> Arc<Self> {
         conn.set_offered(request, true);
@@ -200,7 +200,7 @@ impl Taking {
     pub(super) fn offer(self: &Arc<Self>, bytes: Bytes) -> Bytes {
         struct Offered(
             Bytes,
-            #[allow(dead_code, reason = "dropped with the bytes")] Arc<Taking>,
+            #[allow(dead_code, reason = "dropped with the bytes")] Arc<SendProgress>,
         );
         impl AsRef<[u8]> for Offered {
             fn as_ref(&self) -> &[u8] {
@@ -217,7 +217,7 @@ impl Taking {
     }
 }
 
-impl Drop for Taking {
+impl Drop for SendProgress {
     fn drop(&mut self) {
         self.conn.set_offered(self.request, false);
     }
@@ -385,7 +385,7 @@ impl Guarded {
             }
             Poll::Ready(taken) => {
                 self.taken = self.taken.saturating_add(*taken.as_ref().unwrap_or(&0));
-                if self.taken >= PIECE {
+                if self.taken >= CHUNK_BYTES {
                     self.conn.stalled_since.store(0, Ordering::Relaxed);
                 }
             }

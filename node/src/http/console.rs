@@ -24,36 +24,18 @@ const HTML: &str = "text/html; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Name, media type, content.
-const ASSETS: [(&str, &str, &str); 11] = [
-    ("admin.js", SCRIPT, include_str!("../../assets/admin.js")),
-    ("browse.js", SCRIPT, include_str!("../../assets/browse.js")),
-    ("charts.js", SCRIPT, include_str!("../../assets/charts.js")),
-    (
-        "cluster.js",
-        SCRIPT,
-        include_str!("../../assets/cluster.js"),
-    ),
-    ("common.js", SCRIPT, include_str!("../../assets/common.js")),
-    ("editor.js", SCRIPT, include_str!("../../assets/editor.js")),
-    ("key.js", SCRIPT, include_str!("../../assets/key.js")),
-    (
-        "console.css",
-        STYLE,
-        include_str!("../../assets/console.css"),
-    ),
-    (
-        "console.js",
-        SCRIPT,
-        include_str!("../../assets/console.js"),
-    ),
-    ("docs.js", SCRIPT, include_str!("../../assets/docs.js")),
-    (
-        "icon.svg",
-        "image/svg+xml",
-        include_str!("../../assets/icon.svg"),
-    ),
-];
+/// Embeds files of `node/assets/` as pairs of name and content.
+macro_rules! assets {
+    ($($name:literal)*) => {
+        &[$(($name, include_str!(concat!("../../assets/", $name)))),*]
+    };
+}
+
+pub(super) const ASSETS: &[(&str, &str)] = assets! {
+    "api.js" "browse.js" "buckets.js" "changes.js" "chart.js" "console.css" "console.js" "docs.js" "dom.js"
+    "editor.js" "folder.js" "format.js" "icon.svg" "key.js" "kv.js" "metrics.js" "overview.js" "replicas.js"
+    "ring.js" "session.js" "tokens.js" "top.js"
+};
 
 /// The Swagger UI files that are served. Its package has more (source maps, pages with inline scripts).
 const SWAGGER: [(&str, &str); 2] = [("swagger-ui.css", STYLE), ("swagger-ui-bundle.js", SCRIPT)];
@@ -99,8 +81,13 @@ pub(super) fn page(call: &Call<'_>) -> Response<Body> {
 pub(super) fn asset(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let path = call.parts.uri.path();
     let name = path.strip_prefix("/assets/").unwrap_or_default();
-    let found = ASSETS.iter().find(|(known, ..)| *known == name);
-    let (_, media, text) = found.ok_or_else(|| Problem::no_route(path))?;
+    let found = ASSETS.iter().find(|(known, _)| *known == name);
+    let (_, text) = found.ok_or_else(|| Problem::no_route(path))?;
+    let media = match name.rsplit('.').next() {
+        Some("css") => STYLE,
+        Some("svg") => "image/svg+xml",
+        _ => SCRIPT,
+    };
     // An image opened directly is also a document, so it needs a policy.
     Ok(document(
         media,
@@ -156,7 +143,7 @@ pub(super) fn openapi_json(call: &Call<'_>) -> Response<Body> {
 /// Makes browsers revalidate stored data, and keeps stored HTML or SVG from running on the console's origin.
 ///
 /// This must not depend on the request's headers: a browser may render what it cached for an earlier `fetch`.
-pub(super) fn confine(headers: &mut HeaderMap, has_content: bool) {
+pub(super) fn sandbox(headers: &mut HeaderMap, has_content: bool) {
     headers.insert(
         CACHE_CONTROL,
         const { HeaderValue::from_static("no-cache") },

@@ -42,7 +42,8 @@ pub(super) fn ready(call: &Call<'_>) -> Reply {
     ),
 )]
 pub(super) fn components(call: &Call<'_>) -> Response<Body> {
-    let health = call.handle().health();
+    let mut health = call.handle().health();
+    call.hide_keys(&mut health.findings);
     let status = match health.status {
         HealthStatus::Down => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::OK,

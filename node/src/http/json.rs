@@ -42,7 +42,7 @@ pub(super) fn parse<T: DeserializeOwned>(guard: &Guard, text: Bytes) -> Result<T
     }
     // Small bodies are not counted, so that a node whose buffers are full can still be administered.
     let bytes = tree_bytes + text.len();
-    let take = || guard.facade.room.take(bytes).ok_or_else(|| guard.no_room());
+    let take = || guard.keys().reserve(bytes);
     let share = (bytes > memory_budget::SMALL).then(take).transpose()?;
     let document = guard.document.get_or_init(|| Document {
         text,

@@ -1,6 +1,6 @@
 //! One key: `GET`, `HEAD`, `PUT`, `DELETE /kv/{bucket}/{key}`.
 
-use std::sync::Arc;
+use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,78 +10,97 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::Incoming;
 use torc_client::api;
-use torc_protocol::client::{ClientOp, ClientReply, Value, update_of};
+use torc_protocol::client::Value;
 use torc_protocol::context::Context;
 use torc_protocol::record::{CONTENT_TYPE_MAX, Record};
-use torc_protocol::register::revision;
-use torc_protocol::shard_io::View;
+use torc_protocol::register::Outcome;
 use torc_protocol::version::Digest;
-use torc_ring::{Bucket, BucketId, ConflictMode, Quorum};
 
 use super::body::{self, Body};
 use super::openapi::{Binary, params};
-use super::path::{KeyPathError, parse_key_path};
-use super::problem::{Access, Problem, Refused};
+use super::path::{KeyPathError, parse_bucket, parse_key_path};
+use super::problem::{Problem, Refused};
 use super::query::{self, KeyQuery};
-use super::range::{self, Asked};
-use super::response::Reply;
-use super::siblings::{self, Contexts};
-use super::tags::{self, Known, Scope, Tags, Texts};
-use super::{Call, registers, writes};
+use super::range::{self, RangeRequest};
+use super::response::{Reply, no_content};
+use super::tags::{self, HeaderBuffer, Known, Tags};
+use super::{Call, access, registers, siblings, writes};
+use crate::service::keys::{
+    Change, Delivery, Found, KeyError, OpenBucket, ReadFrom, WriteOptions, Written,
+};
 
 const CONTEXT: HeaderName = HeaderName::from_static("x-torc-context");
 /// The value's expiry in milliseconds since 1970; absent if it never expires.
 const EXPIRES: HeaderName = HeaderName::from_static("x-torc-expires");
-const SUPERSEDED: HeaderName = HeaderName::from_static("x-torc-superseded");
+const REVISION: HeaderName = HeaderName::from_static("x-torc-revision");
+pub(super) const SUPERSEDED: HeaderName = HeaderName::from_static("x-torc-superseded");
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// A key in an existing bucket.
+/// A parsed request on a key in an existing bucket.
 pub(super) struct Target {
-    view: Arc<View>,
-    pub(super) bucket: BucketId,
-    n: u8,
-    pub(super) r: Quorum,
-    conflict: ConflictMode,
-    pub(super) key: Bytes,
+    bucket: OpenBucket,
+    key: Bytes,
+    pub(super) query: KeyQuery,
+    timeout: Duration,
 }
 
 impl Target {
-    pub(super) fn new(view: Arc<View>, bucket: &str, key: Bytes) -> Result<Self, Refused> {
-        let Some(&Bucket {
-            id, n, r, conflict, ..
-        }) = view.config.bucket(bucket)
-        else {
-            return Err(Problem::no_bucket(bucket));
-        };
+    /// Parses the path and the `known` query parameters.
+    pub(super) async fn parse(
+        call: &Call<'_>,
+        known: &'static [&'static str],
+    ) -> Result<Self, Refused> {
+        let raw = call.parts.uri.path();
+        let path = parse_key_path(raw.as_bytes()).map_err(|error| refuse_path(error, raw))?;
+        let query = KeyQuery::parse(call.parts.uri.query(), known)?;
+        let mut timeout = call.timeout(query.deadline)?;
+        let bucket = call.keys().await_bucket(&path.bucket, &mut timeout).await?;
+        bucket.check_quorum(access::of_method(call), query.quorum)?;
         Ok(Self {
-            view,
-            bucket: id,
-            n,
-            r,
-            conflict,
-            key,
+            bucket,
+            key: Bytes::copy_from_slice(&path.key),
+            query,
+            timeout,
         })
     }
 
-    pub(super) fn has_registers(&self) -> bool {
-        self.conflict == ConflictMode::Linearizable
-    }
-
-    fn sibling_contexts(&self, call: &Call<'_>) -> Option<Contexts> {
-        (self.conflict == ConflictMode::Siblings).then(|| Contexts {
-            codec: call.facade.contexts(&self.view).clone(),
-            bucket: self.bucket,
-        })
-    }
-
-    pub(super) fn scope<'a>(&'a self, call: &'a Call<'_>) -> Scope<'a> {
-        Scope {
-            codec: call.facade.contexts(&self.view),
-            bucket: self.bucket,
-            key: &self.key,
-            has_revisions: self.has_registers(),
+    /// Adds the headers that identify a state of the key.
+    fn stamp(&self, headers: &mut HeaderMap, digest: &Digest) {
+        headers.insert(ETAG, tags::etag_header(digest));
+        if let Some(revision) = self.bucket.revision(*digest) {
+            headers.insert(REVISION, revision.into());
+        }
+        if let Some(context) = self.bucket.context(&self.key, *digest) {
+            headers.insert(CONTEXT, tags::value(context));
         }
     }
+
+    fn stamped(&self, mut response: Response<Body>, digest: &Digest) -> Response<Body> {
+        self.stamp(response.headers_mut(), digest);
+        response
+    }
+
+    fn unchanged(&self, digest: &Digest) -> Response<Body> {
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        self.stamped(response, digest)
+    }
+
+    /// Responds 404 for a deleted or expired key. The response still has an ETag, so that a watch can wait for the
+    /// next change, and a context, so that a write can be ordered after it.
+    fn gone(&self, digest: &Digest) -> Response<Body> {
+        self.stamped(Problem::no_key().into_response(), digest)
+    }
+}
+
+/// Returns the bucket's name from the path `/kv/{bucket}{suffix}`.
+pub(super) fn bucket_before<'a>(call: &'a Call<'_>, suffix: &str) -> Result<Cow<'a, str>, Refused> {
+    let path = call.parts.uri.path();
+    let raw = path
+        .strip_prefix("/kv/")
+        .and_then(|rest| rest.strip_suffix(suffix))
+        .unwrap_or_default();
+    parse_bucket(raw.as_bytes()).map_err(|error| refuse_path(error, path))
 }
 
 /// Converts a path error into a problem document.
@@ -113,8 +132,30 @@ pub(super) fn refuse_path(error: KeyPathError, path: &str) -> Refused {
     ),
 )]
 pub(super) async fn get(call: &Call<'_>) -> Reply {
-    let (target, query, time) = resolve(call, query::READ).await?;
-    read(call, &target, &query, time).await
+    let target = Target::parse(call, query::READ).await?;
+    let tags = call
+        .heads
+        .if_none_match
+        .map(|_| Tags(call.parts.headers.get_all(http::header::IF_NONE_MATCH)));
+    let (keys, bucket, query) = (call.keys(), &target.bucket, &target.query);
+    let key = target.key.clone();
+    let Some(wait) = query.wait else {
+        let (request, from) = (
+            call.request(target.timeout),
+            ReadFrom::Replicas(query.quorum),
+        );
+        let found = keys.get(request, bucket, key, from).await?;
+        return render(call, &target, found, tags.as_ref(), None);
+    };
+    let known = match tags.as_ref().map_or(Known::NotOne, Tags::single) {
+        Known::State(digest) => Some(digest),
+        Known::Foreign => None,
+        Known::NotOne => return Err(Problem::bad_wait()),
+    };
+    // Ignore the deadline header here: clients send it with every request, and it is not meant for waits.
+    let request = call.request(query.deadline.map_or(wait, |deadline| wait.min(deadline)));
+    let watch = keys.watch(request, &call.guard.slot, bucket, key, query.quorum, known);
+    render(call, &target, watch.await?, tags.as_ref(), known)
 }
 
 /// Delete a key
@@ -127,150 +168,62 @@ pub(super) async fn get(call: &Call<'_>) -> Reply {
         (status = 412, description = "The precondition failed"),
         (status = 422, description = "The idempotency key was used for a different request"),
         (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
+        (status = 423, description = "The bucket is read-only"),
         (status = 507, description = "A disk is full"),
     ),
 )]
 pub(super) async fn delete(call: &Call<'_>) -> Reply {
-    let (target, query, time) = resolve(call, query::DELETE).await?;
-    refuse_conditions(call, &target)?;
+    let target = Target::parse(call, query::DELETE).await?;
+    check_conditions(call, &target.bucket)?;
     let context = context(call, &target)?;
-    store(call, &target, None, &query, (time, context)).await
+    write(call, &target, Change::Delete, context).await
 }
 
-/// Parses the path and the `known` query parameters; also returns the time left for the request.
-pub(super) async fn resolve(
-    call: &Call<'_>,
-    known: &'static [&'static str],
-) -> Result<(Target, KeyQuery, Duration), Refused> {
-    let raw = call.parts.uri.path();
-    let path = parse_key_path(raw.as_bytes()).map_err(|error| refuse_path(error, raw))?;
-    let method = &call.parts.method;
-    let query = KeyQuery::parse(call.parts.uri.query(), known)?;
-    let mut time = call.deadline(query.deadline)?;
-    let target = Target::new(
-        call.view_with(&path.bucket, &mut time).await?,
-        &path.bucket,
-        Bytes::copy_from_slice(&path.key),
-    )?;
-    if let Some(given) = query.quorum.filter(|quorum| !quorum.fits(target.n)) {
-        let name = if matches!(*method, Method::GET | Method::HEAD) {
-            "r"
-        } else {
-            "w"
-        };
-        return Err(Problem::quorum_too_large(name, given, target.n));
-    }
-    if target.has_registers() {
-        registers::check_quorum(query.quorum, target.n)?;
-    }
-    Ok((target, query, time))
-}
-
-async fn read(
+/// Responds to a read. `watched` is the state that a watch waited on.
+fn render(
     call: &Call<'_>,
     target: &Target,
-    query: &KeyQuery,
-    time: Duration,
-) -> Result<Response<Body>, Refused> {
-    let tags = call
-        .heads
-        .if_none_match
-        .map(|_| Tags(call.parts.headers.get_all(http::header::IF_NONE_MATCH)));
-    let (key, r) = (target.key.clone(), query.quorum);
-    let (op, time, known) = match query.wait {
-        None => (ClientOp::Get { key, r }, time, None),
-        Some(wait) => {
-            let known = match tags.as_ref().map_or(Known::NotOne, Tags::single) {
-                Known::State(digest) => Some(digest),
-                Known::Foreign => None,
-                Known::NotOne => return Err(Problem::bad_wait()),
-            };
-            call.guard.watch()?;
-            // Ignore the deadline header here: clients send it with every request, and it is not meant for waits.
-            let time = query.deadline.map_or(wait, |deadline| wait.min(deadline));
-            (ClientOp::Watch { key, r, known }, time, known)
-        }
-    };
-    match call.submit(target.bucket, op, time).await {
-        ClientReply::Found { record, now_micros } => {
-            let Some(record) = record else {
-                return Err(Problem::no_key());
-            };
-            if let Some(contexts) = target.sibling_contexts(call) {
-                let context = contexts.encode(&target.key, &record);
-                return found_siblings(
-                    call,
-                    target,
-                    &record,
-                    now_micros,
-                    context,
-                    tags.as_ref(),
-                    known,
-                );
-            }
-            let digest = record.digest_at(now_micros);
-            // A watch that timed out: the value, deletion or expiry is still the one that the client knows.
-            if known == Some(digest) {
-                return Ok(unchanged(&target.scope(call), &digest));
-            }
-            if record.is_visible(now_micros) {
-                found(call, target, &record, digest, tags.as_ref())
-            } else {
-                Ok(gone(&target.scope(call), &digest))
-            }
-        }
-        ClientReply::Failed(error) => {
-            Err(Problem::client(error, Access::Read, call.handle().ready()))
-        }
-        ClientReply::Stored { .. }
-        | ClientReply::Prepared { .. }
-        | ClientReply::Listed { .. }
-        | ClientReply::Updated(_)
-        | ClientReply::Scanned { .. }
-        | ClientReply::Changed
-        | ClientReply::Verified { .. } => Err(Problem::internal()),
-    }
-}
-
-/// Responds with the live values of a sibling set. The ETag and the context are those of the whole set.
-fn found_siblings(
-    call: &Call<'_>,
-    target: &Target,
-    set: &Record,
-    now_micros: u64,
-    context: String,
+    found: Found,
     known: Option<&Tags<'_>>,
     watched: Option<Digest>,
 ) -> Reply {
-    let (digest, scope) = (set.digest_at(now_micros), target.scope(call));
-    let mut response = match &mut set.sibling_values(now_micros)[..] {
-        _ if watched == Some(digest) => unchanged(&scope, &digest),
-        [] => gone(&scope, &digest),
+    let (record, now_micros) = (found.record.ok_or_else(Problem::no_key)?, found.now_micros);
+    let digest = record.digest_at(now_micros);
+    // A watch that timed out: the value, deletion or expiry is still the one that the client knows.
+    let is_unchanged = watched == Some(digest);
+    let Some(mut set) = target.bucket.siblings(&target.key, &record, now_micros) else {
+        return if is_unchanged {
+            Ok(target.unchanged(&digest))
+        } else if record.is_visible(now_micros) {
+            render_value(call, target, &record, digest, known)
+        } else {
+            Ok(target.gone(&digest))
+        };
+    };
+    // The ETag and the context are those of the whole set.
+    let mut response = match &mut set.values[..] {
+        _ if is_unchanged => target.unchanged(&digest),
+        [] => target.gone(&digest),
         [value] => {
             value.share(siblings::reserve(call, value.as_bytes().clone())?);
-            found(call, target, value, digest, known)?
+            render_value(call, target, value, digest, known)?
         }
-        values => siblings::multiple_choices(call, &digest, values, &context)?,
+        values => siblings::multiple_choices(call, &digest, values, &set.context)?,
     };
-    response.headers_mut().insert(
-        CONTEXT,
-        context.try_into().map_err(|_| Problem::internal())?,
-    );
+    let context = tags::value(set.context);
+    response.headers_mut().insert(CONTEXT, context);
     Ok(response)
 }
 
 /// Responds with the whole value, a range of it, or 304 Not Modified.
-fn found(
+fn render_value(
     call: &Call<'_>,
     target: &Target,
     record: &Record,
     digest: Digest,
     known: Option<&Tags<'_>>,
 ) -> Result<Response<Body>, Refused> {
-    let minted = tags::minted_at(
-        call.handle()
-            .physical_time_of(&target.view.config, digest.version),
-    );
+    let minted = tags::minted_at(call.keys().written_at(&target.bucket, digest.version));
     if call.heads.if_match.is_some() {
         if !Tags(call.parts.headers.get_all(http::header::IF_MATCH)).match_strongly(&digest) {
             return Err(Problem::precondition_failed());
@@ -286,7 +239,7 @@ fn found(
     // If-Modified-Since is deliberately ignored: a value can change many times within one second, so a client could be
     // told that its stale value is current.
     if known.is_some_and(|tags| tags.match_weakly(&digest)) {
-        return Ok(unchanged(&target.scope(call), &digest));
+        return Ok(target.unchanged(&digest));
     }
     let value = record.value_bytes();
     let len = value.len() as u64;
@@ -301,20 +254,20 @@ fn found(
         {
             range::parse(range, len)
         }
-        _ => Asked::Whole,
+        _ => RangeRequest::Whole,
     };
     let (status, part, content_range) = match asked {
-        Asked::Whole => (StatusCode::OK, value, None),
-        Asked::Part { first, last } => {
+        RangeRequest::Whole => (StatusCode::OK, value, None),
+        RangeRequest::Part { first, last } => {
             let part = value.slice(first as usize..=last as usize);
             (StatusCode::PARTIAL_CONTENT, part, Some((first, last)))
         }
-        Asked::Unsatisfiable => return Err(Problem::range(len)),
+        RangeRequest::Unsatisfiable => return Err(Problem::range(len)),
     };
-    let mut texts = Texts::new();
+    let mut texts = HeaderBuffer::new();
     let mut headers = HeaderMap::with_capacity(12);
     headers.insert(CONTENT_TYPE, content_type(record));
-    stamp(&mut headers, &target.scope(call), &digest);
+    target.stamp(&mut headers, &digest);
     headers.insert(LAST_MODIFIED, texts.date(minted));
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     if let Some(expiry) = record.expiry() {
@@ -344,45 +297,6 @@ fn content_type(record: &Record) -> HeaderValue {
     }
 }
 
-fn stamp(headers: &mut HeaderMap, scope: &Scope<'_>, digest: &Digest) {
-    headers.insert(ETAG, tags::etag_header(digest));
-    if scope.has_revisions {
-        headers.insert(registers::REVISION, revision(*digest).into());
-    }
-    headers.insert(CONTEXT, scope.header(digest.version));
-}
-
-fn unchanged(scope: &Scope<'_>, digest: &Digest) -> Response<Body> {
-    stamped(
-        Response::new(Body::empty()),
-        StatusCode::NOT_MODIFIED,
-        scope,
-        digest,
-    )
-}
-
-/// Responds 404 for a deleted or expired key. The response still has an ETag, so that a watch can wait for the next
-/// change, and a context, so that a write can be ordered after it.
-fn gone(scope: &Scope<'_>, digest: &Digest) -> Response<Body> {
-    stamped(
-        Problem::no_key().into_response(),
-        StatusCode::NOT_FOUND,
-        scope,
-        digest,
-    )
-}
-
-pub(super) fn stamped(
-    mut response: Response<Body>,
-    status: StatusCode,
-    scope: &Scope<'_>,
-    digest: &Digest,
-) -> Response<Body> {
-    *response.status_mut() = status;
-    stamp(response.headers_mut(), scope, digest);
-    response
-}
-
 /// Store a value
 ///
 /// The response has `ETag`, `X-Torc-Context`, and `X-Torc-Superseded: true` if a newer version already existed.
@@ -398,13 +312,14 @@ pub(super) fn stamped(
         (status = 409, description = "The key has too many siblings, or `keep_ttl` needs an upgrade to be finalized"),
         (status = 413, description = "The value exceeds `limit` bytes"),
         (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
+        (status = 423, description = "The bucket is read-only"),
         (status = 507, description = "A disk is full"),
     ),
 )]
 pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
-    let (target, query, time) = resolve(call, query::PUT).await?;
-    refuse_conditions(call, &target)?;
-    registers::check_keep_ttl(query.keep_ttl, target.has_registers())?;
+    let target = Target::parse(call, query::PUT).await?;
+    check_conditions(call, &target.bucket)?;
+    target.bucket.check_keep_ttl(target.query.keep_ttl)?;
     if call.heads.content_range.is_some() {
         return Err(Problem::partial_put());
     }
@@ -426,119 +341,72 @@ pub(super) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
     let context = context(call, &target)?;
     let limits = &call.handle().settings().limits;
     let bytes = body::gather(call.guard, body, limits.value_bytes).await?;
-    let ttl_ms = query.ttl.map(|ttl| ttl.as_millis() as u64);
+    let ttl_ms = target.query.ttl.map(|ttl| ttl.as_millis() as u64);
     let value = Value {
         bytes,
         content_type,
         expires_ms: None,
         ttl_ms,
     };
-    store(call, &target, Some(value), &query, (time, context)).await
+    write(call, &target, Change::Put(value), context).await
 }
 
-/// Performs the write. The deadline starts here, because the upload has its own timeout.
-async fn store(
+/// Performs a write with the request's options. The timeout starts here, because the upload has its own.
+pub(super) async fn write(
     call: &Call<'_>,
     target: &Target,
-    value: Option<Value>,
-    query: &KeyQuery,
-    (time, context): (Duration, Option<Context>),
-) -> Result<Response<Body>, Refused> {
-    if target.has_registers() {
-        return Box::pin(registers::write(
-            call,
-            target,
-            update_of(value),
-            query,
-            time,
-        ))
-        .await;
-    }
-    let has_siblings = target.conflict == ConflictMode::Siblings;
-    if has_siblings && writes::is_preferred(call) {
-        return Err(Problem::siblings_not_queued());
-    }
-    let (context, seen) = match context {
-        Some(Context::Version(version)) => (Some(version), None),
-        Some(Context::Dots(seen)) => (None, Some(seen)),
-        None => (None, None),
-    };
-    if let Some(queue) = writes::wanted(call) {
-        for (given, name) in [
-            (query.fsync, "durability"),
-            (query.sloppy.is_some(), "sloppy"),
-        ] {
-            if given {
-                return Err(Problem::not_asynchronous(name));
-            }
-        }
-        let at = (target.bucket, target.key.clone());
-        let what = (value, query.quorum, context);
-        let taken = Box::pin(writes::accept(call, queue, at, what, time)).await?;
-        let mut response = writes::accepted(&taken);
-        stamp(
-            response.headers_mut(),
-            &target.scope(call),
-            &taken.record.digest(),
-        );
-        return Ok(response);
-    }
-    let op = ClientOp::Put {
-        key: target.key.clone(),
-        value,
+    change: Change,
+    context: Option<Context>,
+) -> Reply {
+    let (bucket, query) = (&target.bucket, &target.query);
+    let mut options = WriteOptions {
         w: query.quorum,
         sloppy: query.sloppy,
         fsync: query.fsync,
+        keep_ttl: query.keep_ttl,
         context,
+        ..WriteOptions::default()
     };
-    let op = match seen {
-        Some(seen) => op.replacing(seen),
-        None => op,
-    };
-    match call.submit(target.bucket, op, time).await {
-        ClientReply::Stored { digest, superseded } => {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::NO_CONTENT;
-            let headers = response.headers_mut();
-            stamp(headers, &target.scope(call), &digest);
-            if has_siblings {
-                // The set may hold values that this client has not seen.
-                headers.remove(CONTEXT);
-            }
+    if writes::is_preferred(call) {
+        options.delivery = Delivery::Queued;
+    }
+    if bucket.supports_conditions() {
+        bucket.check_options(&options)?;
+        options.precondition = registers::precondition(call)?;
+    }
+    let write = bucket.prepare(target.key.clone(), change, options)?;
+    let request = call.request(target.timeout);
+    match call.keys().write(request, bucket, write).await {
+        Ok(Written::Stored { digest, superseded }) => {
+            let mut response = target.stamped(no_content(), &digest);
             if superseded {
-                headers.insert(SUPERSEDED, HeaderValue::from_static("true"));
+                let yes = HeaderValue::from_static("true");
+                response.headers_mut().insert(SUPERSEDED, yes);
             }
             Ok(response)
         }
-        ClientReply::Failed(error) => {
-            Err(Problem::client(error, Access::Write, call.handle().ready()))
+        Ok(Written::Counted { digest, value }) => {
+            let mut response = Response::new(Body::full(value.to_string()));
+            let text = HeaderValue::from_static("text/plain");
+            response.headers_mut().insert(CONTENT_TYPE, text);
+            Ok(target.stamped(response, &digest))
         }
-        ClientReply::Found { .. }
-        | ClientReply::Prepared { .. }
-        | ClientReply::Listed { .. }
-        | ClientReply::Updated(_)
-        | ClientReply::Scanned { .. }
-        | ClientReply::Changed
-        | ClientReply::Verified { .. } => Err(Problem::internal()),
+        Ok(Written::Queued { digest, id }) => Ok(target.stamped(writes::accepted(&id), &digest)),
+        Err(KeyError::NotApplied(outcome @ Outcome::ConditionFailed(Some(digest)))) => {
+            Ok(target.stamped(Problem::not_applied(outcome).into_response(), &digest))
+        }
+        Err(error) => Err(error.into()),
     }
 }
 
-fn context(call: &Call<'_>, target: &Target) -> Result<Option<Context>, Refused> {
-    let Some(header) = call.heads.context else {
-        return Ok(None);
-    };
-    Ok(Some(match target.sibling_contexts(call) {
-        Some(contexts) => Context::Dots(contexts.decode(&target.key, header.as_bytes())?),
-        None => Context::Version(target.scope(call).parse(header)?),
-    }))
+fn context(call: &Call<'_>, target: &Target) -> Result<Option<Context>, KeyError> {
+    let parse = |header: &HeaderValue| target.bucket.parse_context(&target.key, header.as_bytes());
+    call.heads.context.map(parse).transpose()
 }
 
-/// Rejects conditional writes outside `linearizable` buckets: only consensus can enforce them (protocol, section 2).
-fn refuse_conditions(call: &Call<'_>, target: &Target) -> Result<(), Refused> {
-    if target.has_registers() {
-        return Ok(());
-    }
-    refuse_idempotency_key(call, target)?;
+/// Checks that the bucket supports the request's conditional headers, before the body is read.
+fn check_conditions(call: &Call<'_>, bucket: &OpenBucket) -> Result<(), KeyError> {
+    check_idempotency_key(call, bucket)?;
     let heads = &call.heads;
     let given = [
         ("If-Match", heads.if_match),
@@ -546,18 +414,11 @@ fn refuse_conditions(call: &Call<'_>, target: &Target) -> Result<(), Refused> {
         ("If-Modified-Since", heads.if_modified_since),
         ("If-Unmodified-Since", heads.if_unmodified_since),
     ];
-    match given.into_iter().find(|(_, value)| value.is_some()) {
-        Some((name, _)) => Err(Problem::condition_refused(name, target.conflict)),
-        None => Ok(()),
-    }
+    let first = given.into_iter().find(|(_, value)| value.is_some());
+    first.map_or(Ok(()), |(name, _)| bucket.check_condition(name))
 }
 
-/// Refuses `Idempotency-Key` in a `siblings` bucket. Clients of `lww` buckets have always been able to send it.
-pub(super) fn refuse_idempotency_key(call: &Call<'_>, target: &Target) -> Result<(), Refused> {
-    if target.conflict == ConflictMode::Siblings
-        && call.parts.headers.contains_key(registers::IDEMPOTENCY_KEY)
-    {
-        return Err(Problem::siblings_not_idempotent());
-    }
-    Ok(())
+pub(super) fn check_idempotency_key(call: &Call<'_>, bucket: &OpenBucket) -> Result<(), KeyError> {
+    let given = call.heads.idempotency_key;
+    given.map_or(Ok(()), |_| bucket.check_idempotency_key())
 }

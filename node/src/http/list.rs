@@ -1,27 +1,28 @@
 //! `GET` and `DELETE /kv/{bucket}`: parses the query, and chooses between byte order and token order.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use torc_client::api;
-use torc_protocol::client::{ClientError, ScanOp};
+use torc_protocol::client::ScanOp;
 use torc_protocol::key_range::{BOUND_LEN_MAX, KeyRange};
 use torc_protocol::record::KEY_LEN_MAX;
-use torc_protocol::shard_io::View;
-use torc_ring::{Bucket, BucketId, ConflictMode, Quorum};
+use torc_ring::{BucketId, Quorum};
 
 use super::openapi::params;
 use super::path::parse_bucket;
-use super::problem::{Access, Problem, Refused};
+use super::problem::{Problem, Refused};
 use super::response::{Reply, json_response};
-use super::{Call, keys, query, registers, request};
-use crate::service::scan::{EtagKind, ScanQuery};
+use super::{Call, access, keys, query, request};
+use crate::service::keys::OpenBucket;
+use crate::service::keys::scan::{EtagKind, LIMIT_MAX, ScanQuery};
 
 mod by_key;
 mod by_token;
+
+pub(super) use self::by_key::entry;
 
 const LIST: &[&str] = &[
     "prefix",
@@ -41,9 +42,7 @@ const LIST: &[&str] = &[
 const DELETE: &[&str] = &["prefix", "limit", "cursor", "w", "deadline"];
 const MEDIA: [&str; 2] = ["application/json", "application/x-ndjson"];
 /// The default `limit` of a JSON response.
-const LIMIT_USUAL: usize = 1_000;
-/// The maximum `limit`.
-const LIMIT_MAX: usize = 10_000;
+const LIMIT_DEFAULT: usize = 1_000;
 /// With values, a page ends with the key at which it reaches this many bytes.
 const PAGE_BYTES: usize = 4 << 20;
 /// The first byte of a cursor in byte order, forward and reverse. That of token order is 1.
@@ -68,7 +67,7 @@ pub(super) async fn serve(call: &Call<'_>) -> Reply {
         .ok_or_else(|| Problem::not_acceptable("application/json, application/x-ndjson"))?;
     listing.is_streamed = media == 1;
     let options = &listing.options;
-    let is_ordered = listing.view.config.is_ordered(listing.bucket.id);
+    let is_ordered = listing.bucket.is_ordered();
     let cursor_by_key = options
         .cursor
         .as_ref()
@@ -77,7 +76,6 @@ pub(super) async fn serve(call: &Call<'_>) -> Reply {
         (Some(false), Some(name)) if is_ordered => Err(Problem::needs_key_order(name)),
         (Some(false), None) => by_token::serve(call, listing).await,
         (None, None) if !is_ordered => by_token::serve(call, listing).await,
-        (_, _) if !is_ordered => Err(Problem::not_ordered(&listing.bucket.name)),
         (None, None) => match by_key::serve(call, &listing).await {
             // Until an added index is built, plain listings keep working.
             Err(problem) if problem.kind == Problem::INDEX_BUILDING => {
@@ -98,6 +96,7 @@ pub(super) async fn serve(call: &Call<'_>) -> Reply {
         (status = 200, description = "The number of deleted keys", body = api::PrefixDeleted),
         (status = 404, description = "No such bucket"),
         (status = 503, description = "No quorum before the deadline; `outcome` tells whether some keys may have been deleted"),
+        (status = 423, description = "The bucket is read-only"),
         (status = 507, description = "A disk is full"),
     ),
 )]
@@ -109,17 +108,16 @@ pub(super) async fn delete(call: &Call<'_>) -> Reply {
     if call.heads.if_match.is_some() || call.heads.if_none_match.is_some() {
         return Err(Problem::conditional_prefix_delete());
     }
-    if !listing.view.config.is_ordered(listing.bucket.id) {
-        return Err(Problem::not_ordered(&listing.bucket.name));
-    }
-    let mut scan = listing.scan(call)?;
-    let w = scan.op.r.take();
-    let deleted = call.handle().delete_range(&scan, w, listing.time).await;
-    let deleted =
-        deleted.map_err(|error| Problem::client(error, Access::Write, call.handle().ready()))?;
+    let (bucket, request) = (&listing.bucket, call.request(listing.timeout));
+    let deleted = call
+        .keys()
+        .delete_prefix(request, bucket, listing.scan()?)
+        .await?;
     Ok(json_response(&api::PrefixDeleted {
         deleted: deleted.count,
-        cursor: deleted.next.map(|position| cursor_text(&scan, &position)),
+        cursor: deleted
+            .next
+            .map(|position| cursor_text(bucket, false, &position)),
     }))
 }
 
@@ -218,12 +216,11 @@ impl Options {
 
 /// A request on the keys of an existing bucket.
 struct Listing {
-    view: Arc<View>,
-    bucket: Bucket,
+    bucket: OpenBucket,
     options: Options,
     is_streamed: bool,
     /// The time for a JSON response, or for each step of a stream.
-    time: Duration,
+    timeout: Duration,
     /// Whether the client has set a deadline, which then bounds a whole stream.
     has_deadline: bool,
 }
@@ -235,33 +232,25 @@ impl Listing {
         let raw = raw.strip_suffix('/').unwrap_or(raw);
         let name = parse_bucket(raw.as_bytes()).map_err(|error| keys::refuse_path(error, path))?;
         let options = Options::parse(call.parts.uri.query().unwrap_or(""), known)?;
-        let (mut time, has_deadline) = call.deadlines(options.deadline)?;
-        let view = call.view_with(&name, &mut time).await?;
-        let bucket = view.config.bucket(&name).cloned();
-        let bucket = bucket.ok_or_else(|| Problem::no_bucket(&name))?;
-        if let Some(given) = options.quorum.filter(|quorum| !quorum.fits(bucket.n)) {
-            let name = if known == DELETE { "w" } else { "r" };
-            return Err(Problem::quorum_too_large(name, given, bucket.n));
-        }
-        if bucket.conflict == ConflictMode::Linearizable {
-            registers::check_quorum(options.quorum, bucket.n)?;
-        }
+        let (mut timeout, has_deadline) = call.step_timeout(options.deadline)?;
+        let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
+        bucket.check_quorum(access::of_method(call), options.quorum)?;
         Ok(Self {
-            view,
             bucket,
             options,
             is_streamed: false,
-            time,
+            timeout,
             has_deadline,
         })
     }
 
     /// Returns the scan of the requested page in byte order.
-    fn scan(&self, call: &Call<'_>) -> Result<ScanQuery, Refused> {
+    fn scan(&self) -> Result<ScanQuery, Refused> {
+        self.bucket.require_ordered()?;
         let options = &self.options;
         let mut range = options.range.clone();
         if let Some(cursor) = &options.cursor {
-            let position = cursor.strip_prefix(&cursor_header(self.bucket.id, range.reverse)[..]);
+            let position = cursor.strip_prefix(&cursor_header(self.bucket.id(), range.reverse)[..]);
             let position = position
                 .filter(|it| it.len() <= BOUND_LEN_MAX)
                 .ok_or_else(Problem::bad_cursor)?;
@@ -269,16 +258,14 @@ impl Listing {
         }
         let op = ScanOp {
             range,
-            limit: options.limit.unwrap_or(LIMIT_USUAL),
+            limit: options.limit.unwrap_or(LIMIT_DEFAULT),
             bytes: options.values.then_some(PAGE_BYTES),
             values: options.values,
             r: options.quorum,
         };
         Ok(ScanQuery {
-            bucket: self.bucket.id,
             op,
             etag: options.etag,
-            trace: call.trace.clone(),
         })
     }
 }
@@ -291,12 +278,7 @@ fn cursor_header(bucket: BucketId, reverse: bool) -> Vec<u8> {
     .concat()
 }
 
-fn cursor_text(scan: &ScanQuery, position: &[u8]) -> String {
-    let header = cursor_header(scan.bucket, scan.op.range.reverse);
+fn cursor_text(bucket: &OpenBucket, reverse: bool, position: &[u8]) -> String {
+    let header = cursor_header(bucket.id(), reverse);
     URL_SAFE_NO_PAD.encode([&header, position].concat())
-}
-
-#[allow(clippy::unnecessary_box_returns)] // see `Refused`
-fn read_failure(handle: &crate::service::Handle, error: ClientError) -> Refused {
-    Problem::client(error, Access::Read, handle.ready())
 }

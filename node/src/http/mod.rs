@@ -2,7 +2,7 @@
 //!
 //! `server` accepts connections, `conn` wraps the socket, and `router` finds the route and adds the request id, metrics
 //! and log line. Each resource has a handler module. Every error becomes a `problem` document. This layer makes no
-//! decisions about keys: it passes them to the core through [`Handle::submit`].
+//! decisions about keys: it parses requests for `service::Keys` and renders the results.
 
 mod access;
 mod admin;
@@ -10,16 +10,19 @@ mod audit;
 mod backup;
 mod batch;
 mod body;
+mod changes;
 mod compat;
 mod conn;
 mod console;
 mod cors;
+mod fetch;
 mod health;
 mod json;
 mod keys;
 mod legacy;
 mod lifecycle;
 mod list;
+mod monitor;
 mod openapi;
 mod operate;
 pub mod path;
@@ -36,39 +39,35 @@ mod secrets;
 mod server;
 mod siblings;
 mod storage;
+pub mod syntax;
 mod tags;
 #[cfg(test)]
 mod tests;
 mod tls;
 mod tokens;
+mod transaction;
 mod writes;
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use http::HeaderValue;
 use http::request::Parts;
-use torc_protocol::client::{ClientOp, ClientReply, ClientRequest};
-use torc_protocol::context::ContextKey;
-use torc_protocol::queued::QueueKey;
 use torc_protocol::shard_io::View;
-use torc_ring::BucketId;
 
 pub use self::server::{BoundAddresses, Listeners, Servers};
 pub use crate::error::HttpError;
 
 use self::conn::Conn;
-use self::problem::{Problem, Refused};
-use self::request::{Heads, Ids};
+use self::problem::Refused;
+use self::request::{KnownHeaders, RequestIds};
 use self::route::RouteTable;
 use crate::log_rate_limiter::LogRateLimiter;
-use crate::memory_budget::MemoryBudget;
-use crate::metrics::Shed;
-use crate::runtime::tokens::limiter;
-use crate::service::Handle;
 use crate::service::auth::Caller;
-use crate::status::NotReady;
+use crate::service::keys::{OpenBucket, Request, Slot};
+use crate::service::{Handle, Keys};
 
 /// The listener on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,55 +77,34 @@ enum Side {
 }
 
 /// Rate limit for per-request warnings.
-const WARNINGS_A_SECOND: u64 = 10;
+const WARNINGS_PER_SECOND: u64 = 10;
 
 /// State shared by all of a node's requests.
 #[derive(Debug)]
 struct Facade {
     handle: Handle,
     routes: RouteTable,
-    ids: Ids,
-    in_flight: AtomicUsize,
-    watches: AtomicUsize,
-    /// Memory budget for bodies.
-    room: MemoryBudget,
+    ids: RequestIds,
+    /// The value of `X-Torc-Region`, once the cluster has regions.
+    region: OnceLock<Option<HeaderValue>>,
     /// Limits per-request warnings.
-    quiet: LogRateLimiter,
-    /// Limits audit lines about denials.
-    denials: LogRateLimiter,
-    /// Enforces `limits.rate`.
-    limiter: Option<governor::DefaultDirectRateLimiter>,
-    contexts: OnceLock<ContextKey>,
-    queue_keys: OnceLock<QueueKey>,
+    warnings: LogRateLimiter,
 }
 
 impl Facade {
     fn new(handle: Handle) -> Self {
         Self {
-            room: handle.values().room().clone(),
-            denials: LogRateLimiter::of(audit::DENIALS_PER_SECOND),
-            limiter: limiter(handle.settings().security.rate),
             routes: RouteTable::new(&routes::ROUTES, handle.metrics()),
             handle,
-            ids: Ids::new(),
-            in_flight: AtomicUsize::new(0),
-            watches: AtomicUsize::new(0),
-            quiet: LogRateLimiter::of(WARNINGS_A_SECOND),
-            contexts: OnceLock::new(),
-            queue_keys: OnceLock::new(),
+            ids: RequestIds::new(),
+            region: OnceLock::new(),
+            warnings: LogRateLimiter::new(WARNINGS_PER_SECOND),
         }
     }
 
-    /// Returns the key that signs and verifies causal contexts. The cluster secret never changes, so it is cached.
-    fn contexts(&self, view: &View) -> &ContextKey {
-        self.contexts
-            .get_or_init(|| ContextKey::new(&view.config.secret))
-    }
-
-    /// Returns the key that signs and verifies queued writes and their ids.
-    fn queue_keys(&self, view: &View) -> &QueueKey {
-        self.queue_keys
-            .get_or_init(|| QueueKey::new(&view.config.secret))
+    fn region(&self) -> Option<HeaderValue> {
+        let name = self.handle.region()?;
+        self.region.get_or_init(|| name.parse().ok()).clone()
     }
 }
 
@@ -138,10 +116,8 @@ struct Guard {
     caller: Caller,
     /// Its sequence number on the connection.
     number: u32,
-    /// Whether it holds a request slot.
-    placed: AtomicBool,
-    /// Whether it holds a watch slot.
-    watching: AtomicBool,
+    /// Only key requests are admitted to it.
+    slot: Slot,
     /// Whether the request's body was read to its end.
     body_read: AtomicBool,
     /// An admin request's JSON body.
@@ -152,70 +128,23 @@ impl Guard {
     fn new(facade: Arc<Facade>, conn: Arc<Conn>, caller: Caller) -> Self {
         let number = conn.request_begins();
         Self {
+            slot: Slot::new(facade.handle.keys()),
             facade,
             conn,
             caller,
             number,
-            placed: AtomicBool::new(false),
-            watching: AtomicBool::new(false),
             body_read: AtomicBool::new(false),
             document: OnceLock::new(),
         }
     }
 
-    /// Acquires a request slot, or fails immediately if none is free.
-    fn place(&self) -> Result<(), Refused> {
-        let limit = self.facade.handle.settings().limits.requests;
-        if self.facade.in_flight.fetch_add(1, Ordering::Relaxed) >= limit {
-            self.facade.in_flight.fetch_sub(1, Ordering::Relaxed);
-            self.facade.handle.metrics().on_shed(Shed::Requests);
-            return Err(Problem::too_many_requests(limit));
-        }
-        self.placed.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Exchanges the request slot for a watch slot. A watch is long-lived and cheap, so it must not block other
-    /// requests.
-    fn watch(&self) -> Result<(), Refused> {
-        let limit = self.facade.handle.settings().limits.requests;
-        if self.facade.watches.fetch_add(1, Ordering::Relaxed) >= limit {
-            self.facade.watches.fetch_sub(1, Ordering::Relaxed);
-            self.facade.handle.metrics().on_shed(Shed::Watches);
-            return Err(Problem::too_many_requests(limit));
-        }
-        self.watching.store(true, Ordering::Relaxed);
-        self.leave();
-        Ok(())
-    }
-
-    /// Releases the request slot, and returns whether it held one.
-    fn leave(&self) -> bool {
-        let was_placed = self.placed.swap(false, Ordering::Relaxed);
-        if was_placed {
-            self.facade.in_flight.fetch_sub(1, Ordering::Relaxed);
-        }
-        was_placed
-    }
-
-    /// Returns whether this is a key request or a watch, which hold slots because their number is otherwise unbounded.
-    fn is_counted(&self) -> bool {
-        self.placed.load(Ordering::Relaxed) || self.watching.load(Ordering::Relaxed)
-    }
-
-    #[allow(clippy::unnecessary_box_returns)] // see `Refused`
-    fn no_room(&self) -> Refused {
-        self.facade.handle.metrics().on_shed(Shed::Bodies);
-        Problem::no_room_for_body()
+    fn keys(&self) -> &Keys {
+        self.facade.handle.keys()
     }
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        self.leave();
-        if self.watching.load(Ordering::Relaxed) {
-            self.facade.watches.fetch_sub(1, Ordering::Relaxed);
-        }
         self.conn.request_ends();
     }
 }
@@ -223,10 +152,10 @@ impl Drop for Guard {
 /// A request as handlers see it.
 struct Call<'a> {
     side: Side,
-    facade: &'a Arc<Facade>,
+    facade: &'a Facade,
     guard: &'a Guard,
     parts: &'a Parts,
-    heads: Heads<'a>,
+    heads: KnownHeaders<'a>,
     /// The subject of an admin action, if its path does not name it.
     audit_subject: OnceLock<String>,
     /// Request id for logs.
@@ -238,94 +167,67 @@ impl Call<'_> {
         &self.facade.handle
     }
 
+    fn keys(&self) -> &Keys {
+        self.facade.handle.keys()
+    }
+
     /// Returns the applied config, or the reason that there is none.
     fn view(&self) -> Result<Arc<View>, Refused> {
-        self.handle().view().ok_or_else(|| {
-            let reason = self.handle().ready().err().unwrap_or(NotReady::NoConfig);
-            Problem::not_ready(&reason)
-        })
+        Ok(self.keys().view()?)
     }
 
-    /// Returns the applied config once it has this bucket. A new bucket may be decided but not yet applied here, and a
-    /// client that saw its creation succeed must find it. The wait is subtracted from `time`.
-    async fn view_with(&self, bucket: &str, time: &mut Duration) -> Result<Arc<View>, Refused> {
-        const PAUSE: Duration = Duration::from_millis(5);
-        loop {
-            // Read `is_behind` first, so that a config applied in between is not missed.
-            let is_behind = self.handle().is_behind();
-            let view = self.view()?;
-            if view.config.bucket(bucket).is_some() {
-                return Ok(view);
-            }
-            if !is_behind || time.is_zero() {
-                return Err(Problem::no_bucket(bucket));
-            }
-            let began = Instant::now();
-            tokio::time::sleep(PAUSE).await;
-            *time = time.saturating_sub(began.elapsed());
-        }
+    /// Returns the request's timeout, given the query's `deadline` parameter.
+    fn timeout(&self, in_query: Option<Duration>) -> Result<Duration, Refused> {
+        Ok(self.step_timeout(in_query)?.0)
     }
 
-    /// Returns the request's timeout, given the query's `deadline` parameter in `asked`.
-    fn deadline(&self, asked: Option<Duration>) -> Result<Duration, Refused> {
-        let usual = self.handle().settings().deadline;
-        Ok(self.wanted(asked)?.unwrap_or(usual))
-    }
-
-    /// Like `deadline`, for work with many steps. Also returns whether the timeout covers all steps together, which is
+    /// Like `timeout`, for work with many steps. Also returns whether the timeout covers all steps together, which is
     /// the case if the client set it; otherwise it applies to each.
-    fn deadlines(&self, asked: Option<Duration>) -> Result<(Duration, bool), Refused> {
-        let wanted = self.wanted(asked)?;
-        let usual = self.handle().settings().deadline;
-        Ok((wanted.unwrap_or(usual), wanted.is_some()))
+    fn step_timeout(&self, in_query: Option<Duration>) -> Result<(Duration, bool), Refused> {
+        let settings = self.handle().settings();
+        let given = self.heads.deadline(in_query, settings.deadline_max)?;
+        Ok((given.unwrap_or(settings.deadline), given.is_some()))
     }
 
-    fn wanted(&self, asked: Option<Duration>) -> Result<Option<Duration>, Refused> {
-        self.heads
-            .deadline(asked, self.handle().settings().deadline_max)
-    }
-
-    /// Like `submit`, for a read that may be served from the cache. Also returns whether it was.
-    async fn submit_to_cache(
-        &self,
-        bucket: BucketId,
-        op: ClientOp,
-        time: Duration,
-    ) -> (ClientReply, bool) {
-        self.handle()
-            .submit_to_cache(self.request(bucket, op, time))
-            .await
-    }
-
-    fn request(&self, bucket: BucketId, op: ClientOp, time: Duration) -> ClientRequest {
-        ClientRequest {
-            deadline: self.handle().now().mono.plus(time.as_micros() as u64),
-            trace: self.trace.clone(),
-            bucket,
-            op,
+    fn request(&self, timeout: Duration) -> Request<'_> {
+        Request {
+            caller: &self.guard.caller,
+            trace: &self.trace,
+            timeout,
         }
-    }
-
-    /// Submits an operation to the core with a deadline of `time` from now.
-    async fn submit(&self, bucket: BucketId, op: ClientOp, time: Duration) -> ClientReply {
-        submit(self.handle(), self.trace.clone(), bucket, op, time).await
     }
 }
 
-async fn submit(
-    handle: &Handle,
+/// The state with which a streamed response runs operations after its handler has returned.
+struct Streamed {
+    keys: Keys,
+    caller: Caller,
     trace: Bytes,
-    bucket: BucketId,
-    op: ClientOp,
-    time: Duration,
-) -> ClientReply {
-    let deadline = handle.now().mono.plus(time.as_micros() as u64);
-    handle
-        .submit(ClientRequest {
-            deadline,
-            trace,
+    bucket: OpenBucket,
+    timeout: Duration,
+    /// Deadline for all operations together, if the client set one.
+    until: Option<Instant>,
+}
+
+impl Streamed {
+    fn new(call: &Call<'_>, bucket: OpenBucket, timeout: Duration, is_total: bool) -> Self {
+        Self {
+            keys: call.keys().clone(),
+            caller: call.guard.caller.clone(),
+            trace: call.trace.clone(),
             bucket,
-            op,
-        })
-        .await
+            timeout,
+            until: is_total.then(|| Instant::now() + timeout),
+        }
+    }
+
+    /// Returns the request of the next operation. Its timeout is zero after the deadline.
+    fn request(&self) -> Request<'_> {
+        let left = |until: Instant| until.duration_since(Instant::now());
+        Request {
+            caller: &self.caller,
+            trace: &self.trace,
+            timeout: self.until.map_or(self.timeout, left),
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! The OpenAPI 3.1 document of each listener, assembled from what utoipa derives for its routes.
 
 pub(super) mod params;
+pub(super) mod transactions;
 
 use serde_json::{Map, Value, json};
 use utoipa::{PartialSchema, ToSchema};
@@ -32,6 +33,8 @@ struct Problem {
     required: Option<u64>,
     received: Option<u64>,
     limit: Option<Limit>,
+    /// The position of the operation that made a transaction fail, from 0.
+    index: Option<u64>,
 }
 
 /// The exceeded limit.

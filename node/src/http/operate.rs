@@ -9,7 +9,7 @@ use torc_protocol::cluster_admin::{AdminRequest, BucketChange};
 
 use super::admin::bucket_name;
 use super::problem::{Problem, Refused};
-use super::response::{Reply, json_response, json_status, no_content, omit};
+use super::response::{Reply, json_response, json_with_regions, no_content, omit};
 use super::{Call, body, query};
 use crate::service::{admin, tokens};
 
@@ -20,9 +20,18 @@ const TOKEN_COUNT: HeaderName = HeaderName::from_static("x-torc-token-count");
 /// Names in `X-Torc-Tokens`. This many fit the 4 KiB that proxies allow for a response's headers.
 const TOKENS_NAMED_MAX: usize = 50;
 
+/// A new bucket. A `Value` would sort its regions.
+#[derive(serde::Serialize)]
+struct Created<'a> {
+    #[serde(flatten)]
+    others: serde_json::Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replicas: Option<&'a torc_client::Replicas>,
+}
+
 /// Preview ring changes
 #[utoipa::path(post, path = "/ring/plan", tag = "cluster",
-    request_body = api::RingChanges,
+    request_body = api::RingEdits,
     responses(
         (status = 200, description = "The data that would move", body = api::PlanReport),
         (status = 409, description = "Another change is running or was committed first"),
@@ -31,14 +40,15 @@ const TOKENS_NAMED_MAX: usize = 50;
 pub(super) async fn plan(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let request = read(call, body).await?;
-    Ok(json_response(&admin::plan(call.handle(), request).await?))
+    let plan = admin::plan(call.handle(), request).await?;
+    json_with_regions(call, StatusCode::OK, &plan)
 }
 
 /// Start ring changes
 ///
 /// Responds once a majority has stored the new configuration. The data moves afterwards.
 #[utoipa::path(post, path = "/ring/commit", tag = "cluster",
-    request_body = api::RingChanges,
+    request_body = api::RingEdits,
     responses(
         (status = 200, description = "Decided", body = Decided),
         (status = 409, description = "Another change is running or was committed first"),
@@ -46,7 +56,7 @@ pub(super) async fn plan(call: &Call<'_>, body: Incoming) -> Reply {
 )]
 pub(super) async fn commit(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
-    let request: api::RingChanges = read(call, body).await?;
+    let request: api::RingEdits = read(call, body).await?;
     let _ = call.audit_subject.set(json!(request).to_string());
     Ok(json_response(
         &admin::commit(call.handle(), call.credential(), request).await?,
@@ -81,13 +91,13 @@ pub(super) async fn change(call: &Call<'_>) -> Reply {
 
 /// Create a bucket or change its settings
 ///
-/// Changing `n` moves data like a ring change, and must be done alone. Existing tokens that are limited to a
+/// Changing `n` or `replicas` moves data like a ring change, and must be done alone. Existing tokens that are limited to a
 /// new bucket's name have access to it; the response lists them in `tokens`, and in the same headers as a deletion.
 #[utoipa::path(put, path = "/buckets/{bucket}", tag = "cluster",
-    request_body = api::BucketRequest,
+    request_body = api::BucketUpdate,
     responses(
-        (status = 200, description = "Changed", body = api::Bucket),
-        (status = 201, description = "Created", body = api::Bucket),
+        (status = 200, description = "Changed", body = api::BucketDetails),
+        (status = 201, description = "Created", body = api::BucketDetails),
         (status = 409, description = "Another change is running or was committed first"),
     ),
 )]
@@ -96,17 +106,22 @@ pub(super) async fn put_bucket(call: &Call<'_>, body: Incoming) -> Reply {
     let name = bucket_name(call)?;
     let request = read(call, body).await?;
     super::secrets::check_new_bucket(call, &name)?;
-    let bucket = admin::put_bucket(call.handle(), call.credential(), name, request).await?;
+    let details = admin::put_bucket(call.handle(), call.credential(), name, request).await?;
+    let bucket = &details.bucket;
     if bucket.settings.id.is_some() {
-        return Ok(json_response(&bucket));
+        return json_with_regions(call, StatusCode::OK, &details);
     }
-    let mut created = json!(bucket);
-    omit(&mut created, &["id"]);
+    let mut created = json!(details);
+    omit(&mut created, &["id", "replicas"]);
     let tokens = tokens::limited_to(call.handle(), &bucket.settings.name);
     if !tokens.is_empty() {
         created["tokens"] = json!(tokens);
     }
-    let mut response = json_status(StatusCode::CREATED, &created);
+    let created = Created {
+        others: created,
+        replicas: details.replicas.as_ref(),
+    };
+    let mut response = json_with_regions(call, StatusCode::CREATED, &created)?;
     name_tokens(response.headers_mut(), &tokens);
     Ok(response)
 }
@@ -149,14 +164,19 @@ pub(super) fn no_parameters(call: &Call<'_>) -> Result<(), Refused> {
     query::for_each(call.parts.uri.query().unwrap_or(""), &[], |_, _| Ok(()))
 }
 
-/// Reads a JSON body. The JSON content type is required against CSRF: a page of another site can make a browser post
-/// other types.
-pub(super) async fn gather(call: &Call<'_>, body: Incoming) -> Result<Bytes, Refused> {
+/// Requires the JSON content type, against CSRF: a page of another site can make a browser post other types.
+pub(super) fn require_json(call: &Call<'_>) -> Result<(), Refused> {
     let kind = call.heads.content_type.and_then(|kind| kind.to_str().ok());
     let kind = kind.and_then(|kind| kind.split(';').next()).unwrap_or("");
     if !kind.trim().eq_ignore_ascii_case("application/json") {
         return Err(Problem::media_type("application/json"));
     }
+    Ok(())
+}
+
+/// Reads a JSON body.
+pub(super) async fn gather(call: &Call<'_>, body: Incoming) -> Result<Bytes, Refused> {
+    require_json(call)?;
     body::gather(call.guard, body, BODY_BYTES_MAX).await
 }
 

@@ -4,12 +4,14 @@
 //! `detail` says what failed, on what, and what to do.
 
 mod access;
+mod changes;
+mod keys;
 mod operator;
 mod refusals;
 mod registers;
 mod scans;
-mod siblings;
 mod storage;
+mod transactions;
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -22,6 +24,7 @@ use torc_protocol::client::ClientError;
 
 use super::body::Body;
 use super::secrets::Secrets;
+use crate::service::keys::Access;
 use crate::status::NotReady;
 
 /// Media type of the documents.
@@ -48,15 +51,6 @@ pub(super) struct Problem {
     retry_after: Option<u32>,
     /// The connection must be closed, because unread bytes of this request may still arrive.
     close: bool,
-}
-
-/// The kind of the failed request, which decides whether the error has an `outcome`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Access {
-    /// A read, which has no `outcome`.
-    Read,
-    /// A write.
-    Write,
 }
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
@@ -138,12 +132,13 @@ impl Problem {
         Self::new(StatusCode::BAD_REQUEST, kind, title, detail)
     }
 
+    fn read_only(status: StatusCode) -> Self {
+        let detail = "the bucket is read-only, and nothing was written; an operator can change that with `torc bucket update NAME --read-only false`";
+        Self::new(status, "read-only", "Bucket is read-only", detail).with("outcome", "not-written")
+    }
+
     /// Converts an error from the core.
-    pub(super) fn client(
-        error: ClientError,
-        access: Access,
-        now_ready: Result<(), NotReady>,
-    ) -> Refused {
+    fn client(error: ClientError, access: Access, now_ready: Result<(), NotReady>) -> Refused {
         let unavailable = StatusCode::SERVICE_UNAVAILABLE;
         let text = error.to_string();
         let outcome = |maybe: bool| if maybe { "unknown" } else { "not-written" };
@@ -230,9 +225,17 @@ impl Problem {
                     false,
                 )
             }
+            ClientError::ReadOnly => Self::read_only(StatusCode::LOCKED),
+            ClientError::NoChangeLog => Self::no_change_log("NAME"),
+            ClientError::ForeignCursor => Self::foreign_cursor(),
+            ClientError::CursorGap => Self::cursor_gap(),
             ClientError::NotOrdered => *Self::not_ordered("NAME"),
             ClientError::Indexing { permille } => told(Self::index_building(permille), false),
             ClientError::NotFinalized(error) => told(*Self::operator(error.into()), false),
+            ClientError::InvalidTransaction(error) => *Self::invalid_transaction(error),
+            ClientError::Contended { maybe_applied } => {
+                told(Self::contended(maybe_applied), maybe_applied)
+            }
             ClientError::TooManySiblings => Self::too_many_siblings(),
             ClientError::ContextFromFuture => Self::bad("context", "Context from the future", text),
             ClientError::Overloaded => {

@@ -151,7 +151,11 @@ pub(super) fn quorum(name: &'static str, value: &str) -> Result<Quorum, Refused>
         .parse::<Quorum>()
         .or_else(|_| value.to_ascii_lowercase().parse::<Quorum>());
     parsed.map_err(|_| {
-        Problem::bad_parameter(name, value, "one, quorum, all, or a number from 1 to n")
+        Problem::bad_parameter(
+            name,
+            value,
+            "one, quorum, all, local, each, or a number from 1 to n",
+        )
     })
 }
 

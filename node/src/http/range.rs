@@ -5,7 +5,7 @@ use http::HeaderValue;
 
 /// The part of a value that a `Range` header requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum RangeRequest {
     /// The whole value.
     Whole,
     /// These bytes, both inclusive, within the value.
@@ -15,38 +15,38 @@ pub(super) enum Asked {
 }
 
 /// Reads a `Range` header against a value of `len` bytes.
-pub(super) fn parse(value: &HeaderValue, len: u64) -> Asked {
+pub(super) fn parse(value: &HeaderValue, len: u64) -> RangeRequest {
     let Ok(text) = value.to_str() else {
-        return Asked::Whole;
+        return RangeRequest::Whole;
     };
     let Some((unit, set)) = text.split_once('=') else {
-        return Asked::Whole;
+        return RangeRequest::Whole;
     };
     if !unit.trim().eq_ignore_ascii_case("bytes") || set.contains(',') {
-        return Asked::Whole;
+        return RangeRequest::Whole;
     }
     let Some((first, last)) = set.trim().split_once('-') else {
-        return Asked::Whole;
+        return RangeRequest::Whole;
     };
     let (Some(first), Some(last)) = (Number::read(first), Number::read(last)) else {
-        return Asked::Whole;
+        return RangeRequest::Whole;
     };
     match (first, last) {
-        (Number::Absent, Number::Absent) => Asked::Whole,
-        (Number::Given(first), Number::Given(last)) if last < first => Asked::Whole,
-        (Number::Absent, Number::Given(suffix)) if suffix > 0 && len > 0 => Asked::Part {
+        (Number::Absent, Number::Absent) => RangeRequest::Whole,
+        (Number::Given(first), Number::Given(last)) if last < first => RangeRequest::Whole,
+        (Number::Absent, Number::Given(suffix)) if suffix > 0 && len > 0 => RangeRequest::Part {
             first: len.saturating_sub(suffix),
             last: len - 1,
         },
-        (Number::Given(first), Number::Absent) if first < len => Asked::Part {
+        (Number::Given(first), Number::Absent) if first < len => RangeRequest::Part {
             first,
             last: len - 1,
         },
-        (Number::Given(first), Number::Given(last)) if first < len => Asked::Part {
+        (Number::Given(first), Number::Given(last)) if first < len => RangeRequest::Part {
             first,
             last: last.min(len - 1),
         },
-        _ => Asked::Unsatisfiable,
+        _ => RangeRequest::Unsatisfiable,
     }
 }
 
@@ -76,8 +76,8 @@ mod tests {
 
     #[test]
     fn range_parsing_follows_rfc_9110() {
-        let part = |first, last| Asked::Part { first, last };
-        let cases: &[(&str, u64, Asked)] = &[
+        let part = |first, last| RangeRequest::Part { first, last };
+        let cases: &[(&str, u64, RangeRequest)] = &[
             ("bytes=0-4", 10, part(0, 4)),
             ("bytes=0-0", 10, part(0, 0)),
             ("bytes=5-", 10, part(5, 9)),
@@ -85,18 +85,22 @@ mod tests {
             ("bytes=-3", 10, part(7, 9)),
             ("bytes=-99", 10, part(0, 9)),
             ("Bytes=1-2", 10, part(1, 2)),
-            ("bytes=10-", 10, Asked::Unsatisfiable),
-            ("bytes=-0", 10, Asked::Unsatisfiable),
-            ("bytes=0-", 0, Asked::Unsatisfiable),
-            ("bytes=-1", 0, Asked::Unsatisfiable),
-            ("bytes=99999999999999999999-", 10, Asked::Unsatisfiable),
+            ("bytes=10-", 10, RangeRequest::Unsatisfiable),
+            ("bytes=-0", 10, RangeRequest::Unsatisfiable),
+            ("bytes=0-", 0, RangeRequest::Unsatisfiable),
+            ("bytes=-1", 0, RangeRequest::Unsatisfiable),
+            (
+                "bytes=99999999999999999999-",
+                10,
+                RangeRequest::Unsatisfiable,
+            ),
             ("bytes=0-99999999999999999999", 10, part(0, 9)),
-            ("bytes=4-2", 10, Asked::Whole),
-            ("bytes=-", 10, Asked::Whole),
-            ("bytes=a-b", 10, Asked::Whole),
-            ("bytes=0-1,4-5", 10, Asked::Whole),
-            ("lines=0-1", 10, Asked::Whole),
-            ("bytes", 10, Asked::Whole),
+            ("bytes=4-2", 10, RangeRequest::Whole),
+            ("bytes=-", 10, RangeRequest::Whole),
+            ("bytes=a-b", 10, RangeRequest::Whole),
+            ("bytes=0-1,4-5", 10, RangeRequest::Whole),
+            ("lines=0-1", 10, RangeRequest::Whole),
+            ("bytes", 10, RangeRequest::Whole),
         ];
         for &(text, len, expected) in cases {
             assert_eq!(

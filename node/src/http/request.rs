@@ -13,7 +13,7 @@ use super::query;
 
 /// The request headers that the server uses. For a repeated header, this holds the first value.
 #[derive(Debug, Default)]
-pub(super) struct Heads<'a> {
+pub(super) struct KnownHeaders<'a> {
     pub(super) accept: Option<&'a HeaderValue>,
     pub(super) content_encoding: Option<&'a HeaderValue>,
     pub(super) content_range: Option<&'a HeaderValue>,
@@ -21,12 +21,14 @@ pub(super) struct Heads<'a> {
     pub(super) context: Option<&'a HeaderValue>,
     pub(super) deadline: Option<&'a HeaderValue>,
     pub(super) expect: Option<&'a HeaderValue>,
+    pub(super) idempotency_key: Option<&'a HeaderValue>,
     pub(super) if_match: Option<&'a HeaderValue>,
     pub(super) if_modified_since: Option<&'a HeaderValue>,
     pub(super) if_none_match: Option<&'a HeaderValue>,
     pub(super) if_range: Option<&'a HeaderValue>,
     pub(super) if_unmodified_since: Option<&'a HeaderValue>,
     pub(super) origin: Option<&'a HeaderValue>,
+    pub(super) prefer: Option<&'a HeaderValue>,
     pub(super) range: Option<&'a HeaderValue>,
     pub(super) request_id: Option<&'a HeaderValue>,
     pub(super) traceparent: Option<&'a HeaderValue>,
@@ -34,7 +36,7 @@ pub(super) struct Heads<'a> {
     contexts: u8,
 }
 
-impl<'a> Heads<'a> {
+impl<'a> KnownHeaders<'a> {
     pub(super) fn scan(headers: &'a HeaderMap) -> Self {
         let mut heads = Self::default();
         for (name, value) in headers {
@@ -53,12 +55,14 @@ impl<'a> Heads<'a> {
                 "content-type" => &mut heads.content_type,
                 "x-torc-deadline" => &mut heads.deadline,
                 "expect" => &mut heads.expect,
+                "idempotency-key" => &mut heads.idempotency_key,
                 "if-match" => &mut heads.if_match,
                 "if-modified-since" => &mut heads.if_modified_since,
                 "if-none-match" => &mut heads.if_none_match,
                 "if-range" => &mut heads.if_range,
                 "if-unmodified-since" => &mut heads.if_unmodified_since,
                 "origin" => &mut heads.origin,
+                "prefer" => &mut heads.prefer,
                 "range" => &mut heads.range,
                 "x-request-id" => &mut heads.request_id,
                 "traceparent" => &mut heads.traceparent,
@@ -117,12 +121,12 @@ impl<'a> Heads<'a> {
 
 /// Generates ids for requests without one: unique within this process, and unlikely to collide across processes.
 #[derive(Debug)]
-pub(super) struct Ids {
+pub(super) struct RequestIds {
     base: u64,
     next: AtomicU64,
 }
 
-impl Ids {
+impl RequestIds {
     pub(super) fn new() -> Self {
         Self {
             base: rand::random(),
@@ -132,11 +136,11 @@ impl Ids {
 
     /// Returns the request id for logs: a valid `X-Request-Id`, else the trace id of a W3C `traceparent`, else a new id
     /// of 16 hexadecimal digits.
-    pub(super) fn of(&self, heads: &Heads<'_>) -> Bytes {
+    pub(super) fn of(&self, heads: &KnownHeaders<'_>) -> Bytes {
         let given = heads
             .request_id
             .map(HeaderValue::as_bytes)
-            .filter(|id| is_fit(id));
+            .filter(|id| is_valid_id(id));
         let given = given.or_else(|| {
             heads
                 .traceparent
@@ -160,7 +164,7 @@ impl Ids {
     }
 }
 
-fn is_fit(id: &[u8]) -> bool {
+fn is_valid_id(id: &[u8]) -> bool {
     (1..=TRACE_LEN_MAX).contains(&id.len()) && id.iter().all(u8::is_ascii_graphic)
 }
 
@@ -227,14 +231,14 @@ mod tests {
 
     #[test]
     fn only_valid_request_ids_are_adopted() {
-        let ids = Ids::new();
+        let ids = RequestIds::new();
         let of = |name: &'static str, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(
                 name,
                 HeaderValue::from_bytes(value.as_bytes()).expect("a header value"),
             );
-            String::from_utf8(ids.of(&Heads::scan(&headers)).to_vec()).expect("ASCII")
+            String::from_utf8(ids.of(&KnownHeaders::scan(&headers)).to_vec()).expect("ASCII")
         };
         assert_eq!(of("x-request-id", "abc-1"), "abc-1");
         let trace = "0af7651916cd43dd8448eb211c80319c";

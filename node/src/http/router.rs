@@ -1,8 +1,8 @@
 //! Routes requests, and adds what all responses share: request id, metrics and log line.
 
 use std::ops::ControlFlow;
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -13,13 +13,14 @@ use hyper::body::Incoming;
 
 use super::body::{self, Body};
 use super::problem::{Problem, Refused, TARGET_MAX};
-use super::request::Heads;
+use super::request::KnownHeaders;
 use super::response::Reply;
 use super::route::{Permission, Resource, Route};
 use super::secrets::Secrets;
 use super::{Call, Guard, Side, access, audit, console, cors, legacy};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const REGION: HeaderName = HeaderName::from_static("x-torc-region");
 /// Requests slower than this are logged.
 const SLOW: Duration = Duration::from_secs(1);
 
@@ -30,7 +31,7 @@ pub(super) async fn serve(
     request: Request<Incoming>,
 ) -> Response<Body> {
     let started = Instant::now();
-    let facade = Arc::clone(&guard.facade);
+    let facade = &*guard.facade;
     let (parts, body) = request.into_parts();
     let (listener, path) = legacy::alias(facade.handle.settings(), side, parts.uri.path());
     let resource = facade.routes.find(
@@ -43,13 +44,14 @@ pub(super) async fn serve(
         .and_then(|found| found.route(&parts.method))
         .is_some_and(|route| access::awaits_config(&guard.caller, route))
     {
-        Box::pin(access::catch_up(&mut guard)).await;
+        // After a timeout, `authorize` refuses the request.
+        guard.caller = Box::pin(guard.caller.caught_up(guard.keys())).await;
     }
-    let heads = Heads::scan(&parts.headers);
+    let heads = KnownHeaders::scan(&parts.headers);
     let trace = facade.ids.of(&heads);
     let call = Call {
         side,
-        facade: &facade,
+        facade,
         guard: &guard,
         parts: &parts,
         heads,
@@ -67,22 +69,23 @@ pub(super) async fn serve(
         problem.redact(|| Secrets::of(&call));
         audit::denial(&call, problem);
     }
-    let mut response = match done.and_then(|response| within(&guard, response)) {
+    let touches_keys = resource.is_some_and(|found| found.routes[0].touches_keys());
+    let mut response = match done.and_then(|response| budgeted(&guard, response)) {
         Ok(response) => response,
         Err(refused) if resource.is_some_and(|found| found.routes[0].is_legacy()) => {
             refused.into_compatible_response()
         }
         Err(mut refused) => {
-            if side == Side::Data && !parts.method.is_safe() {
+            if (side == Side::Data || touches_keys) && !parts.method.is_safe() {
                 refused.ensure_outcome();
             }
             tracing::debug!(request_id = %Text(&trace), kind = refused.kind, detail = %refused.detail, "request refused");
             refused.into_response()
         }
     };
-    if resource.is_some_and(|found| found.routes[0].touches_keys()) {
+    if touches_keys {
         let has_content = response.status() != StatusCode::NO_CONTENT;
-        console::confine(response.headers_mut(), has_content);
+        console::sandbox(response.headers_mut(), has_content);
     }
     cors::share(&call, response.headers_mut());
     if parts.method == Method::HEAD {
@@ -91,16 +94,22 @@ pub(super) async fn serve(
     if let Ok(id) = HeaderValue::from_maybe_shared(trace.clone()) {
         response.headers_mut().insert(REQUEST_ID, id);
     }
+    if let Some(region) = facade.region() {
+        response.headers_mut().insert(REGION, region);
+    }
     let took = started.elapsed();
     let status = response.status();
-    let watching = guard.watching.load(Ordering::Relaxed);
-    facade.handle.metrics().on_request(
-        resource.map_or(&facade.routes.unmatched, |found| &found.counts),
-        &parts.method,
-        status.as_u16(),
-        (!watching).then_some(took),
-    );
-    log(&call, (status, took), watching);
+    let watching = guard.slot.is_watch();
+    let counts = resource.map_or(&facade.routes.unmatched, |found| &found.counts);
+    let (method, code) = (&parts.method, status.as_u16());
+    if touches_keys {
+        let took = (!watching).then_some(took);
+        guard.keys().record_request(counts, method, code, took);
+    } else {
+        let metrics = facade.handle.metrics();
+        metrics.on_other_request(counts, method, code, took);
+    }
+    log(&call, status, took, watching);
     response.map(|body| body.guarded(guard))
 }
 
@@ -124,12 +133,12 @@ fn bucket_path<'a>(parts: &http::request::Parts, path: &'a str) -> &'a str {
 }
 
 /// Charges the response to a key request against the memory budget for bodies.
-fn within(guard: &Guard, response: Response<Body>) -> Result<Response<Body>, Refused> {
-    if !guard.is_counted() {
+fn budgeted(guard: &Guard, response: Response<Body>) -> Result<Response<Body>, Refused> {
+    if !guard.slot.is_held() {
         return Ok(response);
     }
     let (parts, body) = response.into_parts();
-    Ok(Response::from_parts(parts, body.within(guard)?))
+    Ok(Response::from_parts(parts, body.budgeted(guard)?))
 }
 
 async fn dispatch(call: &Call<'_>, resource: Option<&Resource>, mut body: Incoming) -> Reply {
@@ -171,15 +180,15 @@ fn admit(
     {
         return Err(Problem::uri_too_long());
     }
-    let resource = resource.ok_or_else(|| nothing_here(call))?;
+    let resource = resource.ok_or_else(|| not_found(call))?;
     let Some(route) = resource.route(&call.parts.method) else {
         let preflight = cors::preflight(call, resource).map(ControlFlow::Break);
         return preflight.ok_or_else(|| wrong_method(call, resource));
     };
     access::authorize(call, &call.guard.caller, route)?;
     if route.touches_keys() {
-        access::throttle(call)?;
-        call.guard.place()?;
+        let guard = call.guard;
+        guard.slot.admit(&guard.caller, access::of_method(call))?;
     }
     Ok(ControlFlow::Continue(route))
 }
@@ -200,7 +209,7 @@ fn wrong_method(call: &Call<'_>, resource: &Resource) -> Refused {
 
 /// Returns a 404, which names the other listener if the resource is there, since users often confuse the two.
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
-fn nothing_here(call: &Call<'_>) -> Refused {
+fn not_found(call: &Call<'_>) -> Refused {
     let (path, method) = (call.parts.uri.path(), &call.parts.method);
     let (other, name) = match call.side {
         Side::Data => (Side::Admin, "admin"),
@@ -229,7 +238,7 @@ fn without_body(response: Response<Body>) -> Response<Body> {
     Response::from_parts(parts, Body::empty())
 }
 
-fn log(call: &Call<'_>, (status, took): (StatusCode, Duration), watching: bool) {
+fn log(call: &Call<'_>, status: StatusCode, took: Duration, watching: bool) {
     let notable = status.is_server_error() || (took > SLOW && !watching);
     // A failing readiness probe repeats every second by design.
     let probe = call.parts.uri.path().starts_with("/health");
@@ -238,7 +247,7 @@ fn log(call: &Call<'_>, (status, took): (StatusCode, Duration), watching: bool) 
     let (request_id, took_us) = (Text(&call.trace), took.as_micros() as u64);
     if notable && !probe {
         let second = call.handle().now().mono.0 / torc_protocol::time::SECOND;
-        if let Some(left_out) = call.facade.quiet.admits(second) {
+        if let Some(left_out) = call.facade.warnings.admits(second) {
             tracing::warn!(%request_id, %method, path = path(), status = status.as_u16(), took_us, left_out, "slow or failed request");
         }
         return;

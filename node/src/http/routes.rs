@@ -10,20 +10,23 @@ use super::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Writ
 use super::route::Subject::{Handler, Key, Prefix};
 use super::route::{IntoReply, Route, routes};
 use super::{
-    admin, backup, batch, compat, console, health, keys, lifecycle, list, operate, registers,
-    storage, tokens, writes,
+    admin, backup, batch, changes, compat, console, fetch, health, keys, lifecycle, list, monitor,
+    operate, registers, storage, tokens, transaction, writes,
 };
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes! {
-        Data, Read(Key) => keys::get(call).await;
-        Data, Write(Key) => keys::put(call, body).await;
-        Data, Write(Key) => keys::delete(call).await;
-        Data, Write(Key) => registers::post(call).await;
-        Data, Read(Prefix) => list::serve(call).await;
-        Data, Write(Prefix) => list::delete(call).await;
-        Data, Read(Handler) => batch::serve(call, body).await;
-        Data, Read(Handler) => writes::status(call).await;
+        Both, Read(Key) => keys::get(call).await;
+        Both, Write(Key) => keys::put(call, body).await;
+        Both, Write(Key) => keys::delete(call).await;
+        Both, Write(Key) => registers::post(call).await;
+        Both, Read(Prefix) => list::serve(call).await;
+        Both, Write(Prefix) => list::delete(call).await;
+        Both, Read(Handler) => batch::serve(call, body).await;
+        Both, Read(Handler) => fetch::serve(call, body).await;
+        Both, Read(Handler) => transaction::serve(call, body).await;
+        Both, Read(Handler) => changes::serve(call, body).await;
+        Both, Read(Handler) => writes::status(call).await;
         Data, Write(Handler) => writes::apply(call, body).await;
 
         Data, Read(Handler) => compat::get(call).await;
@@ -35,6 +38,8 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Both, Public => health::ready(call);
         Both, AnyToken => health::components(call);
         Admin, Monitor => admin::metrics(call);
+        Admin, Monitor => monitor::history(call).await;
+        Admin, Monitor => monitor::top(call).await;
 
         Both, AnyToken => admin::ring(call);
         Admin, Monitor => admin::cluster(call);
@@ -70,6 +75,7 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Administer => tokens::disable(call).await;
         Admin, Administer => tokens::list(call).await;
         Admin, Administer => tokens::create(call, body).await;
+        Admin, Administer => tokens::change(call, body).await;
         Admin, Administer => tokens::revoke(call).await;
 
         Both, Public => console::page(call);

@@ -101,9 +101,8 @@ fn generated_len(text: &str) -> usize {
 /// Returns whether `text` is the secret of a token, or what the caller presented as one.
 fn is_secret(call: &Call<'_>, text: &str) -> bool {
     let presented = call.parts.headers.get(AUTHORIZATION);
-    let hash = blake3::hash(text.as_bytes());
     presented.and_then(access::bearer) == Some(text.as_bytes())
-        || call.handle().tokens().grants.contains_key(&hash)
+        || call.keys().is_token_secret(text.as_bytes())
 }
 
 /// Returns the token's name in a path, if it is long enough to be a secret instead.
@@ -116,13 +115,16 @@ pub(super) fn token_name(path: &str) -> Option<&str> {
 pub(super) fn check_new_token(call: &Call<'_>, request: &TokenRequest) -> Result<(), Refused> {
     ApiToken::check_name(&request.name).map_err(TokenError::from)?;
     let own = request.secret.as_ref().map(|secret| &secret.0);
-    let mut shown = [
-        Some(&request.name),
-        request.bucket.as_ref(),
-        request.prefix.as_ref(),
-    ]
-    .into_iter()
-    .flatten();
+    let scope = request.bucket.iter().chain(&request.prefix);
+    check_token_fields(call, scope.chain([&request.name]), own)
+}
+
+/// Refuses a secret in the fields of a token that listings show. `own` is the secret that it is about to get.
+pub(super) fn check_token_fields<'a>(
+    call: &Call<'_>,
+    mut shown: impl Iterator<Item = &'a String>,
+    own: Option<&String>,
+) -> Result<(), Refused> {
     if shown.any(|text| Some(text) == own || generated_len(text) > 0 || is_secret(call, text)) {
         let rule = "a token's name, bucket and prefix are not secret, so they must not be a token's secret";
         return Err(TokenError::from(AuthError::Invalid(rule)).into());

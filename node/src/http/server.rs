@@ -87,6 +87,11 @@ impl Listeners {
         })
     }
 
+    /// Returns the TLS settings for a listener of another protocol. Its certificate is reloaded with that of HTTP.
+    pub(crate) fn shared_tls(&self) -> Option<TlsAcceptor> {
+        self.tls.as_ref().map(Tls::acceptor_without_alpn)
+    }
+
     /// Serves until `stop` is true or its sender is dropped. Then stops accepting connections, finishes the requests in
     /// flight, and closes whatever remains after `limits.shutdown`.
     #[must_use]
@@ -302,11 +307,11 @@ async fn connection(
     };
     let requests = service_fn(|request: http::Request<_>| {
         let authorization = request.headers().get(http::header::AUTHORIZATION);
-        let caller = access::identify(&facade.handle, side, authorization);
+        let caller = access::identify(facade.handle.keys(), side, authorization);
         let guard = Guard::new(Arc::clone(facade), Arc::clone(&conn), caller);
         router::serve(guard, side, request).map(Ok::<_, Infallible>)
     });
-    let mut watched = Watched {
+    let mut watched = Watchdog {
         conn: &conn,
         limits,
         stop,
@@ -366,13 +371,13 @@ fn http2_builder(limits: &Limits) -> http2::Builder<TokioExecutor> {
 }
 
 /// Drives a connection and enforces its timeouts.
-struct Watched<'a> {
+struct Watchdog<'a> {
     conn: &'a Conn,
     limits: &'a Limits,
     stop: watch::Receiver<bool>,
 }
 
-impl Watched<'_> {
+impl Watchdog<'_> {
     async fn drive<C>(&mut self, mut served: Pin<&mut C>, graceful: fn(Pin<&mut C>)) -> End
     where
         C: Future<Output = hyper::Result<()>>,
@@ -406,7 +411,7 @@ impl Watched<'_> {
                         Health::HeadTooSlow => return End::HeadTooSlow,
                         // Other responses on the connection may still be making progress, so give them time to finish,
                         // as in a graceful shutdown.
-                        Health::Untaken => {
+                        Health::Unread => {
                             let cut = *cut_at.get_or_insert_with(|| {
                                 graceful(served.as_mut());
                                 now + self.limits.shutdown

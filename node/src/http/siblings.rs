@@ -1,4 +1,4 @@
-//! Contexts and `300 Multiple Choices` responses of `siblings` buckets.
+//! `300 Multiple Choices` responses of `siblings` buckets.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,11 +7,8 @@ use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, VARY};
 use http::{HeaderValue, Method, Response, StatusCode};
 use serde_json::json;
 use torc_client::api;
-use torc_protocol::context::{Context, ContextError, ContextKey};
 use torc_protocol::record::Record;
-use torc_protocol::siblings::Causal;
 use torc_protocol::version::Digest;
-use torc_ring::BucketId;
 
 use super::body::Body;
 use super::problem::{Problem, Refused};
@@ -21,33 +18,6 @@ use super::{Call, tags};
 use crate::memory_budget;
 
 const JSON: &str = "application/json";
-
-/// Signs and verifies the contexts of one bucket.
-#[derive(Clone)]
-pub(super) struct Contexts {
-    pub(super) codec: ContextKey,
-    pub(super) bucket: BucketId,
-}
-
-impl Contexts {
-    pub(super) fn encode(&self, key: &[u8], set: &Record) -> String {
-        // `sibling_context` respects the only limit that could make this fail.
-        self.codec
-            .encode(self.bucket, key, &Context::Dots(set.sibling_context()))
-            .unwrap_or_default()
-    }
-
-    pub(super) fn decode(&self, key: &[u8], text: &[u8]) -> Result<Causal, Refused> {
-        match self
-            .codec
-            .decode(self.bucket, key, text)
-            .map_err(Problem::bad_context)?
-        {
-            Context::Dots(seen) => Ok(seen),
-            Context::Version(_) => Err(Problem::bad_context(ContextError::Forged)),
-        }
-    }
-}
 
 pub(super) fn json_values(values: &[Record]) -> Vec<api::Sibling> {
     let sibling = |value: &Record| api::Sibling {
@@ -97,11 +67,7 @@ pub(super) fn reserve(call: &Call<'_>, bytes: Bytes) -> Result<Bytes, Refused> {
     if bytes.len() <= memory_budget::SMALL {
         return Ok(bytes);
     }
-    let share = call
-        .facade
-        .room
-        .take(bytes.len())
-        .ok_or_else(Problem::no_room_for_body)?;
+    let share = call.keys().reserve(bytes.len())?;
     Ok(share.hold(bytes))
 }
 

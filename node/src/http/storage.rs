@@ -95,6 +95,6 @@ pub(super) fn compact(call: &Call<'_>) -> Reply {
 }
 
 fn store(call: &Call<'_>) -> Result<Store, Refused> {
-    let store = call.handle().parts().map(|parts| parts.store.clone());
+    let store = storage::store(call.handle());
     store.ok_or_else(|| Problem::not_ready(&NotReady::NoConfig))
 }

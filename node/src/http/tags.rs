@@ -1,4 +1,4 @@
-//! ETags, causal contexts and dates as header values, and conditions on them.
+//! ETags and dates as header values, and conditions on them.
 
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -6,10 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::{Bytes, BytesMut};
 use http::HeaderValue;
 use http::header::GetAll;
-use torc_protocol::context::{Context, ContextError, ContextKey, etag, parse_etag};
+use torc_protocol::context::{etag, parse_etag};
 use torc_protocol::register;
-use torc_protocol::version::{Digest, Version};
-use torc_ring::BucketId;
+use torc_protocol::version::Digest;
 
 use super::problem::{Problem, Refused};
 
@@ -18,9 +17,9 @@ const WRITE_TAGS_MAX: usize = 1_024;
 
 /// Builds several short header values in one allocation.
 #[derive(Debug)]
-pub(super) struct Texts(BytesMut);
+pub(super) struct HeaderBuffer(BytesMut);
 
-impl Texts {
+impl HeaderBuffer {
     pub(super) fn new() -> Self {
         // In bytes: a date takes 29, Content-Range up to 70, Content-Length up to 20.
         Self(BytesMut::with_capacity(120))
@@ -47,35 +46,6 @@ impl Texts {
     }
 }
 
-/// The bucket and key to which a context is bound.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Scope<'a> {
-    pub(super) codec: &'a ContextKey,
-    pub(super) bucket: BucketId,
-    pub(super) key: &'a [u8],
-    pub(super) has_revisions: bool,
-}
-
-impl Scope<'_> {
-    pub(super) fn header(&self, version: Version) -> HeaderValue {
-        // Encoding fails only for a context with too many dots, and this one has none.
-        let text = self
-            .codec
-            .encode(self.bucket, self.key, &Context::Version(version))
-            .unwrap_or_default();
-        value(text)
-    }
-
-    /// The version that a context holds.
-    pub(super) fn parse(&self, header: &HeaderValue) -> Result<Version, Refused> {
-        match self.codec.decode(self.bucket, self.key, header.as_bytes()) {
-            Ok(Context::Version(version)) => Ok(version),
-            Ok(Context::Dots(_)) => Err(Problem::bad_context(ContextError::Forged)),
-            Err(error) => Err(Problem::bad_context(error)),
-        }
-    }
-}
-
 /// The ETag header of a state.
 pub(super) fn etag_header(digest: &Digest) -> HeaderValue {
     value(etag(*digest))
@@ -83,11 +53,14 @@ pub(super) fn etag_header(digest: &Digest) -> HeaderValue {
 
 /// The ETag without its quotes, for JSON.
 pub(super) fn etag_text(digest: &Digest) -> String {
-    etag(*digest).replace('"', "")
+    let mut text = etag(*digest);
+    text.pop();
+    text.remove(0);
+    text
 }
 
 /// Converts generated text, which is always printable ASCII, to a header value.
-fn value(text: String) -> HeaderValue {
+pub(super) fn value(text: String) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::from(text)).unwrap_or(HeaderValue::from_static("-"))
 }
 
@@ -255,18 +228,13 @@ pub(super) fn parse_condition(
     })
 }
 
-/// Returns the version in a quoted ETag.
-#[cfg(test)]
-pub(super) fn etag_version(quoted: &str) -> Option<Version> {
-    parse_etag(quoted).map(|digest| digest.version)
-}
-
 #[cfg(test)]
 mod tests {
     use http::HeaderMap;
     use http::header::IF_MATCH;
     use proptest::prelude::*;
     use torc_protocol::hlc::Hlc;
+    use torc_protocol::version::Version;
     use torc_ring::NodeId;
 
     use super::*;

@@ -1,18 +1,16 @@
 //! Tests of the HTTP server over raw sockets, with a fake node that keeps its keys in memory.
 
 mod access;
-mod backend;
 mod client;
 mod console;
 mod keys;
 mod limits;
 mod lists;
-mod outbox;
 mod outcomes;
 mod plans;
-mod prefix_delete;
 mod problem_types;
 mod routes;
+mod transactions;
 mod uploads;
 
 use std::sync::Arc;
@@ -20,10 +18,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use self::backend::Backend;
 use self::client::{Answer, Client};
 use super::{Listeners, Servers};
 use crate::config::{Layers, Settings};
+use crate::service::fake::{self as backend, Backend};
 
 /// Timeout for any condition that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -41,12 +39,16 @@ impl Facade {
     }
 
     async fn with(change: impl FnOnce(&mut Settings)) -> Self {
+        Self::over(Backend::start, change).await
+    }
+
+    async fn over(start: fn(Arc<Settings>) -> Backend, change: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = Layers::new().settings().expect("the defaults are valid");
         settings.http = ([127, 0, 0, 1], 0).into();
         settings.admin = ([127, 0, 0, 1], 0).into();
         change(&mut settings);
         let listeners = Listeners::bind(&settings).await.expect("ports are free");
-        let backend = Backend::start(Arc::new(settings));
+        let backend = start(Arc::new(settings));
         let (stop, stopping) = watch::channel(false);
         let servers = listeners.serve(backend.handle.clone(), stopping);
         Self {

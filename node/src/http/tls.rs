@@ -59,6 +59,13 @@ impl Tls {
         Arc::clone(&self.config).into()
     }
 
+    /// Returns an acceptor with the same certificate for another protocol than HTTP.
+    pub(super) fn acceptor_without_alpn(&self) -> TlsAcceptor {
+        let mut config = ServerConfig::clone(&self.config);
+        config.alpn_protocols.clear();
+        Arc::new(config).into()
+    }
+
     /// Rereads the files until it is cancelled, and keeps the node's state up to date. Open connections
     /// are not affected, and unusable files are ignored.
     pub(super) async fn reload(mut self, handle: Handle) {

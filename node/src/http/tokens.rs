@@ -1,11 +1,13 @@
 //! Routes that manage tokens and their enforcement.
 
 use http::header::CACHE_CONTROL;
-use http::{HeaderValue, StatusCode};
+use http::{HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
+use serde_json::json;
 use torc_client::api;
 
 use super::Call;
+use super::body::Body;
 use super::operate::{no_parameters, read};
 use super::response::{Reply, json_response, json_status, no_content};
 use crate::service::{admin, tokens};
@@ -84,11 +86,41 @@ pub(super) async fn create(call: &Call<'_>, body: Incoming) -> Reply {
         .audit_subject
         .set(format!("{} ({})", request.name, request.role));
     let created = tokens::create(call.handle(), call.credential(), request).await?;
-    let mut response = json_status(StatusCode::CREATED, &created);
+    Ok(not_stored(json_status(StatusCode::CREATED, &created)))
+}
+
+/// Change a token
+///
+/// A change of `role`, `bucket` or `prefix` revokes the secret and returns a new one. A change of `expires` keeps it.
+#[utoipa::path(put, path = "/tokens/{name}", tag = "auth",
+    request_body = api::TokenUpdate,
+    responses(
+        (status = 200, description = "The token, with its secret if that is new", body = api::UpdatedToken),
+        (status = 404, description = "No such token"),
+        (status = 409, description = "No valid admin token would remain"),
+    ),
+)]
+pub(super) async fn change(call: &Call<'_>, body: Incoming) -> Reply {
+    no_parameters(call)?;
+    let request: api::TokenUpdate = read(call, body).await?;
+    let scope = request.bucket.iter().chain(&request.prefix).flatten();
+    super::secrets::check_token_fields(call, scope, None)?;
+    let _ = call.audit_subject.set(json!(request).to_string());
+    let changed = tokens::change(call.handle(), call.credential(), name(call), request).await?;
+    Ok(not_stored(json_response(&changed)))
+}
+
+/// Keeps a response with a secret out of caches.
+fn not_stored(mut response: Response<Body>) -> Response<Body> {
+    let never = HeaderValue::from_static("no-store");
+    response.headers_mut().insert(CACHE_CONTROL, never);
     response
-        .headers_mut()
-        .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    Ok(response)
+}
+
+/// The token's name in `/tokens/{name}`.
+fn name<'a>(call: &Call<'a>) -> &'a str {
+    let path = call.parts.uri.path();
+    path.strip_prefix("/tokens/").unwrap_or_default()
 }
 
 /// Revoke a token
@@ -101,12 +133,7 @@ pub(super) async fn create(call: &Call<'_>, body: Incoming) -> Reply {
 )]
 pub(super) async fn revoke(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
-    let name = call
-        .parts
-        .uri
-        .path()
-        .strip_prefix("/tokens/")
-        .unwrap_or_default();
+    let name = name(call);
     tokens::update(call.handle(), call.credential(), |auth, now| {
         auth.revoke(name, now)
     })

@@ -6,17 +6,20 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeMetric as _, MetricEncoder, NoLabelSet,
+};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use torc_protocol::floor::FloorStatus;
+use torc_protocol::io::change_log::LogSize;
 use torc_protocol::shard_io::View;
+use torc_protocol::transaction::IntentStatus;
 use torc_ring::config::DEFAULT_BUCKET;
 use torc_ring::{NodeId, PartitionId};
 use torc_storage::Properties;
 
-use super::process::Process;
-use super::series::{Counter, Histogram};
+use super::series::{ByReason, Counter, Histogram};
 use super::{MODES, Metrics, SideGauges, TIMED};
 use crate::status::{Agreement, State};
 
@@ -31,12 +34,17 @@ pub struct Scrape {
     pub(crate) view: Option<Arc<View>>,
     pub(crate) state: State,
     pub(crate) agreement: Agreement,
+    pub(crate) region_lag: BTreeMap<String, Duration>,
     pub(crate) floors: FloorStatus,
+    pub(crate) intents: IntentStatus,
     pub(crate) backups: BTreeMap<u32, u64>,
+    pub(crate) change_logs: Vec<LogSize>,
     pub(crate) ready: bool,
     pub(crate) node: NodeId,
     /// Measured round trip of each peer that is connected.
     pub(crate) rtt: Vec<(NodeId, Duration)>,
+    /// Bytes sent to and received from each other region.
+    pub(crate) wan: BTreeMap<String, [u64; 2]>,
     pub(crate) store: Option<Properties>,
     /// Age of the oldest unfinished disk write.
     pub(crate) pending_write: Option<Duration>,
@@ -78,22 +86,22 @@ impl Scrape {
             counter(&mut http.encode_family(&labels)?, count)?;
         }
         let help = "Time from request headers to response headers, excluding watches";
-        out.histogram("torc_http_request_seconds", help, &m.http_seconds, MICROS)?;
+        let seconds = m.http_seconds.plus(&m.other_seconds);
+        out.histogram("torc_http_request_seconds", help, &seconds, MICROS)?;
         let mut open = out.family(
             "torc_http_connections",
             "Open HTTP connections",
             MetricType::Gauge,
         )?;
         for (listener, count) in ["data", "admin"].iter().zip(&m.connections) {
-            open.encode_family(&[("listener", *listener)])?
-                .encode_gauge(&count.value())?;
+            count.encode(open.encode_family(&[("listener", *listener)])?)?;
         }
-        out.words(
+        out.reasons(
             "torc_shed",
             "Requests and connections refused immediately because this node reached a limit",
-            "reason",
-            &m.shed.snapshot(),
+            &m.shed,
         )?;
+        self.resp(out)?;
         self.coordinated(out)?;
         let mut replica = out.family(
             "torc_replica_ops",
@@ -115,6 +123,21 @@ impl Scrape {
         )?;
         let help = "Write batches per group commit";
         out.histogram("torc_commit_batch_size", help, &m.commit_batch, 1.0)
+    }
+
+    fn resp(&self, out: &mut Out<'_>) -> fmt::Result {
+        let help = "Redis protocol commands; those on keys also count in torc_http_requests, under the route resp";
+        let mut commands = out.family("torc_resp_commands", help, MetricType::Counter)?;
+        for (command, _, outcome, count) in self.metrics.resp_commands.snapshot() {
+            let labels = [("command", command), ("outcome", outcome)];
+            counter(&mut commands.encode_family(&labels)?, count)?;
+        }
+        let open = self.metrics.resp_connections() as f64;
+        out.gauge(
+            "torc_resp_connections",
+            "Open Redis protocol connections",
+            open,
+        )
     }
 
     fn coordinated(&self, out: &mut Out<'_>) -> fmt::Result {
@@ -140,7 +163,7 @@ impl Scrape {
         }
         let steps = super::CONSENSUS_STEPS.into_iter().zip(&m.consensus);
         let steps: Vec<_> = steps.map(|(step, count)| (step, count.value())).collect();
-        out.words(
+        out.labelled(
             "torc_consensus_steps",
             "Reads, Paxos rounds and conflicts in linearizable buckets",
             "step",
@@ -205,13 +228,16 @@ impl Scrape {
             both(&self.name(peer), &counts)?;
         }
         both("guests", &m.guest_bytes)?;
+        let help = "UDP payload exchanged with another region, including retransmissions";
+        let mut wan = out.family("torc_wan_bytes", help, MetricType::Counter)?;
+        for (region, counts) in &self.wan {
+            for (direction, count) in ["out", "in"].into_iter().zip(counts) {
+                let labels = [("direction", direction), ("region", region.as_str())];
+                counter(&mut wan.encode_family(&labels)?, *count)?;
+            }
+        }
         let help = "Peer connections and messages refused";
-        out.words(
-            "torc_peer_refused",
-            help,
-            "reason",
-            &m.peer_refused.snapshot(),
-        )?;
+        out.reasons("torc_peer_refused", help, &m.peer_refused)?;
         let mut drift = out.family(
             "torc_clock_drift_seconds",
             "How far the peer's clock is ahead of this node's",
@@ -257,11 +283,10 @@ impl Scrape {
             "Hints delivered to their target node",
             &m.hints_delivered,
         )?;
-        out.words(
+        out.reasons(
             "torc_hints_dropped",
             "Hints dropped; anti-entropy repairs the missed writes",
-            "reason",
-            &m.hints_dropped.snapshot(),
+            &m.hints_dropped,
         )
     }
 
@@ -337,7 +362,7 @@ impl Scrape {
             return Ok(());
         };
         let help = "This node's share of all replicas of the bucket default, 0 to 1";
-        out.gauge("torc_ring_share", help, ring.share(bucket.n, self.node))?;
+        out.gauge("torc_ring_share", help, ring.share_of(bucket, self.node))?;
         let mut partitions = out.family(
             "torc_partitions",
             "Partitions of the bucket default, by this node's role for them",
@@ -413,11 +438,10 @@ impl Scrape {
         out.counter("torc_tombstones_collected", help, &m.collected)?;
         let help = "Times that this node raised a partition's floor, the timestamp below which tombstones are collected";
         out.counter("torc_floor_raises", help, &m.raises)?;
-        out.words(
+        out.reasons(
             "torc_floor_raises_failed",
             "Attempts to raise a floor that were aborted and will be retried",
-            "reason",
-            &m.raises_failed.snapshot(),
+            &m.raises_failed,
         )
     }
 
@@ -528,11 +552,10 @@ impl Scrape {
             "Missing keys that anti-entropy fetched from other replicas, excluding ring changes",
             &m.keys_repaired,
         )?;
-        out.words(
+        out.reasons(
             "torc_antientropy_sessions_failed",
             "Anti-entropy exchanges that were aborted and will be retried",
-            "reason",
-            &m.sessions_failed.snapshot(),
+            &m.sessions_failed,
         )?;
         out.counter(
             "torc_transfer_bytes",
@@ -548,58 +571,12 @@ impl Scrape {
             out.gauge("torc_disk_pending_write_seconds", help, age.as_secs_f64())?;
         }
         let log = crate::logs::stats();
-        out.words(
+        out.labelled(
             "torc_log_lines_dropped",
             "Log lines lost because standard error stalled or failed",
             "log",
             &[("general", log.dropped), ("audit", log.audit_dropped)],
         )
-    }
-
-    fn process(out: &mut Out<'_>) -> fmt::Result {
-        let p = Process::read();
-        if let Some(seconds) = p.cpu_seconds {
-            let mut cpu = out.family(
-                "process_cpu_seconds",
-                "CPU time, user and system",
-                MetricType::Counter,
-            )?;
-            cpu.encode_counter::<NoLabelSet, f64, f64>(&seconds, None)?;
-        }
-        let gauges = [
-            (
-                "process_resident_memory_bytes",
-                "Resident memory",
-                p.resident_bytes.map(|v| v as f64),
-            ),
-            (
-                "process_virtual_memory_bytes",
-                "Virtual memory",
-                p.virtual_bytes.map(|v| v as f64),
-            ),
-            (
-                "process_open_fds",
-                "Open file descriptors",
-                p.open_fds.map(|v| v as f64),
-            ),
-            (
-                "process_max_fds",
-                "Maximum open file descriptors",
-                p.max_fds.map(|v| v as f64),
-            ),
-            ("process_threads", "Threads", p.threads.map(|v| v as f64)),
-            (
-                "process_start_time_seconds",
-                "Process start time, in seconds since 1970",
-                p.start_seconds,
-            ),
-        ];
-        for (name, help, value) in gauges {
-            if let Some(value) = value {
-                out.gauge(name, help, value)?;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -607,16 +584,19 @@ impl Collector for Scrape {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = Out(encoder);
         self.counted(&mut out)?;
+        self.transactions(&mut out)?;
         self.peers(&mut out)?;
         self.hints(&mut out)?;
         self.agreement(&mut out)?;
         self.floors(&mut out)?;
         self.backups(&mut out)?;
+        self.change_logs(&mut out)?;
         self.membership(&mut out)?;
+        self.regions(&mut out)?;
         self.store(&mut out)?;
         self.stalls(&mut out)?;
         self.side(&mut out)?;
-        Self::process(&mut out)
+        super::process::encode(&mut out)
     }
 }
 
@@ -633,7 +613,7 @@ impl Out<'_> {
         self.0.encode_descriptor(name, help, None, kind)
     }
 
-    fn counter(&mut self, name: &str, help: &str, count: &Counter) -> fmt::Result {
+    pub(super) fn counter(&mut self, name: &str, help: &str, count: &Counter) -> fmt::Result {
         counter(
             &mut self.family(name, help, MetricType::Counter)?,
             count.value(),
@@ -645,7 +625,13 @@ impl Out<'_> {
             .encode_gauge(&value)
     }
 
-    fn words(
+    fn reasons(&mut self, name: &str, help: &str, counts: &ByReason) -> fmt::Result {
+        counts
+            .0
+            .encode(self.family(name, help, MetricType::Counter)?)
+    }
+
+    pub(super) fn labelled(
         &mut self,
         name: &str,
         help: &str,
@@ -653,8 +639,8 @@ impl Out<'_> {
         counts: &[(&'static str, u64)],
     ) -> fmt::Result {
         let mut family = self.family(name, help, MetricType::Counter)?;
-        for (word, count) in counts {
-            counter(&mut family.encode_family(&[(label, *word)])?, *count)?;
+        for (value, count) in counts {
+            counter(&mut family.encode_family(&[(label, *value)])?, *count)?;
         }
         Ok(())
     }

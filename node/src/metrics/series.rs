@@ -1,12 +1,16 @@
 //! Metric types: counters and histograms built on atomics, and a few bounded families whose labels are only known at
 //! run time.
+//!
+//! prometheus-client's histograms take a mutex and its families hash their labels, so the request path uses these.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::Method;
 use parking_lot::RwLock;
+use prometheus_client::metrics::counter;
+use prometheus_client::metrics::family::Family;
 use torc_ring::NodeId;
 use torc_ring::config::REPLICAS_MAX;
 
@@ -37,20 +41,6 @@ impl Counter {
     }
 }
 
-/// A number that rises and falls.
-#[derive(Debug, Default)]
-pub(super) struct Gauge(AtomicI64);
-
-impl Gauge {
-    pub(super) fn add(&self, change: i64) {
-        self.0.fetch_add(change, Ordering::Relaxed);
-    }
-
-    pub(super) fn value(&self) -> i64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
 /// A distribution over fixed buckets.
 #[derive(Debug)]
 pub struct Histogram {
@@ -73,6 +63,18 @@ impl Histogram {
         let at = self.bounds.partition_point(|&bound| bound < value);
         self.counts[at].fetch_add(1, Ordering::Relaxed);
         self.sum.fetch_add(value, Ordering::Relaxed);
+    }
+
+    /// Returns the sum of two histograms with the same bounds.
+    pub(super) fn plus(&self, other: &Self) -> Self {
+        let add = |a: &AtomicU64, b: &AtomicU64| {
+            AtomicU64::new(a.load(Ordering::Relaxed) + b.load(Ordering::Relaxed))
+        };
+        Self {
+            bounds: self.bounds,
+            counts: std::array::from_fn(|at| add(&self.counts[at], &other.counts[at])),
+            sum: add(&self.sum, &other.sum),
+        }
     }
 
     /// How many values were counted.
@@ -168,29 +170,13 @@ impl Tally {
     }
 }
 
-/// Counters keyed by a static string, which bounds their number.
+/// Counters by a `reason` label. Reasons are static strings, which bounds their number.
 #[derive(Debug, Default)]
-pub(super) struct ByName(RwLock<BTreeMap<&'static str, AtomicU64>>);
+pub(super) struct ByReason(pub(super) Family<[(&'static str, &'static str); 1], counter::Counter>);
 
-impl ByName {
-    pub(super) fn add(&self, name: &'static str, count: u64) {
-        if let Some(known) = self.0.read().get(name) {
-            known.fetch_add(count, Ordering::Relaxed);
-            return;
-        }
-        self.0
-            .write()
-            .entry(name)
-            .or_default()
-            .fetch_add(count, Ordering::Relaxed);
-    }
-
-    pub(super) fn snapshot(&self) -> Vec<(&'static str, u64)> {
-        self.0
-            .read()
-            .iter()
-            .map(|(name, count)| (*name, count.load(Ordering::Relaxed)))
-            .collect()
+impl ByReason {
+    pub(super) fn add(&self, reason: &'static str, count: u64) {
+        self.0.get_or_create(&[("reason", reason)]).inc_by(count);
     }
 }
 
@@ -237,9 +223,9 @@ impl<T> ByPeer<T> {
 
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "DELETE", "POST", "other"];
 /// Every status that the server responds with; the last slot counts any other.
-const STATUSES: [u16; 30] = [
+const STATUSES: [u16; 31] = [
     200, 201, 202, 204, 206, 300, 304, 400, 401, 403, 404, 405, 406, 408, 409, 410, 412, 413, 414,
-    415, 416, 417, 422, 429, 431, 500, 501, 503, 507, 0,
+    415, 416, 417, 422, 423, 429, 431, 500, 501, 503, 507, 0,
 ];
 
 /// Request counters by route label.

@@ -10,16 +10,16 @@ use tracing::warn;
 use super::NodeError;
 
 /// Descriptors reserved for everything but client connections and SST files: logs, peers, side services, temporary use.
-const OTHERS: usize = 256;
+const FILES_RESERVED: usize = 256;
 /// The minimum descriptor limit at which a node starts.
-const LEAST: usize = 1_024;
+const FILES_MIN: usize = 1_024;
 /// The limit assumed for a process that has none.
-const MOST: usize = 1 << 20;
+const FILES_UNLIMITED: usize = 1 << 20;
 
 /// The file descriptor budgets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Files {
-    /// Connections of each HTTP listener.
+    /// Connections of each listener.
     pub(super) connections: usize,
     /// SST files.
     pub(super) tables: usize,
@@ -29,9 +29,11 @@ pub(super) struct Files {
 ///
 /// # Errors
 /// When the limit is too low for a node.
-pub(super) fn claim(connections: usize) -> Result<Files, NodeError> {
+pub(super) fn claim(connections: usize, listeners: usize) -> Result<Files, NodeError> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let most = maximum.unwrap_or(MOST as u64).max(current.unwrap_or(0));
+    let most = maximum
+        .unwrap_or(FILES_UNLIMITED as u64)
+        .max(current.unwrap_or(0));
     let raised = Rlimit {
         current: Some(most),
         maximum,
@@ -40,10 +42,12 @@ pub(super) fn claim(connections: usize) -> Result<Files, NodeError> {
         Ok(()) => Some(most),
         Err(_) => current,
     };
-    let limit = limit.map_or(MOST, |limit| usize::try_from(limit).unwrap_or(MOST));
-    let files = share(limit, connections).ok_or(NodeError::Files {
+    let limit = limit.map_or(FILES_UNLIMITED, |limit| {
+        usize::try_from(limit).unwrap_or(FILES_UNLIMITED)
+    });
+    let files = share(limit, connections, listeners).ok_or(NodeError::Files {
         limit,
-        least: LEAST,
+        least: FILES_MIN,
     })?;
     if files.connections < connections {
         warn!(
@@ -57,13 +61,15 @@ pub(super) fn claim(connections: usize) -> Result<Files, NodeError> {
     Ok(files)
 }
 
-/// Gives each listener its configured connections, up to half of the budget for both. SST files get the rest.
-fn share(limit: usize, connections: usize) -> Option<Files> {
-    let room = limit.checked_sub(OTHERS).filter(|_| limit >= LEAST)?;
-    let connections = connections.min(room / 4);
+/// Gives each listener its configured connections, up to half of the budget for all. SST files get the rest.
+fn share(limit: usize, connections: usize, listeners: usize) -> Option<Files> {
+    let room = limit
+        .checked_sub(FILES_RESERVED)
+        .filter(|_| limit >= FILES_MIN)?;
+    let connections = connections.min(room / (2 * listeners));
     Some(Files {
         connections,
-        tables: room - 2 * connections,
+        tables: room - listeners * connections,
     })
 }
 
@@ -73,25 +79,29 @@ mod tests {
 
     #[test]
     fn connections_leave_half_the_fds_for_ssts() {
-        assert_eq!(share(1_023, 100), None);
+        assert_eq!(share(1_023, 100, 2), None);
         for (limit, wanted) in [
             (1_024, 4_096),
             (1_024, 10),
             (20_000, 4_096),
-            (MOST, 1_000_000),
+            (FILES_UNLIMITED, 1_000_000),
         ] {
-            let files = share(limit, wanted).unwrap();
-            assert!(files.connections == wanted || files.connections == (limit - OTHERS) / 4);
+            let files = share(limit, wanted, 2).unwrap();
+            assert!(
+                files.connections == wanted || files.connections == (limit - FILES_RESERVED) / 4
+            );
             assert!(2 * files.connections <= files.tables, "{files:?}");
-            assert_eq!(2 * files.connections + files.tables + OTHERS, limit);
+            assert_eq!(2 * files.connections + files.tables + FILES_RESERVED, limit);
+            let files = share(limit, wanted, 3).unwrap();
+            assert!(3 * files.connections <= files.tables, "{files:?}");
         }
     }
 
     #[test]
     fn soft_limit_is_raised_to_hard_limit() {
-        let files = claim(16).unwrap();
+        let files = claim(16, 2).unwrap();
         let now = getrlimit(Resource::Nofile);
-        assert!(now.current >= now.maximum.map(|most| most.min(MOST as u64)));
+        assert!(now.current >= now.maximum.map(|most| most.min(FILES_UNLIMITED as u64)));
         assert_eq!(files.connections, 16);
     }
 }

@@ -19,7 +19,8 @@ use crate::runtime::cluster_task::ClusterMail;
 pub(super) async fn take_trees(
     store: &Store,
     settings: &Settings,
-    (committer, results): (&Committer, &mut mpsc::UnboundedReceiver<ClusterMail>),
+    committer: &Committer,
+    results: &mut mpsc::UnboundedReceiver<ClusterMail>,
 ) -> Result<Vec<(BucketId, PartitionId, Bytes)>, NodeError> {
     // Unreadable trees are rebuilt, like missing ones.
     let Ok(found) = store.states(States::Tree) else {
@@ -56,15 +57,17 @@ pub(super) async fn take_trees(
     Ok(trees.collect())
 }
 
-/// Loads the trees and floors into a shard, before its first input.
+/// Loads the trees, the floors and the markers of unfinished transactions into a shard, before its first input.
 pub(super) fn restore(
     shard: &mut Shard,
     trees: &[(BucketId, PartitionId, Bytes)],
-    floors: &[(StateKey, Bytes)],
+    marks: &[(StateKey, Bytes)],
 ) {
-    for (key, mark) in floors {
-        if let StateKey::Floor(bucket, partition) = key {
-            shard.restore_floor(*bucket, *partition, mark);
+    for (key, mark) in marks {
+        match *key {
+            StateKey::Floor(bucket, partition) => shard.restore_floor(bucket, partition, mark),
+            StateKey::Unsettled(bucket, token) => shard.restore_unsettled(bucket, token),
+            _ => {}
         }
     }
     for (bucket, partition, bytes) in trees {

@@ -4,42 +4,43 @@ use std::future::Future;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use torc_protocol::shard_io::Input;
 use torc_storage::Store;
 use tracing::{info, warn};
 
 use super::NodeError;
 use crate::http::Servers;
-use crate::runtime::shard_task::{Inlets, Mail};
+use crate::runtime::shard_task::{Mail, ShardSenders};
 use crate::service::Handle;
 use crate::transport::Transport;
 
 /// Minimum time for operations in flight to finish after their clients are disconnected.
-const DRAIN_LEAST: Duration = Duration::from_millis(500);
+const DRAIN_TIME_MIN: Duration = Duration::from_millis(500);
 /// Minimum time for the shards to save their Merkle trees. Without those, the next start has to scan all partitions to
 /// rebuild them.
-const SAVE_LEAST: Duration = Duration::from_secs(1);
+const SAVE_TIME_MIN: Duration = Duration::from_secs(1);
 /// How long a node that has left the ring waits for the queue to accept its remaining change events.
-const TELL_MAX: Duration = Duration::from_secs(600);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Waits until a node that has left the ring has published its remaining change events, which no other node will
-/// publish. Gives up on `stop` or after `TELL_MAX`.
-pub(super) async fn tell_rest(
+/// publish. Gives up on `stop` or after `FLUSH_TIMEOUT`.
+pub(super) async fn flush_change_feed(
     handle: &Handle,
     stop: impl Future<Output = ()>,
 ) -> Result<(), NodeError> {
     let Some(outbox) = &handle.side().outbox else {
         return Ok(());
     };
-    let told = async {
+    let published = async {
         while outbox.waiting().0 > 0 {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
     tokio::select! {
-        () = told => return Ok(()),
+        () = published => return Ok(()),
         () = stop => {}
-        () = tokio::time::sleep(TELL_MAX) => {}
+        () = tokio::time::sleep(FLUSH_TIMEOUT) => {}
     }
     let count = outbox.waiting().0;
     Err(NodeError::Untold { count })
@@ -49,7 +50,9 @@ pub(super) async fn tell_rest(
 pub(super) struct Stopping {
     pub(super) handle: Handle,
     pub(super) servers: Servers,
-    pub(super) inlets: Vec<Inlets>,
+    /// The task of the Redis protocol listener.
+    pub(super) resp: Option<JoinHandle<()>>,
+    pub(super) inlets: Vec<ShardSenders>,
     pub(super) transport: Transport,
     pub(super) store: Store,
 }
@@ -64,21 +67,20 @@ impl Stopping {
         for inlet in &self.inlets {
             let _ = inlet.mail.send(Mail::Control(Input::Stop));
         }
-        if tokio::time::timeout_at(until, self.servers.done)
-            .await
-            .is_err()
-        {
-            warn!("timed out stopping the HTTP listeners");
+        let listeners =
+            futures_util::future::join_all(self.resp.into_iter().chain([self.servers.done]));
+        if tokio::time::timeout_at(until, listeners).await.is_err() {
+            warn!("timed out stopping the listeners");
         }
         // The listeners may have used up the whole timeout, so the remaining steps get a minimum time.
-        drain(&self.inlets, until.max(soon(DRAIN_LEAST))).await;
+        drain(&self.inlets, until.max(soon(DRAIN_TIME_MIN))).await;
         end_cluster();
         self.transport.stop().await;
         // No more input can arrive, so the shards can save their Merkle trees.
         for inlet in &self.inlets {
             let _ = inlet.mail.send(Mail::Control(Input::Save));
         }
-        drain(&self.inlets, until.max(soon(SAVE_LEAST))).await;
+        drain(&self.inlets, until.max(soon(SAVE_TIME_MIN))).await;
         let store = self.store;
         let closed = tokio::task::spawn_blocking(move || store.close()).await;
         if let Ok(Err(error)) = closed {
@@ -88,7 +90,7 @@ impl Stopping {
     }
 }
 
-async fn drain(inlets: &[Inlets], until: tokio::time::Instant) {
+async fn drain(inlets: &[ShardSenders], until: tokio::time::Instant) {
     let waits: Vec<oneshot::Receiver<()>> = inlets
         .iter()
         .filter_map(|inlet| {

@@ -24,10 +24,19 @@ const SMALL: usize = 16 << 10;
 /// The write windows of a node.
 #[derive(Debug)]
 pub(crate) struct Backpressure {
-    /// By quorum and size, so that writes which wait for an unreachable replica do not block those that need fewer.
-    lanes: [[Lane; 2]; 3],
+    /// By distance, quorum and size, so that writes which wait for an unreachable replica or region do not block those
+    /// that need fewer.
+    lanes: [[[Lane; 2]; 3]; 2],
     /// The default deadline of requests.
     deadline: Duration,
+}
+
+/// The replicas that a write waits for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reach {
+    pub(super) w: Option<Quorum>,
+    /// Set if some of them are in another region.
+    pub(super) wan_round_trip: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -77,9 +86,10 @@ impl Backpressure {
     ///
     /// # Errors
     /// [`ClientError::Overloaded`] if waiting longer would leave too little time to replicate.
-    pub(crate) async fn admit(
+    pub(super) async fn admit(
         &self,
         op: &ClientOp,
+        reach: impl FnOnce(Option<Quorum>) -> Reach,
         left: Duration,
     ) -> Result<Option<Permit<'_>>, ClientError> {
         let (bytes, w) = match op {
@@ -88,15 +98,23 @@ impl Backpressure {
             }
             ClientOp::Store { key, record, w } => (key.len() + record.len(), *w),
             ClientOp::Update { key, update } => (key.len() + update.value.len(), None),
+            ClientOp::Transact(transaction) if !transaction.is_read_only() => {
+                let keys = transaction.ops.iter().map(|op| op.key.len() + OVERHEAD);
+                (transaction.written_bytes() + keys.sum::<usize>(), None)
+            }
             _ => return Ok(None),
         };
+        let Reach { w, wan_round_trip } = reach(w);
         let quorum = match w {
             Some(Quorum::One | Quorum::Count(1)) => 0,
-            None | Some(Quorum::Quorum | Quorum::Count(2)) => 1,
+            None | Some(Quorum::Quorum | Quorum::LOCAL | Quorum::Count(2)) => 1,
             Some(Quorum::All | Quorum::Count(_)) => 2,
         };
-        let lane = &self.lanes[quorum][usize::from(bytes > SMALL)];
-        let enter = || lane.enter(bytes + OVERHEAD, self.deadline / 8);
+        let lane =
+            &self.lanes[usize::from(wan_round_trip.is_some())][quorum][usize::from(bytes > SMALL)];
+        // Distance is not congestion. Consensus takes up to two round trips.
+        let target = self.deadline / 8 + 2 * wan_round_trip.unwrap_or_default();
+        let enter = || lane.enter(bytes + OVERHEAD, target);
         if let Some(permit) = enter() {
             return Ok(Some(permit));
         }
@@ -178,6 +196,13 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(2);
 
+    fn near(w: Option<Quorum>) -> Reach {
+        Reach {
+            w,
+            wan_round_trip: None,
+        }
+    }
+
     fn put(len: usize, w: Quorum) -> ClientOp {
         let value = Value {
             bytes: vec![0; len].into(),
@@ -218,12 +243,29 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn writes_to_a_cut_region_do_not_block_local_ones() {
+        let (gate, short) = (Backpressure::new(DEADLINE), Duration::from_millis(4));
+        let far = |w| Reach {
+            w,
+            wan_round_trip: Some(short),
+        };
+        let stuck = [Quorum::Quorum, Quorum::EACH].map(|w| put(2 * WINDOW_INITIAL, w));
+        let mut permits = Vec::new();
+        for op in &stuck {
+            permits.push(gate.admit(op, far, short).await.unwrap());
+            assert!(gate.admit(op, far, short).await.is_err());
+        }
+        let local = put(1 << 20, Quorum::LOCAL);
+        assert!(gate.admit(&local, near, short).await.is_ok());
+    }
+
+    #[tokio::test]
     async fn full_window_blocks_only_its_own_lane() {
         let (gate, short) = (Backpressure::new(DEADLINE), Duration::from_millis(4));
         let large = put(2 * WINDOW_INITIAL, Quorum::All);
-        let first = gate.admit(&large, short).await.unwrap();
+        let first = gate.admit(&large, near, short).await.unwrap();
         assert_eq!(
-            gate.admit(&large, short).await.err(),
+            gate.admit(&large, near, short).await.err(),
             Some(ClientError::Overloaded)
         );
         let get = ClientOp::Get {
@@ -231,9 +273,11 @@ mod tests {
             r: None,
         };
         for other in [get, put(1, Quorum::All), put(1 << 20, Quorum::Quorum)] {
-            assert!(gate.admit(&other, short).await.is_ok());
+            assert!(gate.admit(&other, near, short).await.is_ok());
         }
-        let (second, ()) = tokio::join!(gate.admit(&large, 30 * DEADLINE), async { drop(first) });
+        let (second, ()) = tokio::join!(gate.admit(&large, near, 30 * DEADLINE), async {
+            drop(first);
+        });
         assert!(matches!(second, Ok(Some(_))));
     }
 }

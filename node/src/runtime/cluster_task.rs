@@ -23,7 +23,7 @@ use crate::runtime::findings::Detector;
 use crate::runtime::identity;
 use crate::runtime::load::Meter;
 use crate::runtime::shard_tally::{Gather, Shares};
-use crate::runtime::shard_task::{Inlets, Mail, ShardNews};
+use crate::runtime::shard_task::{Mail, ShardNotice, ShardSenders};
 use crate::status::{NotReady, Report};
 use crate::transport::Transport;
 use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, News};
@@ -31,9 +31,9 @@ use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, New
 /// Capacity of the cluster state machine's queue of peer messages.
 pub(crate) const PEERS_MAX: usize = 4_096;
 /// Rounds of silence after which a member counts as dead.
-const PATIENCE_ROUNDS: u32 = 10;
+const DEAD_AFTER_ROUNDS: u32 = 10;
 /// Timeout for a dial that the state machine requests.
-const DIAL: Duration = Duration::from_secs(3);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Inputs of the cluster task other than peer messages and shard notifications.
 #[derive(Debug)]
@@ -50,19 +50,19 @@ pub(crate) enum ClusterMail {
 }
 
 /// The receiving ends of the cluster task's channels.
-pub(crate) struct ClusterOutlets {
+pub(crate) struct ClusterReceivers {
     pub(crate) peers: mpsc::Receiver<(NodeId, PeerMessage)>,
     pub(crate) mail: mpsc::UnboundedReceiver<ClusterMail>,
-    pub(crate) news: mpsc::UnboundedReceiver<ShardNews>,
+    pub(crate) news: mpsc::UnboundedReceiver<ShardNotice>,
 }
 
 /// The cluster task's dependencies.
-pub(crate) struct ClusterTools {
+pub(crate) struct ClusterDependencies {
     pub(crate) handle: RuntimeHandle,
     pub(crate) store: Store,
     pub(crate) committer: Committer,
     pub(crate) transport: Transport,
-    pub(crate) shards: Vec<Inlets>,
+    pub(crate) shards: Vec<ShardSenders>,
     pub(crate) mail: mpsc::UnboundedSender<ClusterMail>,
     /// Index under which the committer reports to this task.
     pub(crate) commit_index: usize,
@@ -80,8 +80,8 @@ pub(crate) struct ClusterTools {
 /// When the node must exit: a rolled-back disk, a refused join or bootstrap, or removal.
 pub(crate) async fn run(
     cluster: Cluster,
-    tools: ClusterTools,
-    mut outlets: ClusterOutlets,
+    tools: ClusterDependencies,
+    mut outlets: ClusterReceivers,
 ) -> Result<Left, NodeError> {
     let mut task = ClusterTask {
         cluster,
@@ -169,7 +169,7 @@ pub(crate) struct Left {
 
 struct ClusterTask {
     cluster: Cluster,
-    tools: ClusterTools,
+    tools: ClusterDependencies,
     view: Option<Arc<View>>,
     drained: Gather,
     gossip: Option<(Gossip, watch::Receiver<GossipView>)>,
@@ -200,25 +200,25 @@ impl ClusterTask {
         Instant::now() + Duration::from_micros(micros)
     }
 
-    fn on_shard(&mut self, news: &ShardNews) {
+    fn on_shard(&mut self, news: &ShardNotice) {
         let count = self.tools.shards.len();
         match *news {
-            ShardNews::Drained(shard, ring) => {
+            ShardNotice::Drained(shard, ring) => {
                 if self.drained.add(shard, ring, count) {
                     self.input(ClusterInput::Drained(ring));
                 }
             }
-            ShardNews::Covered(shard, ring) => {
+            ShardNotice::Covered(shard, ring) => {
                 if self.covered.add(shard, ring, count) {
                     self.input(ClusterInput::Covered(ring));
                 }
             }
-            ShardNews::Progress(shard, ring, share) => {
+            ShardNotice::Progress(shard, ring, share) => {
                 let progress = self.progress.add(shard, ring, share);
                 self.input(ClusterInput::Progress { ring, progress });
             }
-            ShardNews::IssuedAhead(hlc) => self.input(ClusterInput::IssuedAhead(hlc)),
-            ShardNews::NewerConfig(peer, version) => {
+            ShardNotice::IssuedAhead(hlc) => self.input(ClusterInput::IssuedAhead(hlc)),
+            ShardNotice::NewerConfig(peer, version) => {
                 self.input(ClusterInput::NewerConfig(peer, version));
             }
         }
@@ -268,6 +268,11 @@ impl ClusterTask {
                 info!("node ready");
             }
             ClusterOutput::Recovered => self.settle_dirty_boot(),
+            ClusterOutput::RoundTrips(times) => {
+                let longest = times.iter().map(|(_, micros)| *micros).max();
+                self.tools.handle.set_wan_round_trip(longest.unwrap_or(0));
+                self.to_shards(|| Input::RoundTrips(times.clone()));
+            }
             ClusterOutput::MajorityTime(time) => self.to_shards(|| Input::MajorityTime(time)),
             ClusterOutput::ClockConfirmed(confirmed) => {
                 self.to_shards(|| Input::ClockConfirmed(confirmed));
@@ -372,7 +377,7 @@ impl ClusterTask {
                 node: self.tools.handle.node(),
                 cluster: config.cluster,
                 interval,
-                patience: interval * PATIENCE_ROUNDS,
+                patience: interval * DEAD_AFTER_ROUNDS,
                 generation: self.tools.generation,
             };
             let gossip =
@@ -476,15 +481,23 @@ impl ClusterTask {
         };
         let handle = &self.tools.handle;
         reports.retain(|node, _| !self.dead.contains(node));
+        let lag = handle.region_lag().into_iter();
+        let lag = lag.map(|(region, age)| (region, age.as_secs()));
         let own = Report {
             peer: Some(handle.settings().advertise_peer.clone()),
             findings: self
                 .detector
                 .check(handle, &self.tools.transport, &view.config, &reports),
+            region_lag: lag.filter(|(_, seconds)| *seconds > 0).collect(),
         };
         gossip.set_report(&own);
         handle.update_state(|state| {
             state.findings = own.findings;
+            state.region_lag = own.region_lag;
+            for (region, &seconds) in reports.values().flat_map(|report| &report.region_lag) {
+                let highest = state.region_lag.entry(region.clone()).or_default();
+                *highest = seconds.max(*highest);
+            }
             state.peer_findings = reports
                 .into_values()
                 .flat_map(|report| report.findings)
@@ -540,7 +553,7 @@ impl ClusterTask {
     fn dial(&self, member: Member) {
         let (transport, mail) = (self.tools.transport.clone(), self.tools.mail.clone());
         tokio::spawn(async move {
-            let ok = match tokio::time::timeout(DIAL, transport.dial(&member.peer)).await {
+            let ok = match tokio::time::timeout(DIAL_TIMEOUT, transport.dial(&member.peer)).await {
                 Ok(Ok(id)) if id == member.id => true,
                 Ok(Ok(id)) => {
                     warn!(joiner = %member.name, address = %member.peer, found = %id, "a different node responded at the joining node's address");

@@ -8,14 +8,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use torc_client::api::Finding;
 use torc_protocol::shard_io::ClockFault;
+use torc_protocol::transaction::{IntentStatus, StuckIntent};
 use torc_ring::{ClusterVersion, Config, Feature, NodeId};
 
 use super::RuntimeHandle;
 use super::links::{LinkMonitor, PeerState};
 use super::published::STALLED_AFTER;
-use crate::status::{Report, State};
+use crate::status::{INTENTS_STUCK, KEYS_HEADING, Report, State};
 use crate::transport::{Reason, Transport};
-use crate::{logs, zones};
+use crate::{logs, regions, zones};
 
 /// A node that is not ready for less than this is only starting or stopping.
 const NOT_READY_GRACE: Duration = Duration::from_secs(3);
@@ -28,12 +29,17 @@ const CERTIFICATE_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 const REFUSALS_MAX: usize = 8;
 /// Unreachable members that one node names, likewise.
 const UNREACHABLE_MAX: usize = 8;
+/// Stuck intents that one node names, likewise.
+const INTENTS_MAX: usize = 3;
+/// Bytes of a key that a message shows.
+const KEY_SHOWN_MAX: usize = 48;
 /// How long dropped log lines are reported.
 const LOG_DROPS_SHOWN: Duration = Duration::from_secs(60);
 /// Kinds that are logged when they appear. The others are logged where they are detected.
-const LOGGED_KINDS: [&str; 3] = [
+const LOGGED_KINDS: [&str; 4] = [
     Finding::DISK_STALLED,
     Finding::PEER_UNREACHABLE,
+    Finding::REGION_UNREACHABLE,
     "zone-missing",
 ];
 
@@ -144,14 +150,7 @@ fn local<'a>(
             format!("{node} is not ready: {reason}."),
         );
         if 2 * state.alive(&config.current) <= config.current.len() && !config.is_forced() {
-            found.problem(
-                "majority-lost",
-                format!(
-                    "{node} cannot reach a majority: start the missing \
-                members (with --join if addresses have changed), or, if they are permanently \
-                lost, run `torc ring recover --keep NODE[,NODE...] --unsafe`."
-                ),
-            );
+            majority_lost(&mut found, &state, config, handle.node());
         }
     }
     if handle.is_disk_stalled() {
@@ -172,14 +171,63 @@ fn local<'a>(
     {
         found.notice("address-not-recorded", format!("The ring still lists the old addresses of {node}: recording new ones needs a majority and a finalized upgrade (`torc upgrade status`)."));
     }
-    if handle.values().room().was_full_within(REFUSED_SHOWN) {
+    if handle.values().budget().was_full_within(REFUSED_SHOWN) {
         found.problem("memory-exhausted", format!("{node} refuses large values because slow or numerous clients fill `limits.bodies`: restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."));
     }
+    region_findings(&mut found, &state, config, handle.node());
     writes(&mut found, &state, config);
+    intents(&mut found, &handle.intents(), config);
     certificates(&mut found, &state, transport);
     identities(&mut found, transport);
     log_output(&mut found);
     found
+}
+
+/// A region that is cut off looks dead but keeps acknowledging writes, so with regions this advises no recovery.
+fn majority_lost(found: &mut Findings<'_>, state: &State, config: &Config, id: NodeId) {
+    let node = found.node;
+    if !config.has_regions() {
+        found.problem(
+            "majority-lost",
+            format!(
+                "{node} cannot reach a majority: start the missing \
+            members (with --join if addresses have changed), or, if they are permanently \
+            lost, run `torc ring recover --keep NODE[,NODE...] --unsafe`."
+            ),
+        );
+    } else if !config.has_serving_majority(id, |id| !state.dead.contains(&id)) {
+        found.problem(
+            "majority-lost",
+            format!(
+                "{node} can reach a majority of neither the cluster nor its region: start the \
+            missing members (with --join if addresses have changed), or restore the network."
+            ),
+        );
+    }
+}
+
+/// These messages name no node, so that `torc status` shows each once.
+fn region_findings(found: &mut Findings<'_>, state: &State, config: &Config, id: NodeId) {
+    let own = config.region_of(id).unwrap_or_default();
+    let is_unreachable = |region: &&str| {
+        let mut members = config.all_members().filter(|it| it.region == *region);
+        members.all(|it| state.dead.contains(&it.id))
+    };
+    let unreachable: Vec<&str> = config
+        .regions()
+        .into_iter()
+        .filter(is_unreachable)
+        .collect();
+    for region in unreachable.iter().take(UNREACHABLE_MAX) {
+        found.problem(Finding::REGION_UNREACHABLE, format!("No member of region {region} is reachable from region {own}: check the network \
+            and its nodes. It may still be serving its clients, and catches up by itself when it is back."));
+    }
+    if let Some(warning) = regions::shortage_warning(config) {
+        found.problem("region-replicas", warning);
+    }
+    if let Some(warning) = regions::majority_warning(config) {
+        found.notice("region-majority", warning);
+    }
 }
 
 fn unreachable(found: &mut Findings<'_>, config: &Config, silent: &[NodeId]) {
@@ -233,6 +281,30 @@ fn writes(found: &mut Findings<'_>, state: &State, config: &Config) {
             }
         }
     }
+}
+
+fn intents(found: &mut Findings<'_>, intents: &IntentStatus, config: &Config) {
+    if intents.stuck == 0 {
+        return;
+    }
+    let shown = |key: &[u8]| match key.split_at_checked(KEY_SHOWN_MAX) {
+        Some((start, [_, ..])) => format!("`{}`…", start.escape_ascii()),
+        _ => format!("`{}`", key.escape_ascii()),
+    };
+    let describe = |intent: &StuckIntent| {
+        let bucket = config.buckets.iter().find(|it| it.id == intent.bucket);
+        let bucket = bucket.map_or("?", |bucket| &bucket.name);
+        let (key, primary) = (shown(&intent.key), shown(&intent.primary));
+        format!("{key} in bucket {bucket} (primary {primary})")
+    };
+    let oldest: Vec<_> = intents
+        .oldest
+        .iter()
+        .take(INTENTS_MAX)
+        .map(describe)
+        .collect();
+    let (node, keys) = (found.node, torc_client::plural(intents.stuck, "key"));
+    found.problem(INTENTS_STUCK, format!("{node} cannot finish the transactions on {keys}, which may stay locked: restore a majority of the replicas of each key and its primary (`torc ring owners KEY`).{KEYS_HEADING}{}.", oldest.join(", ")));
 }
 
 fn certificates(found: &mut Findings<'_>, state: &State, transport: &Transport) {

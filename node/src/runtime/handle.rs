@@ -20,6 +20,7 @@ use super::shard_task::Mail;
 use super::values::Values;
 use crate::config::Settings;
 use crate::metrics::Metrics;
+use crate::monitor::Activity;
 use crate::transport::Transport;
 
 /// Timeout for admin requests. The cluster state machine responds sooner, unless the node is stopping.
@@ -32,6 +33,8 @@ pub struct Submission {
     pub request: ClientRequest,
     /// The channel for the response.
     pub reply: oneshot::Sender<ClientReply>,
+    /// When the request arrived, before any backpressure.
+    pub received: Mono,
 }
 
 /// The mailboxes of a node's tasks, and the status that they publish. Cheap to clone.
@@ -44,16 +47,24 @@ struct Inner {
     metrics: Arc<Metrics>,
     node: NodeId,
     started: Instant,
-    shards: Vec<mpsc::Sender<Submission>>,
     /// Spreads scans over the shards.
     scans: AtomicU16,
     published: Published,
     backpressure: Backpressure,
     values: Values,
-    /// The shards' control mailboxes.
-    inlets: OnceLock<Vec<mpsc::UnboundedSender<Mail>>>,
+    /// `None` if the setting `top` is off.
+    activity: Option<Activity>,
+    mailboxes: Mailboxes,
+    /// A node passes them to the constructor. Only the public `set_parts` fills them later.
     parts: OnceLock<Parts>,
-    operators: OnceLock<mpsc::UnboundedSender<ClusterMail>>,
+}
+
+/// The mailboxes of a node's tasks.
+#[derive(Debug, Default)]
+pub(crate) struct Mailboxes {
+    pub(crate) requests: Vec<mpsc::Sender<Submission>>,
+    pub(crate) shard_control: Vec<mpsc::UnboundedSender<Mail>>,
+    pub(crate) cluster: Option<mpsc::UnboundedSender<ClusterMail>>,
 }
 
 /// Components that status and metrics inspect.
@@ -82,25 +93,33 @@ impl RuntimeHandle {
         node: NodeId,
         shards: Vec<mpsc::Sender<Submission>>,
     ) -> Self {
+        let mailboxes = Mailboxes {
+            requests: shards,
+            ..Mailboxes::default()
+        };
+        Self::with_tasks(settings, metrics, node, mailboxes, None)
+    }
+
+    pub(crate) fn with_tasks(
+        settings: Arc<Settings>,
+        metrics: Arc<Metrics>,
+        node: NodeId,
+        mailboxes: Mailboxes,
+        parts: Option<Parts>,
+    ) -> Self {
         Self(Arc::new(Inner {
             values: Values::new(settings.limits.bodies, settings.limits.value_bytes),
             backpressure: Backpressure::new(settings.deadline),
+            activity: settings.top.then(Activity::default),
             settings,
             metrics,
             node,
             started: Instant::now(),
-            published: Published::new(shards.len()),
-            shards,
+            published: Published::new(mailboxes.requests.len()),
+            mailboxes,
             scans: AtomicU16::new(0),
-            inlets: OnceLock::new(),
-            parts: OnceLock::new(),
-            operators: OnceLock::new(),
+            parts: parts.map_or_else(OnceLock::new, OnceLock::from),
         }))
-    }
-
-    /// Sets the mailbox for admin requests. Only the first call has an effect.
-    pub(crate) fn set_operators(&self, mail: mpsc::UnboundedSender<ClusterMail>) {
-        let _ = self.0.operators.set(mail);
     }
 
     /// Sends an admin request to the cluster state machine, which responds within about ten seconds.
@@ -110,7 +129,12 @@ impl RuntimeHandle {
     /// [`AdminError::Unknown`] for a change that was handed over and got no reply.
     pub async fn admin(&self, request: AdminRequest) -> Result<AdminReply, AdminError> {
         let (reply, answer) = oneshot::channel();
-        let mail = self.0.operators.get().ok_or(AdminError::NotServing)?;
+        let mail = self
+            .0
+            .mailboxes
+            .cluster
+            .as_ref()
+            .ok_or(AdminError::NotServing)?;
         let unanswered = if is_change(&request) {
             let view = self.0.published.view();
             let current = view.as_ref().map_or(0, |view| view.config.version.0);
@@ -133,20 +157,15 @@ impl RuntimeHandle {
         let _ = self.0.parts.set(parts);
     }
 
-    /// Returns the components from `set_parts`; `None` in tests of the HTTP layer alone.
+    /// Returns the components; `None` for a handle from [`Self::new`] before `set_parts`.
     #[must_use]
     pub fn parts(&self) -> Option<&Parts> {
         self.0.parts.get()
     }
 
-    /// Sets the shards' control mailboxes. Only the first call has an effect.
-    pub(crate) fn set_inlets(&self, inlets: Vec<mpsc::UnboundedSender<Mail>>) {
-        let _ = self.0.inlets.set(inlets);
-    }
-
     /// Makes the shards check now whether they can collect tombstones and expired values.
     pub(crate) fn check_floors(&self) {
-        for inlet in self.0.inlets.get().into_iter().flatten() {
+        for inlet in &self.0.mailboxes.shard_control {
             // A shard exits only when the node stops.
             let _ = inlet.send(Mail::Control(Input::CheckFloors));
         }
@@ -154,16 +173,20 @@ impl RuntimeHandle {
 
     /// Starts anti-entropy for all of this node's partitions against their other replicas, at top priority.
     pub fn repair(&self) {
-        for inlet in self.0.inlets.get().into_iter().flatten() {
+        for inlet in &self.0.mailboxes.shard_control {
             // A shard exits only when the node stops.
             let _ = inlet.send(Mail::Control(Input::Repair));
         }
         // Report all pairs as unverified until the shards publish their actual backlog.
-        self.0.published.doubt_all();
+        self.0.published.mark_all_unverified();
     }
 
     pub(crate) fn values(&self) -> &Values {
         &self.0.values
+    }
+
+    pub(crate) fn activity(&self) -> Option<&Activity> {
+        self.0.activity.as_ref()
     }
 
     pub(super) fn published(&self) -> &Published {
@@ -201,9 +224,13 @@ impl RuntimeHandle {
             .duration_since(UNIX_EPOCH)
             .unwrap_or(Duration::ZERO);
         Now {
-            mono: Mono(self.0.started.elapsed().as_micros() as u64),
+            mono: self.mono(),
             wall: Wall(wall.as_micros() as u64),
         }
+    }
+
+    pub(super) fn mono(&self) -> Mono {
+        Mono(self.0.started.elapsed().as_micros() as u64)
     }
 
     /// Sends the request to the shard that owns its partition and waits for the response.
@@ -211,16 +238,19 @@ impl RuntimeHandle {
         let Some(partition) = self.partition_of(&request) else {
             return ClientReply::Failed(ClientError::NotReady);
         };
-        let shard = usize::from(partition.0) & (self.0.shards.len() - 1);
-        let left = request.deadline.since(self.now().mono);
+        let shard = usize::from(partition.0) & (self.0.mailboxes.requests.len() - 1);
+        let received = self.mono();
+        let left = request.deadline.since(received);
+        let reach = |w| self.reach(request.bucket, w);
         let admission = self
             .0
             .backpressure
-            .admit(&request.op, Duration::from_micros(left));
+            .admit(&request.op, reach, Duration::from_micros(left));
         let permit = match admission.await {
             Ok(permit) => permit,
             Err(error) => {
                 self.0.metrics.on_shed_count("write_backpressure", 1);
+                self.log_shed_write(&request, received);
                 return ClientReply::Failed(error);
             }
         };
@@ -229,10 +259,15 @@ impl RuntimeHandle {
             return ClientReply::Failed(ClientError::NotReady);
         }
         let (reply, answer) = oneshot::channel();
-        let Some(queue) = self.0.shards.get(shard) else {
+        let Some(queue) = self.0.mailboxes.requests.get(shard) else {
             return ClientReply::Failed(ClientError::NotReady);
         };
-        if queue.try_send(Submission { request, reply }).is_err() {
+        let submission = Submission {
+            request,
+            reply,
+            received,
+        };
+        if queue.try_send(submission).is_err() {
             return ClientReply::Failed(ClientError::Overloaded);
         }
         // The shard responds by the deadline; the margin is for a shard that is late or has exited.
@@ -261,7 +296,8 @@ impl RuntimeHandle {
         watcher: u64,
         time: Duration,
     ) -> impl Future<Output = ClientReply> + use<> {
-        let deadline = self.now().mono.plus(time.as_micros() as u64);
+        let received = self.mono();
+        let deadline = received.plus(time.as_micros() as u64);
         let submit = |(index, queue): (usize, &mpsc::Sender<Submission>)| {
             let op = RangeWatchOp {
                 range: range.clone(),
@@ -276,10 +312,16 @@ impl RuntimeHandle {
             };
             let (reply, answer) = oneshot::channel();
             // A full queue drops `reply`, which ends the wait.
-            let _ = queue.try_send(Submission { request, reply });
+            let _ = queue.try_send(Submission {
+                request,
+                reply,
+                received,
+            });
             answer
         };
-        let first = futures_util::future::select_all(self.0.shards.iter().enumerate().map(submit));
+        let first = futures_util::future::select_all(
+            self.0.mailboxes.requests.iter().enumerate().map(submit),
+        );
         async move {
             first
                 .await
@@ -300,9 +342,16 @@ impl RuntimeHandle {
             | ClientOp::Update { key, .. }
             | ClientOp::Replace { key, .. }
             | ClientOp::Verify { key } => ring.partition(ring.token(request.bucket, key)),
-            ClientOp::Scan(_) | ClientOp::WatchRange(_) => {
-                PartitionId(self.0.scans.fetch_add(1, Ordering::Relaxed))
+            // Any shard would do. The primary's saves its Decide a hop.
+            ClientOp::Transact(transaction) => {
+                let primary = transaction.ops.first().map_or(&[][..], |op| &op.key);
+                ring.partition(ring.token(request.bucket, primary))
             }
+            ClientOp::Scan(_)
+            | ClientOp::WatchRange(_)
+            | ClientOp::MultiStep(_)
+            | ClientOp::Changes(_)
+            | ClientOp::Quiesce { .. } => PartitionId(self.0.scans.fetch_add(1, Ordering::Relaxed)),
             ClientOp::List { partition, .. } => *partition,
         })
     }

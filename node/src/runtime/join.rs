@@ -14,7 +14,7 @@ use crate::runtime::cluster_task::ClusterMail;
 use crate::transport::{Reason, Transport, TransportError};
 
 /// How long a dial may take.
-const DIAL: Duration = Duration::from_secs(3);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
@@ -35,7 +35,7 @@ pub(crate) async fn contact(
     loop {
         let mut still = Vec::new();
         for address in left {
-            match tokio::time::timeout(DIAL, transport.dial(&address)).await {
+            match tokio::time::timeout(DIAL_TIMEOUT, transport.dial(&address)).await {
                 Ok(Ok(id)) => {
                     if !reached.contains(&id) {
                         reached.push(id);
@@ -112,7 +112,8 @@ async fn rediscover(
                 .is_some_and(|&node| transport.address_of(node).is_some());
             if missing > 0
                 && (!connected || 2 * missing >= members)
-                && let Ok(Ok(node)) = tokio::time::timeout(DIAL, transport.dial(address)).await
+                && let Ok(Ok(node)) =
+                    tokio::time::timeout(DIAL_TIMEOUT, transport.dial(address)).await
             {
                 found.insert(address, node);
                 let _ = mail.send(ClusterMail::Input(ClusterInput::Contacts(vec![node])));

@@ -6,7 +6,7 @@ use crate::runtime::RuntimeHandle;
 use crate::status::Load;
 
 /// Sampling interval in seconds.
-const EVERY: f64 = 5.0;
+const INTERVAL: f64 = 5.0;
 
 /// Measures this node's load from time to time.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ impl Meter {
         let seconds = self
             .last
             .map(|(at, ..)| now.duration_since(at).as_secs_f64());
-        if let (Some((.., load)), Some(..EVERY)) = (self.last, seconds) {
+        if let (Some((.., load)), Some(..INTERVAL)) = (self.last, seconds) {
             return Some(load);
         }
         let store = handle.parts()?.store.properties();

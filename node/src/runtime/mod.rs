@@ -1,5 +1,6 @@
 //! The tasks that drive the protocol's state machines, their mailboxes and their published status.
 
+mod activity;
 mod backpressure;
 mod clock;
 pub(crate) mod cluster_task;
@@ -11,12 +12,11 @@ mod links;
 mod load;
 pub(crate) mod outbox;
 mod published;
-mod registers;
 mod shard_tally;
 pub(crate) mod shard_task;
-mod siblings;
 pub(crate) mod switchboard;
 pub(crate) mod tokens;
 mod values;
 
+pub(crate) use self::handle::Mailboxes;
 pub use self::handle::{Parts, RuntimeHandle, Submission};

@@ -15,7 +15,7 @@ use crate::metrics::Metrics;
 #[derive(Debug)]
 pub struct Outbox {
     limit: u64,
-    lanes: [LaneBook; 2],
+    lanes: [LaneCounts; 2],
     /// Number of changes dropped at the limit.
     pub(crate) dropped: AtomicU64,
     pub(crate) noted: Notify,
@@ -25,12 +25,12 @@ pub struct Outbox {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct LaneBook {
+pub(crate) struct LaneCounts {
     next: AtomicU64,
     waiting: AtomicU64,
 }
 
-impl LaneBook {
+impl LaneCounts {
     pub(crate) fn forget(&self, count: u64) {
         let less = |waiting: u64| Some(waiting.saturating_sub(count));
         let _ = self
@@ -61,7 +61,7 @@ impl Outbox {
         Ok(outbox)
     }
 
-    pub(crate) fn lane(&self, lane: Lane) -> &LaneBook {
+    pub(crate) fn lane(&self, lane: Lane) -> &LaneCounts {
         match lane {
             Lane::First => &self.lanes[0],
             Lane::Later => &self.lanes[1],

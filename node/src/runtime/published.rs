@@ -1,18 +1,23 @@
 //! Status that the shard and cluster tasks publish, so that readers need not message them.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 use torc_protocol::cluster::Freshness;
 use torc_protocol::floor::FloorStatus;
 use torc_protocol::shard_io::View;
 use torc_protocol::time::{Now, SECOND};
-use torc_ring::{ConfigVersion, NodeId, RingVersion};
+use torc_protocol::transaction::IntentStatus;
+use torc_ring::{BucketId, ConfigVersion, ConflictMode, NodeId, Quorum, RingVersion};
 
 use super::RuntimeHandle;
+use super::backpressure::Reach;
 use super::tokens::TokenIndex;
 use crate::status::{Agreement, Load, NotReady, State, TransferProgress};
 
@@ -28,14 +33,23 @@ pub(super) struct Published {
     decided: AtomicU64,
     state: RwLock<State>,
     tokens: RwLock<TokenIndex>,
+    tokens_changed: Notify,
     /// Pending hints per shard and target: count, bytes.
     hints: Mutex<BTreeMap<(usize, NodeId), (u64, u64)>>,
     /// Anti-entropy status per shard: microseconds since verification, replica pairs, pairs that may differ.
     agreement: Mutex<BTreeMap<usize, (u64, u64, u64)>>,
     /// Tombstone collection status per shard.
     floors: Mutex<BTreeMap<usize, FloorStatus>>,
+    /// Unfinished transactions per shard.
+    intents: Mutex<BTreeMap<usize, IntentStatus>>,
     /// Transfer progress per shard: joint ring version, partitions done, partitions in total, bytes received.
     progress: Mutex<BTreeMap<usize, (u64, u64, u64, u64)>>,
+    /// The lag of each region in microseconds, per shard.
+    region_lag: Mutex<BTreeMap<usize, Vec<(String, u64)>>>,
+    /// This node's region, once the cluster has any.
+    region: OnceLock<String>,
+    /// The longest round trip to another region, in microseconds.
+    wan_round_trip: AtomicU64,
     /// The last reported load of each node.
     loads: RwLock<BTreeMap<NodeId, Load>>,
     /// The running ring change: its joint ring version, and when this node first saw it.
@@ -60,7 +74,7 @@ impl Published {
     }
 
     /// Marks every replica pair as unverified.
-    pub(super) fn doubt_all(&self) {
+    pub(super) fn mark_all_unverified(&self) {
         for agreement in self.agreement.lock().values_mut() {
             agreement.2 = agreement.1;
         }
@@ -131,6 +145,81 @@ impl RuntimeHandle {
         sum
     }
 
+    /// Publishes a shard's unfinished transactions.
+    pub(super) fn set_intents(&self, shard: usize, intents: IntentStatus) {
+        self.published().intents.lock().insert(shard, intents);
+    }
+
+    /// Returns the unfinished transactions of all shards combined, the oldest first.
+    pub(crate) fn intents(&self) -> IntentStatus {
+        let mut sum = IntentStatus::default();
+        for shard in self.published().intents.lock().values() {
+            sum.unsettled += shard.unsettled;
+            sum.stuck += shard.stuck;
+            sum.oldest.extend(shard.oldest.iter().cloned());
+        }
+        sum.oldest.sort_by_key(|intent| Reverse(intent.age_us));
+        sum.oldest.truncate(IntentStatus::LISTED_MAX);
+        sum
+    }
+
+    pub(super) fn set_region_lag(&self, shard: usize, lag: Vec<(String, u64)>) {
+        self.published().region_lag.lock().insert(shard, lag);
+    }
+
+    /// Returns, by region, the age of the oldest write that this node knows a replica there to lack.
+    pub(crate) fn region_lag(&self) -> BTreeMap<String, Duration> {
+        let mut oldest = BTreeMap::<String, Duration>::new();
+        // Shards stop reporting when one region is left.
+        if self.view().is_some_and(|view| view.ring.has_regions()) {
+            for (region, micros) in self.published().region_lag.lock().values().flatten() {
+                let age = oldest.entry(region.clone()).or_default();
+                *age = Duration::from_micros(*micros).max(*age);
+            }
+        }
+        oldest
+    }
+
+    /// Returns this node's region; `None` while no member has one.
+    #[must_use]
+    pub fn region(&self) -> Option<&str> {
+        self.published().region.get().map(String::as_str)
+    }
+
+    pub(super) fn set_wan_round_trip(&self, micros: u64) {
+        self.published()
+            .wan_round_trip
+            .store(micros, Ordering::Relaxed);
+    }
+
+    /// Returns the quorum of a write to `bucket`, and whether it waits for another region.
+    pub(super) fn reach(&self, bucket: BucketId, w: Option<Quorum>) -> Reach {
+        let near = Reach {
+            w,
+            wan_round_trip: None,
+        };
+        let Some(region) = self.region() else {
+            return near;
+        };
+        let view = self.published().view();
+        let Some((config, bucket)) = view
+            .as_ref()
+            .and_then(|it| Some((&it.config, it.bucket(bucket)?)))
+        else {
+            return near;
+        };
+        let w = w.unwrap_or(bucket.w);
+        let is_moving = config.target_regions.iter().any(|(id, _)| *id == bucket.id);
+        let stays_local = matches!(w, Quorum::LOCAL | Quorum::One | Quorum::Count(1));
+        let is_far = !config.is_stored_in(bucket, region)
+            || (!stays_local && (bucket.spans_regions() || is_moving));
+        let micros = self.published().wan_round_trip.load(Ordering::Relaxed);
+        Reach {
+            w: Some(w),
+            wan_round_trip: is_far.then(|| Duration::from_micros(micros)),
+        }
+    }
+
     /// Publishes a shard's transfer progress: joint ring version, done, total, bytes.
     pub fn set_progress(&self, shard: usize, progress: (u64, u64, u64, u64)) {
         self.published().progress.lock().insert(shard, progress);
@@ -183,10 +272,13 @@ impl RuntimeHandle {
         self.published().view.read().clone()
     }
 
+    pub(crate) fn conflict_mode(&self, bucket: BucketId) -> Option<ConflictMode> {
+        Some(self.published().view().as_ref()?.bucket(bucket)?.conflict)
+    }
+
     /// Publishes a new view.
     pub fn set_view(&self, view: Arc<View>) {
-        let rate = self.settings().security.token_rate;
-        self.published().tokens.write().update(&view.config, rate);
+        self.update_tokens(&view.config, None);
         let ring = view.config.ring_version;
         let mut change = self.published().change.lock();
         if view.config.target.is_none() {
@@ -195,14 +287,34 @@ impl RuntimeHandle {
             *change = Some((ring, Instant::now()));
         }
         drop(change);
+        if let Some(region) = view.config.region_of(self.node())
+            && crate::regions::are_named(&view.config)
+        {
+            self.published().region.get_or_init(|| region.to_owned());
+        }
         *self.published().view.write() = Some(view);
     }
 
     /// Publishes the tokens of the newest decided config, and how far they can be relied on.
     pub(crate) fn set_tokens(&self, config: &torc_ring::Config, freshness: Freshness) {
+        self.update_tokens(config, Some(freshness));
+    }
+
+    /// Loads the tokens of a newer config, and the freshness if given. Wakes the waiters if either changed.
+    fn update_tokens(&self, config: &torc_ring::Config, freshness: Option<Freshness>) {
         let mut tokens = self.published().tokens.write();
+        let before = (tokens.version, tokens.freshness);
         tokens.update(config, self.settings().security.token_rate);
-        tokens.freshness = freshness;
+        tokens.freshness = freshness.unwrap_or(tokens.freshness);
+        if before != (tokens.version, tokens.freshness) {
+            drop(tokens);
+            self.published().tokens_changed.notify_waiters();
+        }
+    }
+
+    /// Resolves at the first change of [`Self::tokens`] after this call.
+    pub(crate) fn tokens_changed(&self) -> Notified<'_> {
+        self.published().tokens_changed.notified()
     }
 
     pub(crate) fn tokens(&self) -> RwLockReadGuard<'_, TokenIndex> {
@@ -250,7 +362,8 @@ impl RuntimeHandle {
     /// Returns whether the node is ready to serve.
     ///
     /// # Errors
-    /// The missing precondition: a working disk, a config, the start check, or a live majority of members.
+    /// The missing precondition: a working disk, a config, the start check, or a live majority of the members or
+    /// of this node's region.
     pub fn ready(&self) -> Result<(), NotReady> {
         let state = self.published().state.read();
         if state.stopping {
@@ -276,7 +389,11 @@ impl RuntimeHandle {
         let view = self.published().view.read();
         let current = view.as_ref().map_or(&[][..], |view| &view.config.current);
         let (alive, members) = (state.alive(current), current.len());
-        if 2 * alive > members {
+        let has_region = |view: &Arc<View>| {
+            let is_alive = |id| !state.dead.contains(&id);
+            view.ring.has_regions() && view.config.has_serving_majority(self.node(), is_alive)
+        };
+        if 2 * alive > members || view.as_ref().is_some_and(has_region) {
             Ok(())
         } else {
             Err(NotReady::NoMajority { alive, members })

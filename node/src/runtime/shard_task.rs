@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use futures_util::future::BoxFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
-use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RequestId};
 use torc_protocol::cluster_admin::Progress;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::refusals::Refusals;
@@ -25,6 +26,8 @@ use torc_storage::{Committer, Outcome, Store};
 use tracing::{debug, error, warn};
 
 use crate::log_rate_limiter::LogRateLimiter;
+use crate::monitor::slow_log::Stopwatch;
+use crate::runtime::activity::ReplyContext;
 use crate::runtime::{RuntimeHandle, Submission};
 use crate::transport::Transport;
 
@@ -32,8 +35,11 @@ use crate::transport::Transport;
 const BATCH_MAX: usize = 256;
 /// Maximum concurrent blocking reads per shard; further ones queue.
 const BLOCKING_READS_MAX: usize = 64;
+/// A read of a record counts as one for each MiB of `limits.value_bytes`, up to this many, because its value is outside
+/// the memory budget until the shard gets it.
+const READ_WEIGHT_MAX: usize = 8;
 /// Interval between checks for disconnected clients, in microseconds.
-const LOOK_EVERY: u64 = 250_000;
+const POLL_INTERVAL: u64 = 250_000;
 /// Maximum inline commit rounds per turn, each caused by the previous one. The committer thread does the rest.
 const COMMITS_MAX: usize = 4;
 /// Capacity of a shard's queue of client requests.
@@ -46,8 +52,12 @@ pub(crate) const PEER_BATCHES_MAX: usize = 4_096;
 pub(crate) enum Mail {
     /// Results of finished commits.
     Committed(Vec<(CommitId, Result<(), StoreError>)>),
-    /// The result of a blocking read.
-    Read(ReadId, Result<Found, StoreError>),
+    /// The result of a blocking read, which keeps its permit until the shard has handled it.
+    Read(
+        ReadId,
+        Result<Found, StoreError>,
+        Option<OwnedSemaphorePermit>,
+    ),
     /// From the cluster task.
     Control(Input),
     /// The node is stopping: signal once no client request is in flight.
@@ -56,7 +66,7 @@ pub(crate) enum Mail {
 
 /// Notifications from a shard to the cluster task.
 #[derive(Debug)]
-pub(crate) enum ShardNews {
+pub(crate) enum ShardNotice {
     Drained(usize, RingVersion),
     /// The shard has received all data that it gains under this joint ring version.
     Covered(usize, RingVersion),
@@ -68,47 +78,53 @@ pub(crate) enum ShardNews {
 
 /// The sending ends of a shard's channels.
 #[derive(Clone, Debug)]
-pub(crate) struct Inlets {
+pub(crate) struct ShardSenders {
     pub(crate) peers: mpsc::Sender<(NodeId, Vec<PeerMessage>)>,
     pub(crate) mail: mpsc::UnboundedSender<Mail>,
 }
 
-/// The receiving ends of [`Inlets`] and of the submission queue.
+/// The receiving ends of [`ShardSenders`] and of the submission queue.
 #[derive(Debug)]
-pub(crate) struct Outlets {
+pub(crate) struct ShardReceivers {
     pub(crate) submissions: mpsc::Receiver<Submission>,
     pub(crate) peers: mpsc::Receiver<(NodeId, Vec<PeerMessage>)>,
     pub(crate) mail: mpsc::UnboundedReceiver<Mail>,
 }
 
+/// Executes a step of a multi-step operation. The service layer provides it, because writes invalidate the cache.
+pub(crate) type StepRunner =
+    Arc<dyn Fn(ClientRequest) -> BoxFuture<'static, ClientReply> + Send + std::marker::Sync>;
+
 /// A shard task's dependencies.
 #[derive(Clone)]
-pub(crate) struct Tools {
+pub(crate) struct ShardDependencies {
     pub(crate) index: usize,
     pub(crate) handle: RuntimeHandle,
     pub(crate) store: Store,
     pub(crate) committer: Committer,
     pub(crate) transport: Transport,
     pub(crate) mail: mpsc::UnboundedSender<Mail>,
-    pub(crate) shards: Vec<Inlets>,
-    pub(crate) news: mpsc::UnboundedSender<ShardNews>,
+    pub(crate) shards: Vec<ShardSenders>,
+    pub(crate) news: mpsc::UnboundedSender<ShardNotice>,
+    pub(crate) run_step: StepRunner,
     pub(crate) outbox: Option<Arc<super::outbox::Outbox>>,
 }
 
 /// Runs until the shard's mailbox is closed.
-pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
+pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: ShardReceivers) {
     let mut task = Task {
         shard,
         tools,
         waiting: HashMap::new(),
+        context: ReplyContext::default(),
         write_refused: false,
         next_request: 0,
         blocking: Arc::new(Semaphore::new(BLOCKING_READS_MAX)),
         drains: Vec::new(),
         looked: Mono(0),
         commits: Commits::default(),
-        quiet: LogRateLimiter::of(1),
-        sibling_warnings: LogRateLimiter::of(1),
+        hint_warnings: LogRateLimiter::new(1),
+        sibling_warnings: LogRateLimiter::new(1),
     };
     let mut submissions = Vec::with_capacity(BATCH_MAX);
     let mut peers = Vec::with_capacity(BATCH_MAX);
@@ -131,7 +147,7 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
             _ = outlets.submissions.recv_many(&mut submissions, BATCH_MAX), if !outlets.submissions.is_closed() => {}
             () = &mut alarm => {}
         }
-        let_others_run().await;
+        yield_to_others().await;
         drain(&mut outlets, &mut mail, &mut peers, &mut submissions);
         let now = task.tools.handle.now();
         task.tools.handle.on_turn(task.tools.index, now);
@@ -149,10 +165,10 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
         if alarm.is_elapsed() {
             task.handle(now, Input::Tick);
         }
-        task.forget_the_gone(now);
+        task.cancel_disconnected(now);
         // Must follow everything that can submit a batch, which would otherwise wait until the next turn.
         task.commit_all(now);
-        task.answer_drains();
+        task.finish_drains();
     }
 }
 
@@ -160,7 +176,7 @@ pub(crate) async fn run(shard: Shard, tools: Tools, mut outlets: Outlets) {
 ///
 /// tokio runs a just-woken task first (its LIFO slot), so a shard would otherwise handle requests one at a time,
 /// however many connections have one. `yield_now` would also wait for a poll of the sockets, a system call per turn.
-async fn let_others_run() {
+async fn yield_to_others() {
     let mut has_waited = false;
     std::future::poll_fn(|cx| {
         if std::mem::replace(&mut has_waited, true) {
@@ -174,7 +190,7 @@ async fn let_others_run() {
 
 /// Takes the other pending inputs, so that one turn handles them all.
 fn drain(
-    outlets: &mut Outlets,
+    outlets: &mut ShardReceivers,
     mail: &mut Vec<Mail>,
     peers: &mut Vec<(NodeId, Vec<PeerMessage>)>,
     submissions: &mut Vec<Submission>,
@@ -210,12 +226,14 @@ struct Waiting {
     reply: oneshot::Sender<ClientReply>,
     is_write: bool,
     refusals: Refusals,
+    stopwatch: Option<Stopwatch>,
 }
 
 struct Task {
     shard: Shard,
-    tools: Tools,
+    tools: ShardDependencies,
     waiting: HashMap<RequestId, Waiting>,
+    context: ReplyContext,
     /// This shard has set `State::write_refused`.
     write_refused: bool,
     next_request: u64,
@@ -224,7 +242,7 @@ struct Task {
     looked: Mono,
     commits: Commits,
     /// Limits warnings about dropped hints: with a full disk there is one for each write.
-    quiet: LogRateLimiter,
+    hint_warnings: LogRateLimiter,
     sibling_warnings: LogRateLimiter,
 }
 
@@ -275,7 +293,7 @@ impl Task {
                     self.handle(now, Input::Committed(id, result));
                 }
             }
-            Mail::Read(id, result) => self.handle(now, Input::Read(id, result)),
+            Mail::Read(id, result, _permit) => self.handle(now, Input::Read(id, result)),
             Mail::Control(input) => self.handle(now, input),
             Mail::Drain(done) => {
                 self.handle(now, Input::Stop);
@@ -287,16 +305,21 @@ impl Task {
     fn on_submission(&mut self, now: Now, submission: Submission) {
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        let is_write = matches!(
-            submission.request.op,
-            ClientOp::Put { .. } | ClientOp::Replace { .. } | ClientOp::Update { .. }
-        );
+        let is_write = match &submission.request.op {
+            ClientOp::Put { .. } | ClientOp::Replace { .. } | ClientOp::Update { .. } => true,
+            ClientOp::Transact(transaction) => !transaction.is_read_only(),
+            _ => false,
+        };
         self.waiting.insert(
             id,
             Waiting {
                 reply: submission.reply,
                 is_write,
                 refusals: Refusals::default(),
+                stopwatch: self
+                    .tools
+                    .handle
+                    .stopwatch(&submission.request, submission.received),
             },
         );
         self.handle(now, Input::Client(id, submission.request));
@@ -304,6 +327,7 @@ impl Task {
 
     /// Hands an input to the shard, after counting a value that it brings against the memory budget.
     fn feed(&mut self, now: Now, mut input: Input) {
+        self.context.on_input(&input, self.tools.handle.node());
         let value = match &mut input {
             Input::Read(_, Ok(Found::Record(record))) => record.as_mut(),
             Input::Peer(
@@ -341,6 +365,7 @@ impl Task {
         }
         // The client may have disconnected, and then needs no reply.
         let _ = waiting.reply.send(reply);
+        self.context.on_reply(handle, waiting.stopwatch);
     }
 
     fn handle(&mut self, now: Now, input: Input) {
@@ -369,6 +394,13 @@ impl Task {
                     handle.metrics().on_shed_count("shard_peers", 1);
                 }
             }
+            Output::Step(id, request) => {
+                let (step, mail) = ((self.tools.run_step)(*request), self.tools.mail.clone());
+                tokio::spawn(async move {
+                    // A shard exits only when the node stops.
+                    let _ = mail.send(Mail::Control(Input::StepDone(id, step.await)));
+                });
+            }
             Output::Read(id, query) => self.read(now, id, query),
             Output::Commit(id, batch) => {
                 let apart = batch.sync == Sync::Fsync && self.tools.committer.syncs_apart();
@@ -379,26 +411,37 @@ impl Task {
                     self.commits.begin(id, apart);
                 }
             }
-            Output::Drained(ring) => self.tell(ShardNews::Drained(index, ring)),
-            Output::Covered(ring) => self.tell(ShardNews::Covered(index, ring)),
-            Output::NewerConfig(peer, version) => self.tell(ShardNews::NewerConfig(peer, version)),
+            Output::Drained(ring) => self.tell(ShardNotice::Drained(index, ring)),
+            Output::Covered(ring) => self.tell(ShardNotice::Covered(index, ring)),
+            Output::NewerConfig(peer, version) => {
+                self.tell(ShardNotice::NewerConfig(peer, version));
+            }
             Output::Event(Event::ReplicaRefused(id, refusal)) => {
                 if let Some(waiting) = self.waiting.get_mut(&id) {
                     waiting.refusals.insert(refusal);
+                }
+            }
+            Output::Event(Event::Overdue(id, replicas)) => {
+                let waiting = self.waiting.get_mut(&id);
+                if let Some(stopwatch) = waiting.and_then(|it| it.stopwatch.as_mut()) {
+                    stopwatch.on_overdue(replicas, now.mono);
                 }
             }
             Output::Event(Event::Clock(fault)) => {
                 self.tools.handle.set_clock_fault(index, fault);
                 if let Some(ClockFault::IssuedAhead(hlc)) = fault {
                     warn!(issued = %hlc, "clock was set back; writes are blocked until the members raise the clock offset");
-                    self.tell(ShardNews::IssuedAhead(hlc));
+                    self.tell(ShardNotice::IssuedAhead(hlc));
                 }
             }
             Output::Event(Event::StoredAhead(hlc)) => {
                 warn!(stored = %hlc, "stored versions are in the future; their keys refuse writes until the members raise the clock offset");
-                self.tell(ShardNews::IssuedAhead(hlc));
+                self.tell(ShardNotice::IssuedAhead(hlc));
             }
-            Output::Event(event) => self.on_event(&event),
+            Output::Event(event) => {
+                self.on_event(&event);
+                self.context.on_event(event);
+            }
         }
     }
 
@@ -455,7 +498,7 @@ impl Task {
                 partition,
             } => {
                 let second = handle.now().mono.0 / torc_protocol::time::SECOND;
-                if let Some(left_out) = self.quiet.admits(second) {
+                if let Some(left_out) = self.hint_warnings.admits(second) {
                     warn!(%target, count, reason, partition = partition.0, left_out, "hints dropped; the partition needs repair");
                 }
             }
@@ -465,6 +508,8 @@ impl Task {
                 doubts,
             } => handle.set_agreement(self.tools.index, (*age_us, *pairs, *doubts)),
             Event::Floors(status) => handle.set_floors(self.tools.index, status.clone()),
+            Event::RegionLag(lag) => handle.set_region_lag(self.tools.index, lag.clone()),
+            Event::Intents(status) => handle.set_intents(self.tools.index, status.clone()),
             Event::FloorGivenUp {
                 partition,
                 step,
@@ -488,7 +533,7 @@ impl Task {
                     total: *total,
                     bytes: *bytes,
                 };
-                self.tell(ShardNews::Progress(self.tools.index, *ring, progress));
+                self.tell(ShardNotice::Progress(self.tools.index, *ring, progress));
             }
             Event::SyncFailed {
                 peer,
@@ -541,7 +586,7 @@ impl Task {
         }
     }
 
-    fn tell(&self, news: ShardNews) {
+    fn tell(&self, news: ShardNotice) {
         // The cluster task exits only when the node stops.
         let _ = self.tools.news.send(news);
     }
@@ -557,20 +602,30 @@ impl Task {
             self.tools.mail.clone(),
             Arc::clone(&self.blocking),
         );
+        let value_mib = self
+            .tools
+            .handle
+            .settings()
+            .limits
+            .value_bytes
+            .div_ceil(1 << 20);
+        let weight = match query {
+            Query::Record(_) => value_mib.min(READ_WEIGHT_MAX) as u32,
+            _ => 1,
+        };
         tokio::spawn(async move {
             // The semaphore is never closed.
-            let permit = blocking.acquire_owned().await;
+            let permit = blocking.acquire_many_owned(weight).await.ok();
             let result = tokio::task::spawn_blocking(move || store.query(&query)).await;
-            drop(permit);
             let result = result.unwrap_or(Err(StoreError::Failed));
-            let _ = mail.send(Mail::Read(id, result));
+            let _ = mail.send(Mail::Read(id, result, permit));
         });
     }
 
-    /// Cancels the requests of disconnected clients. Runs only periodically, because only watches last long enough for
-    /// it to matter.
-    fn forget_the_gone(&mut self, now: Now) {
-        if now.mono.since(self.looked) < LOOK_EVERY {
+    /// Cancels the requests of disconnected clients. Runs only periodically, because only watches and prefix
+    /// deletes last long enough for it to matter.
+    fn cancel_disconnected(&mut self, now: Now) {
+        if now.mono.since(self.looked) < POLL_INTERVAL {
             return;
         }
         self.looked = now.mono;
@@ -585,7 +640,7 @@ impl Task {
         }
     }
 
-    fn answer_drains(&mut self) {
+    fn finish_drains(&mut self) {
         if !self.drains.is_empty() && self.shard.is_idle() {
             for done in self.drains.drain(..) {
                 let _ = done.send(());
@@ -609,7 +664,7 @@ mod tests {
                 tokio::spawn(async move { submit.send(()) });
             }
             submissions.recv().await;
-            let_others_run().await;
+            yield_to_others().await;
             1 + submissions.len()
         });
         assert_eq!(shard.await.unwrap(), CONNECTIONS);

@@ -10,7 +10,7 @@ use torc_protocol::message::{PeerBody, PeerMessage};
 use torc_ring::NodeId;
 
 use crate::metrics::{Direction, Metrics};
-use crate::runtime::shard_task::Inlets;
+use crate::runtime::shard_task::ShardSenders;
 use crate::transport::{Inbound, TransportMetrics};
 
 /// The partition and shard counts needed to find a message's shard.
@@ -42,7 +42,8 @@ impl Routing {
             PeerBody::Reply(reply) => reply.op.shard().into(),
             PeerBody::Sync(message) => message.partition.0,
             PeerBody::Floor(message) => message.partition.0,
-            PeerBody::Request(request) => {
+            PeerBody::Request(_) | PeerBody::Relay(_) => {
+                let request = message.body.request()?;
                 let bits = match self.bits.load(Ordering::Acquire) {
                     NO_BITS => 0,
                     bits => bits,
@@ -58,7 +59,7 @@ impl Routing {
 /// Routes incoming peer messages to the shards and the cluster state machine.
 pub(crate) struct Switchboard {
     pub(crate) routing: Arc<Routing>,
-    pub(crate) shards: Vec<Inlets>,
+    pub(crate) shards: Vec<ShardSenders>,
     pub(crate) cluster: mpsc::Sender<(NodeId, PeerMessage)>,
     pub(crate) gossip: crate::transport::gossip::Inbox,
     pub(crate) metrics: Arc<Metrics>,

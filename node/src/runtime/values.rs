@@ -13,7 +13,7 @@ use crate::memory_budget::{BATCH_BYTES_MAX, MemoryBudget, SMALL, Share};
 
 #[derive(Debug)]
 pub(crate) struct Values {
-    room: MemoryBudget,
+    budget: MemoryBudget,
     index: Arc<Mutex<Index>>,
 }
 
@@ -52,14 +52,14 @@ impl Values {
         // An idle node has room for any one request: a batch, or a value with its JSON, each byte escaped.
         let least = (2 * BATCH_BYTES_MAX).max(value_bytes.saturating_mul(8));
         Self {
-            room: MemoryBudget::new(budget.max(least)),
+            budget: MemoryBudget::new(budget.max(least)),
             index: Arc::default(),
         }
     }
 
     /// Returns the budget, which request and response bodies use too.
-    pub(crate) fn room(&self) -> &MemoryBudget {
-        &self.room
+    pub(crate) fn budget(&self) -> &MemoryBudget {
+        &self.budget
     }
 
     /// Moves a large record into a counted buffer. Returns false if the budget has no room for it.
@@ -76,7 +76,7 @@ impl Values {
         if known.is_some_and(|buffer| record.share(Bytes::from_owner(Reader(buffer)))) {
             return true;
         }
-        let Some(share) = self.room.take(record.len()) else {
+        let Some(share) = self.budget.take(record.len()) else {
             return false;
         };
         let buffer = Arc::new(Buffer {
@@ -130,7 +130,7 @@ mod tests {
             })
         };
         let values = Values {
-            room: MemoryBudget::new(100 << 10),
+            budget: MemoryBudget::new(100 << 10),
             index: Arc::default(),
         };
         let (mut first, mut second, mut other) = (record(1), record(1), record(2));

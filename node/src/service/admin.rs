@@ -4,19 +4,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::task::JoinError;
+use torc_client::api::{RegionChange, RingEdit};
 use torc_client::{Change, ChangeView, Decided, PlanView, api};
 use torc_protocol::cluster_admin::{
     AdminError, AdminReply, AdminRequest, BucketChange, BucketSettings, ChangePhase, Status,
 };
 use torc_ring::auth::Credential;
+use torc_ring::change_log::{CHANGE_LOG_BYTES_MAX, CHANGE_LOG_BYTES_MIN};
 use torc_ring::config::REPLICAS_MAX;
 use torc_ring::layout::COLOCATE_MAX;
 use torc_ring::{
     Bucket, BucketId, Config, ConfigError, ConfigVersion, Feature, Member, NodeId, Plan, Quorum,
-    RingChange,
+    RingChange, RingVersion,
 };
 
-use super::{Handle, plans, registers, views};
+use super::{Handle, plans, read_only, regions, registers, views};
+use crate::config::{format_size, parse_size};
 
 /// Maximum attempts to update a bucket's settings when the config changes concurrently.
 const TRIES_MAX: u32 = 8;
@@ -36,6 +39,8 @@ pub(crate) enum Failure {
         done: &'static str,
         error: AdminError,
     },
+    /// `read_only` is stored, but the members with these names have not confirmed it.
+    Unconfirmed(Vec<String>),
     Invalid(String),
     UnknownNode(String),
     /// A bug or a shutdown; the outcome is unknown.
@@ -72,6 +77,7 @@ pub(super) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminR
     };
     let mut detail = error.to_string();
     if matches!(error, AdminError::NotServing | AdminError::Unknown { .. })
+        && handle.view().is_none_or(|view| !view.ring.has_regions())
         && handle
             .state()
             .findings
@@ -122,14 +128,19 @@ fn unexpected(reply: &AdminReply) -> Failure {
 
 pub(crate) async fn plan(
     handle: &Handle,
-    request: api::RingChanges,
+    request: api::RingEdits,
 ) -> Result<api::PlanReport, Failure> {
     let changes = resolve(handle, request.changes).await?;
     match ask(handle, AdminRequest::Plan(changes)).await? {
         AdminReply::Planned { present, joint } => {
-            let warnings = crate::zones::missing_zone_warning(&joint)
-                .into_iter()
-                .collect();
+            let warnings = [
+                crate::zones::missing_zone_warning(&joint),
+                crate::regions::shortage_warning(&joint),
+                crate::regions::majority_warning(&joint),
+            ];
+            let mut warnings: Vec<_> = warnings.into_iter().flatten().collect();
+            warnings.extend(crate::regions::loss_warnings(&joint));
+            let replicas = regions::planned(&joint);
             let plan = plans::compute(Arc::from(joint)).await?.unwrap_or(Plan {
                 partitions: 0,
                 layouts: Vec::new(),
@@ -139,7 +150,9 @@ pub(crate) async fn plan(
                 estimated_bytes: estimate(handle, &present, &plan),
                 ..views::plan(&plan)
             };
-            Ok(api::PlanReport::new(plan, warnings))
+            let mut report = api::PlanReport::new(plan, warnings);
+            report.replicas = replicas;
+            Ok(report)
         }
         other => Err(unexpected(&other)),
     }
@@ -148,7 +161,7 @@ pub(crate) async fn plan(
 pub(crate) async fn commit(
     handle: &Handle,
     client: Credential,
-    request: api::RingChanges,
+    request: api::RingEdits,
 ) -> Result<Decided, Failure> {
     let changes = resolve(handle, request.changes).await?;
     let version = request.config_version.map(ConfigVersion);
@@ -170,8 +183,9 @@ pub(crate) async fn put_bucket(
     handle: &Handle,
     client: Credential,
     name: String,
-    written: api::BucketRequest,
-) -> Result<api::Bucket, Failure> {
+    update: api::BucketUpdate,
+) -> Result<api::BucketDetails, Failure> {
+    let written = update.settings;
     if let Some(other) = written.name.filter(|other| *other != name) {
         let detail = format!(
             "`name` is {other:?}, but the path names bucket `{name}`: buckets cannot be renamed"
@@ -192,6 +206,8 @@ pub(crate) async fn put_bucket(
         .ttl
         .map(|ttl| ttl.map(|text| ttl_ms(&text)).transpose());
     let ttl = ttl.transpose()?;
+    let changes = update.changes.map(|size| change_log_bytes(size.as_deref()));
+    let changes = changes.transpose()?;
     let mut tries = 0;
     let (config, bucket, created, reply) = loop {
         // Use the newest config, even if not yet applied here, so that omitted settings keep their latest values.
@@ -199,19 +215,21 @@ pub(crate) async fn put_bucket(
         let before = config.bucket(&name).cloned();
         let created = before.is_none();
         let mut bucket = before.unwrap_or_else(|| Bucket::new(BucketId(0), &name));
-        bucket.n = written.n.unwrap_or(bucket.n);
+        bucket.conflict = written.conflict.unwrap_or(bucket.conflict);
+        regions::place(&config, &mut bucket, written.n, update.replicas.as_ref())?;
         bucket.r = r.unwrap_or(bucket.r);
         bucket.w = w.unwrap_or(bucket.w);
         bucket.ttl_ms = ttl.unwrap_or(bucket.ttl_ms);
         bucket.read_repair = written.read_repair.unwrap_or(bucket.read_repair);
         bucket.sloppy = written.sloppy.unwrap_or(bucket.sloppy);
-        bucket.conflict = written.conflict.unwrap_or(bucket.conflict);
         registers::check_settings(&config, &bucket, written.revision_floor)?;
         let change = BucketChange::Put {
             name: name.clone(),
             settings: BucketSettings {
                 ordered: written.ordered,
                 colocate: written.colocate,
+                read_only: update.read_only,
+                changes,
                 ..BucketSettings::of(&bucket)
             },
             version: Some(config.version),
@@ -227,7 +245,11 @@ pub(crate) async fn put_bucket(
             Err(refused) => return Err(refused),
         }
     };
-    let mut result = views::bucket(&config, &bucket);
+    let mut details = views::bucket(handle, &config, &bucket);
+    details
+        .warnings
+        .extend(crate::regions::consensus_warning(&bucket));
+    let result = &mut details.bucket;
     let is_ordered_by_default = created && config.supports(Feature::OrderedKeys);
     result.ordered = written
         .ordered
@@ -246,7 +268,32 @@ pub(crate) async fn put_bucket(
     if created {
         result.settings.id = None;
     }
-    Ok(result)
+    if let Some(bytes) = changes {
+        details.changes = (bytes > 0).then(|| format_size(bytes));
+    }
+    if let Some(wanted) = update.read_only {
+        // An unchanged `true` waits too, since an earlier request may have given up.
+        if !created && (wanted || details.read_only) {
+            let ring = RingVersion(reply.ring_version);
+            read_only::wait(handle, &config, bucket.id, ring, wanted).await?;
+        }
+        details.read_only = wanted;
+    }
+    Ok(details)
+}
+
+/// Parses the setting `changes`; 0 turns it off.
+fn change_log_bytes(size: Option<&str>) -> Result<u64, Failure> {
+    let Some(size) = size.filter(|size| *size != "off") else {
+        return Ok(0);
+    };
+    parse_size(size)
+        .filter(|bytes| (CHANGE_LOG_BYTES_MIN..=CHANGE_LOG_BYTES_MAX).contains(bytes))
+        .ok_or_else(|| {
+            Failure::Invalid(
+                "`changes` must be a size from 4KiB to 1TiB, such as 256MiB, or `off`".into(),
+            )
+        })
 }
 
 fn ttl_ms(text: &str) -> Result<u64, Failure> {
@@ -260,7 +307,7 @@ fn ttl_ms(text: &str) -> Result<u64, Failure> {
 }
 
 /// Resolves the node names in the changes to ids.
-async fn resolve(handle: &Handle, written: Vec<Change>) -> Result<Vec<RingChange>, Failure> {
+async fn resolve(handle: &Handle, written: Vec<RingEdit>) -> Result<Vec<RingChange>, Failure> {
     if written.is_empty() || written.len() > CHANGES_MAX {
         let detail = format!("`changes` must have 1 to {CHANGES_MAX} entries");
         return Err(Failure::Invalid(detail));
@@ -269,7 +316,20 @@ async fn resolve(handle: &Handle, written: Vec<Change>) -> Result<Vec<RingChange
     let names = Names::new(&status.config, &status.waiting);
     written
         .into_iter()
-        .map(|change| {
+        .map(|edit| {
+            let change = match edit {
+                RingEdit::Change(change) => change,
+                RingEdit::Regions(RegionChange::Replicas { bucket, replicas }) => {
+                    let (r, w) = (None, None);
+                    return Ok(RingChange::Regions {
+                        bucket,
+                        replicas,
+                        r,
+                        w,
+                    });
+                }
+                _ => return Err(Failure::Internal),
+            };
             Ok(match change {
                 Change::Join { node } => RingChange::Join {
                     node: names.find(&node)?,

@@ -1,13 +1,26 @@
 //! Authentication and authorization. Every check is local, so it works without a quorum. The cluster machine
 //! checks a config change again, against the config that it changes.
 
+use std::borrow::Cow;
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
+use torc_protocol::client::ClientError;
 use torc_protocol::cluster::Freshness;
+use torc_protocol::time::MS;
 use torc_ring::auth::{AccessError, ApiToken, Credential, Role, SecretHash};
 
-use super::Handle;
+use super::keys::{Access, KeyError, Keys};
 use crate::runtime::tokens::Grant;
+use crate::status::NotReady;
+
+/// How long a request waits for a starting node to catch up. A node without peers gives up on them after 3 s.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often a waiting request checks whether its token has expired, in microseconds.
+const EXPIRY_CHECK_INTERVAL: u64 = 500 * MS;
 
 /// The reason that a request is denied.
 #[derive(Debug)]
@@ -22,6 +35,24 @@ pub(crate) enum Denial {
     Scope(Role, Arc<Grant>),
 }
 
+impl Denial {
+    pub(crate) fn message(&self) -> Cow<'static, str> {
+        match self {
+            Self::NoToken => "a token is required".into(),
+            Self::UnknownToken => "the token is unknown or was revoked".into(),
+            Self::Expired => "the token has expired".into(),
+            Self::Role(role) => format!("the token lacks the `{role}` permission").into(),
+            Self::Scope(role, grant) => {
+                let token = &grant.token;
+                let bucket = token.bucket.iter().map(|name| format!("bucket `{name}`"));
+                let prefix = token.prefix.iter().map(|text| format!("prefix `{text}`"));
+                let scope = bucket.chain(prefix).collect::<Vec<_>>().join(" and ");
+                format!("the token lacks the `{role}` permission outside {scope}").into()
+            }
+        }
+    }
+}
+
 impl From<AccessError> for Denial {
     fn from(error: AccessError) -> Self {
         match error {
@@ -33,8 +64,8 @@ impl From<AccessError> for Denial {
     }
 }
 
-/// The sender of a request.
-#[derive(Debug)]
+/// The sender of a request, by the tokens at the time of the lookup.
+#[derive(Clone, Debug)]
 pub(crate) struct Caller {
     /// The hash of the presented secret.
     hash: Option<blake3::Hash>,
@@ -45,16 +76,36 @@ pub(crate) struct Caller {
     pub(crate) has_policy: bool,
     /// How far the node could rely on its tokens when it looked this one up.
     pub(crate) freshness: Freshness,
-    pub(crate) grant: Option<Arc<Grant>>,
+    pub(super) grant: Option<Arc<Grant>>,
     expired: bool,
 }
 
+impl Keys {
+    /// Identifies the client that presented `secret` to the listener at `listener`. Beyond loopback, a token is always
+    /// required, unless the node runs with `--insecure`.
+    pub(crate) fn identify(&self, secret: Option<&[u8]>, listener: SocketAddr) -> Caller {
+        let exposed = !self.settings().insecure && !listener.ip().is_loopback();
+        Caller::new(self, secret.map(blake3::hash), exposed)
+    }
+
+    pub(crate) fn is_token_secret(&self, secret: &[u8]) -> bool {
+        let hash = blake3::hash(secret);
+        self.runtime().tokens().grants.contains_key(&hash)
+    }
+
+    pub(crate) fn is_token_name(&self, name: &str) -> bool {
+        let tokens = self.runtime().tokens();
+        tokens.grants.values().any(|it| it.token.name == name)
+    }
+}
+
 impl Caller {
-    pub(crate) fn new(handle: &Handle, hash: Option<blake3::Hash>, exposed: bool) -> Self {
-        let tokens = handle.tokens();
+    fn new(keys: &Keys, hash: Option<blake3::Hash>, exposed: bool) -> Self {
+        let runtime = keys.runtime();
+        let tokens = runtime.tokens();
         let grant = hash.and_then(|hash| tokens.grants.get(&hash).cloned());
         let expired = grant.as_ref().is_some_and(|grant| {
-            grant.token.expires_ms.is_some() && grant.token.is_expired(handle.now().wall.0 / 1_000)
+            grant.token.expires_ms.is_some() && grant.token.is_expired(runtime.now().wall.0 / 1_000)
         });
         Self {
             hash,
@@ -67,9 +118,58 @@ impl Caller {
         }
     }
 
-    /// Looks the same secret up again, for a request that has been running for a while.
-    pub(crate) fn refreshed(&self, handle: &Handle) -> Self {
-        Self::new(handle, self.hash, self.exposed)
+    /// Looks the same secret up again, for a long request or the next one on a connection.
+    pub(crate) fn refreshed(&self, keys: &Keys) -> Self {
+        Self::new(keys, self.hash, self.exposed)
+    }
+
+    /// Runs a long request only for as long as `check` accepts the caller by the current tokens.
+    pub(crate) async fn while_authorized<T, E>(
+        &self,
+        keys: &Keys,
+        check: impl Fn(&Self) -> Result<(), E>,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let mut work = pin!(work);
+        loop {
+            let changed = keys.runtime().tokens_changed();
+            let caller = self.refreshed(keys);
+            check(&caller)?;
+            let grant = caller.grant.as_ref();
+            let may_expire = grant.is_some_and(|grant| grant.token.expires_ms.is_some());
+            // These requests all check at the same moment, which wakes the runtime once.
+            let pause = EXPIRY_CHECK_INTERVAL - keys.runtime().now().mono.0 % EXPIRY_CHECK_INTERVAL;
+            tokio::select! {
+                biased;
+                result = &mut work => return check(&self.refreshed(keys)).and(result),
+                () = changed => {}
+                () = tokio::time::sleep(Duration::from_micros(pause)), if may_expire => {}
+            }
+        }
+    }
+
+    /// Like [`Self::refreshed`], after a bounded wait for a starting node to get its peers' config.
+    pub(crate) async fn caught_up(&self, keys: &Keys) -> Self {
+        let caught_up = async {
+            while keys.runtime().tokens().freshness == Freshness::CatchingUp {
+                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
+        self.refreshed(keys)
+    }
+
+    /// Refuses a request unless the node had confirmed that its tokens are current.
+    pub(crate) fn require_current_tokens(&self, access: Access) -> Result<(), KeyError> {
+        if self.freshness == Freshness::Current {
+            return Ok(());
+        }
+        Err(KeyError::Failed {
+            error: ClientError::NotReady,
+            access,
+            readiness: Err(NotReady::StartCheck),
+            lacking_regions: Box::default(),
+        })
     }
 
     /// Returns what the cluster machine needs to authorize a config change.

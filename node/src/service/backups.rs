@@ -48,6 +48,13 @@ impl BackupTimes {
         self.times.lock().clone()
     }
 
+    /// Returns when the bucket's last backup completed, in milliseconds since 1970.
+    pub(super) fn last_ms(&self, config: &Config, bucket: BucketId) -> Option<u64> {
+        let shared = config.extensions.backups.completed.get(&bucket).copied();
+        let own = self.times.lock().get(&bucket.0).copied();
+        Some(shared.max(own)?.saturating_mul(1_000))
+    }
+
     /// Persists the time of these buckets. Returns the number of reports in this hour.
     async fn record(&self, config: &Config, buckets: &[BucketId], now: u64) -> u32 {
         let mut reports = self.reports.lock().await;

@@ -5,13 +5,13 @@ use torc_client::api::{Component, Components, Health, HealthStatus, Membership};
 use super::Handle;
 use crate::metrics::{Scrape, SideGauges};
 use crate::side::Side;
-use crate::status::{Condition, State};
+use crate::status::{CacheState, Condition, State};
 
 impl Handle {
     /// Returns the runtime's state with the condition of the side services.
     #[must_use]
     pub fn state(&self) -> State {
-        let mut state = self.0.runtime.state();
+        let mut state = self.keys().runtime().state();
         if let Some(cache) = &self.side().cache {
             state.cache = cache.condition();
         }
@@ -21,10 +21,14 @@ impl Handle {
         state
     }
 
+    pub(crate) fn cache_state(&self) -> Option<CacheState> {
+        self.side().cache.as_ref().map(|cache| cache.state())
+    }
+
     /// Returns the status of every component.
     pub(crate) fn health(&self) -> Health {
         let state = self.state();
-        let store = if self.is_disk_stalled() {
+        let store = if self.keys().runtime().is_disk_stalled() {
             let reason = "disk stalled: writes do not complete".to_owned();
             component(&Condition::Down { reason })
         } else if state.disk_corrupt {
@@ -125,14 +129,20 @@ impl Scrape {
             view: handle.view(),
             state: handle.state(),
             agreement: handle.agreement(),
+            region_lag: handle.keys().runtime().region_lag(),
             floors: handle.floors(),
+            intents: handle.keys().runtime().intents(),
             backups: handle.backups().snapshot(),
+            change_logs: parts.map_or_else(Vec::new, |parts| parts.store.change_logs()),
             ready: handle.ready().is_ok(),
             node: handle.node(),
             rtt: peers
                 .into_iter()
                 .filter_map(|peer| Some((peer.node, peer.rtt?)))
                 .collect(),
+            wan: parts
+                .map(|parts| parts.transport.wan_traffic())
+                .unwrap_or_default(),
             store: parts.map(|parts| parts.store.properties()),
             pending_write: parts.map(|parts| parts.store.pending_write_age()),
             certificate_end: parts.map(|parts| parts.transport.certificate_end()),

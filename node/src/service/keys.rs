@@ -1,148 +1,391 @@
-//! Requests on keys: when they use the read cache, and how they enter the write queue.
+//! The one entry point for key operations. Front ends parse a request, call [`Keys`], and render the result.
+//!
+//! A request takes three steps: [`Keys::identify`] its caller, [`Slot::admit`] it, and run operations on an
+//! [`OpenBucket`]. Invariant: every operation authorizes its caller and applies the rules of the bucket's conflict mode
+//! itself. A front end may run a check earlier, for example before it reads a large value, but never has to.
 
-use std::time::Duration;
+mod admission;
+mod bucket;
+mod cache;
+mod changes;
+mod draft;
+mod error;
+mod fetch;
+mod many;
+mod modify;
+mod queued;
+mod range_watch;
+pub(crate) mod scan;
+#[cfg(test)]
+mod tests;
+mod token_scan;
+mod transaction;
+mod walk;
+mod write;
 
-use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest};
-use torc_protocol::queued::{QueueKey, Queued};
-use torc_protocol::record::Record;
-use torc_ring::{Bucket, ConflictMode, Quorum};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
-use super::Handle;
-use crate::side::cache::{Cache, Written};
-use crate::side::queue::{PublishError, Queue};
+use bytes::Bytes;
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held};
+use torc_protocol::context::ContextKey;
+use torc_protocol::queued::QueueKey;
+use torc_protocol::record::{KEY_LEN_MAX, Record};
+use torc_protocol::shard_io::View;
+use torc_protocol::time::Mono;
+use torc_protocol::version::{Digest, Version};
+use torc_ring::auth::Role;
+use torc_ring::{BucketId, PartitionId, Quorum};
 
-/// A write that the queue has confirmed.
-pub(crate) struct Accepted {
-    pub(crate) id: String,
-    pub(crate) record: Record,
+use self::admission::Admission;
+pub(crate) use self::admission::Slot;
+pub(crate) use self::bucket::OpenBucket;
+pub(crate) use self::changes::ChangesQuery;
+pub(crate) use self::draft::{Draft, Entry, Need};
+pub(crate) use self::error::{Access, KeyError, ModeError};
+pub(crate) use self::many::BulkError;
+use self::modify::RetryQueues;
+pub(crate) use self::modify::{KeySet, Observed};
+pub(crate) use self::queued::QueuedState;
+use self::range_watch::RangeWatches;
+pub(crate) use self::token_scan::TokenScan;
+use self::transaction::Overdrafts;
+pub(crate) use self::transaction::{Committed, Transacted, TxnOperation};
+use self::walk::RecentCursors;
+pub(crate) use self::write::{Change, Delivery, Precondition, Write, WriteOptions, Written};
+use super::audit::{AuditEntry, DenialLog};
+use super::auth::Caller;
+use crate::config::Settings;
+use crate::memory_budget::{MemoryBudget, Share};
+use crate::metrics::{RouteCounts, Shed};
+use crate::runtime::RuntimeHandle;
+use crate::side::Side;
+pub(crate) use crate::side::queue::PublishError;
+pub(crate) use crate::side::worker::MEDIA_TYPE as QUEUED_MEDIA_TYPE;
+use crate::status::NotReady;
+
+/// A node's key operations. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Keys(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    runtime: RuntimeHandle,
+    /// A node passes it to the constructor. Only the public `Handle::set_side` fills it later.
+    side: OnceLock<Side>,
+    admission: Admission,
+    denials: DenialLog,
+    retries: RetryQueues,
+    cursors: RecentCursors,
+    range_watches: RangeWatches,
+    overdrafts: Overdrafts,
+    /// Signing keys, derived on first use from the cluster secret, which never changes.
+    context_key: OnceLock<ContextKey>,
+    queue_key: OnceLock<QueueKey>,
 }
 
-/// The reason that a write was not queued.
-pub(crate) enum EnqueueError {
-    Coordinator(ClientError),
-    Queue(PublishError),
-    /// The request or its reply was of the wrong kind.
-    Internal,
+/// The caller and the timeout of one operation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Request<'a> {
+    pub(crate) caller: &'a Caller,
+    /// The request id, for logs on every node.
+    pub(crate) trace: &'a Bytes,
+    /// Counted from the start of the operation.
+    pub(crate) timeout: Duration,
 }
 
-impl Handle {
-    /// Executes a request and responds by its deadline. A full queue fails at once with [`ClientError::Overloaded`].
-    /// Eligible reads are served from the cache.
-    pub async fn submit(&self, request: ClientRequest) -> ClientReply {
-        if matches!(request.op, ClientOp::List { .. }) && self.has_registers(request.bucket) {
-            return Box::pin(self.list_registers(request)).await;
-        }
-        if matches!(request.op, ClientOp::Put { .. } | ClientOp::List { .. })
-            && self.has_siblings(request.bucket)
-        {
-            return Box::pin(self.dispatch_siblings(request))
-                .await
-                .unwrap_or_else(ClientReply::Failed);
-        }
-        match &self.side().cache {
-            None => self.dispatch(request).await,
-            // Boxed, so that this future's size does not affect requests without a cache.
-            Some(cache) => Box::pin(self.submit_beside(cache, request, false)).await.0,
-        }
+/// The source of a read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReadFrom {
+    /// This many replicas, or the bucket's default. The cache serves it if one replica could.
+    Replicas(Option<Quorum>),
+    /// The cache if it has the key, whatever the bucket's settings.
+    Cache,
+    /// Never the cache, so that a key that was just written is found.
+    NoCache,
+}
+
+/// The result of a read.
+#[derive(Debug)]
+pub(crate) struct Found {
+    /// May be a tombstone, expired, or a set for [`OpenBucket::siblings`].
+    pub(crate) record: Option<Record>,
+    /// The time against which to evaluate expiry, in microseconds since 1970.
+    pub(crate) now_micros: u64,
+    pub(crate) is_cached: bool,
+}
+
+/// Refuses a key that is empty or too long.
+pub(crate) fn check_key(key: &[u8]) -> Result<(), KeyError> {
+    match key.len() {
+        0 => Err(KeyError::EmptyKey),
+        len if len > KEY_LEN_MAX => Err(KeyError::KeyTooLong(len)),
+        _ => Ok(()),
+    }
+}
+
+impl Keys {
+    pub(super) fn new(runtime: RuntimeHandle, side: Option<Side>) -> Self {
+        Self(Arc::new(Inner {
+            admission: Admission::new(runtime.settings()),
+            runtime,
+            side: side.map_or_else(OnceLock::new, OnceLock::from),
+            denials: DenialLog::new(),
+            retries: RetryQueues::default(),
+            cursors: RecentCursors::default(),
+            range_watches: RangeWatches::default(),
+            overdrafts: Overdrafts::default(),
+            context_key: OnceLock::new(),
+            queue_key: OnceLock::new(),
+        }))
     }
 
-    /// Like [`Self::submit`], for a read that may be served from the cache regardless of its bucket's settings. Also
-    /// returns whether it was.
-    pub async fn submit_to_cache(&self, request: ClientRequest) -> (ClientReply, bool) {
-        match &self.side().cache {
-            None => (self.dispatch(request).await, false),
-            Some(cache) => self.submit_beside(cache, request, true).await,
-        }
+    pub(super) fn runtime(&self) -> &RuntimeHandle {
+        &self.0.runtime
     }
 
-    async fn submit_beside(
+    pub(super) fn side(&self) -> &Side {
+        static NONE: Side = Side::NONE;
+        self.0.side.get().unwrap_or(&NONE)
+    }
+
+    pub(super) fn set_side(&self, side: Side) {
+        let _ = self.0.side.set(side);
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        self.runtime().settings()
+    }
+
+    /// Returns the time in milliseconds since 1970.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.runtime().now().wall.0 / 1_000
+    }
+
+    /// Returns the memory budget for requests and responses (`limits.bodies`). Only for callers that go on without a
+    /// reservation; the others use [`Self::reserve`].
+    pub(crate) fn memory(&self) -> &MemoryBudget {
+        self.runtime().values().budget()
+    }
+
+    /// Reserves `bytes` of the memory budget, or counts a refusal.
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<Share, KeyError> {
+        let share = self.memory().take(bytes);
+        share.ok_or_else(|| self.out_of_memory())
+    }
+
+    /// Like [`Self::reserve`], but grows `share` to cover `bytes`.
+    pub(crate) fn widen(&self, share: &mut Option<Share>, bytes: usize) -> Result<(), KeyError> {
+        let fits = self.memory().widen(share, bytes);
+        fits.then_some(()).ok_or_else(|| self.out_of_memory())
+    }
+
+    /// Counts a refusal for lack of memory, and returns its error.
+    fn out_of_memory(&self) -> KeyError {
+        self.runtime().metrics().on_shed(Shed::Bodies);
+        KeyError::OutOfMemory
+    }
+
+    /// Returns whether these bytes of a read value already count against [`Self::memory`].
+    pub(crate) fn is_budgeted(&self, bytes: &Bytes) -> bool {
+        self.runtime().values().holds(bytes)
+    }
+
+    /// Counts a finished request. `method` may be an [`Access`]; `took` is `None` for a watch.
+    pub(crate) fn record_request(
         &self,
-        cache: &Cache,
-        request: ClientRequest,
-        always: bool,
-    ) -> (ClientReply, bool) {
-        let Some(view) = self.view() else {
-            return (self.dispatch(request).await, false);
-        };
-        let (bucket, begun) = (request.bucket, self.now().wall.0);
-        if let Some(written) = Written::of(&request) {
-            let undecided = cache.undecided(&view, &written);
-            let reply = self.dispatch(request).await;
-            cache.on_write(&view, (&written, begun), &reply).await;
-            undecided.decided();
-            return (reply, false);
-        }
-        let key = match &request.op {
-            ClientOp::Get { key, r } => view
-                .bucket(bucket)
-                .filter(|known| known.conflict == ConflictMode::Lww)
-                .filter(|_| self.is_clock_trusted())
-                .filter(|known| always || cache.allows(known, *r))
-                .map(|known| (key.clone(), is_by_fewer(known, *r))),
-            _ => None,
-        };
-        let Some((key, by_fewer)) = key else {
-            return (self.dispatch(request).await, false);
-        };
-        if let Some(record) = cache.find((&view, bucket), &key, (begun, by_fewer)).await {
-            let found = ClientReply::Found {
-                record: Some(record),
-                now_micros: begun,
-            };
-            return (found, true);
-        }
-        let reply = self.dispatch(request).await;
-        if let ClientReply::Found {
-            record: Some(record),
-            ..
-        } = &reply
-        {
-            cache.fill((&view, bucket), &key, record, (begun, by_fewer));
-        }
-        (reply, false)
+        route: &RouteCounts,
+        method: impl Into<http::Method>,
+        status: u16,
+        took: Option<Duration>,
+    ) {
+        let metrics = self.runtime().metrics();
+        metrics.on_request(route, &method.into(), status, took);
     }
 
-    /// Assigns a version to the `Prepare` request and publishes the signed write to the queue.
-    pub(crate) async fn enqueue(
+    /// Writes a denial to the audit log, up to a rate.
+    pub(crate) fn audit_denial<'a>(&self, entry: impl FnOnce() -> AuditEntry<'a>) {
+        self.0.denials.log(self.runtime().now().mono, entry);
+    }
+
+    /// Returns the applied config, or the reason that there is none.
+    pub(crate) fn view(&self) -> Result<Arc<View>, KeyError> {
+        let runtime = self.runtime();
+        let reason = || runtime.ready().err().unwrap_or(NotReady::NoConfig);
+        runtime.view().ok_or_else(|| KeyError::NotReady(reason()))
+    }
+
+    /// Looks a bucket up in the applied config.
+    pub(crate) fn bucket(&self, name: &str) -> Result<OpenBucket, KeyError> {
+        let view = self.view()?;
+        let derive = || ContextKey::new(&view.config.secret);
+        let context_key = self.0.context_key.get_or_init(derive).clone();
+        OpenBucket::new(view, name, context_key)
+    }
+
+    /// Like [`Self::bucket`], but waits for a config that is decided and not yet applied here: a client that saw a
+    /// bucket's creation succeed must find it. The wait is subtracted from `timeout`.
+    pub(crate) async fn await_bucket(
         &self,
-        queue: &Queue,
-        signer: &QueueKey,
-        request: ClientRequest,
-        w: Option<Quorum>,
-    ) -> Result<Accepted, EnqueueError> {
-        if !queue.state().connected {
-            return Err(EnqueueError::Queue(PublishError::Away));
+        name: &str,
+        timeout: &mut Duration,
+    ) -> Result<OpenBucket, KeyError> {
+        self.await_bucket_with(name, timeout, |_| true).await
+    }
+
+    /// Like [`Self::await_bucket`], and also waits for such a config while the bucket lacks a setting.
+    pub(crate) async fn await_bucket_with(
+        &self,
+        name: &str,
+        timeout: &mut Duration,
+        has_setting: fn(&OpenBucket) -> bool,
+    ) -> Result<OpenBucket, KeyError> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(5);
+        loop {
+            // Read `is_behind` first, so that a config applied in between is not missed.
+            let may_wait = self.runtime().is_behind() && !timeout.is_zero();
+            match self.bucket(name) {
+                Err(KeyError::NoBucket(_)) if may_wait => {}
+                Ok(bucket) if may_wait && !has_setting(&bucket) => {}
+                result => return result,
+            }
+            let began = Instant::now();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            *timeout = timeout.saturating_sub(began.elapsed());
         }
-        let ClientOp::Prepare { key, .. } = &request.op else {
-            return Err(EnqueueError::Internal);
+    }
+
+    /// Reads a key.
+    pub(crate) async fn get(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        key: Bytes,
+        from: ReadFrom,
+    ) -> Result<Found, KeyError> {
+        bucket.authorize_key(request.caller, Access::Read, &key)?;
+        let r = match from {
+            ReadFrom::Replicas(r) => bucket.check_quorum(Access::Read, r).map(|()| r)?,
+            ReadFrom::Cache => None,
+            // An explicit `r` above one bypasses the cache.
+            ReadFrom::NoCache => Some(match bucket.r {
+                Quorum::One | Quorum::Count(1) if bucket.view.ring.has_regions() => Quorum::LOCAL,
+                Quorum::One | Quorum::Count(1) => Quorum::Quorum,
+                r => r,
+            }),
         };
-        let (bucket, key, deadline) = (request.bucket, key.clone(), request.deadline);
-        let record = match self.submit(request).await {
-            ClientReply::Prepared { record } => record,
-            ClientReply::Failed(error) => return Err(EnqueueError::Coordinator(error)),
-            _ => return Err(EnqueueError::Internal),
-        };
-        let write = Queued {
+        let each = bucket.partition_if_each(Access::Read, r, &key);
+        let request = self.request(request, bucket.id(), ClientOp::Get { key, r });
+        let prefers_cache = matches!(from, ReadFrom::Cache);
+        let (reply, is_cached) = self.submit_with(request, prefers_cache).await;
+        self.found(reply, is_cached)
+            .map_err(|error| self.name_regions(error, bucket, each))
+    }
+
+    /// Reads a key once its state differs from `known`, or at the timeout. The request's slot becomes a watch slot.
+    pub(crate) async fn watch(
+        &self,
+        request: Request<'_>,
+        slot: &Slot,
+        bucket: &OpenBucket,
+        key: Bytes,
+        r: Option<Quorum>,
+        known: Option<Digest>,
+    ) -> Result<Found, KeyError> {
+        bucket.authorize_key(request.caller, Access::Read, &key)?;
+        bucket.check_quorum(Access::Read, r)?;
+        slot.start_watch()?;
+        let op = ClientOp::Watch { key, r, known };
+        self.found(self.run(request, bucket.id(), op).await, false)
+    }
+
+    /// Returns the state of a key on each replica. Only for admins.
+    pub(crate) async fn verify(
+        &self,
+        request: Request<'_>,
+        bucket: BucketId,
+        key: Bytes,
+    ) -> Result<Vec<Held>, KeyError> {
+        request.caller.require(Role::Admin)?;
+        match self.run(request, bucket, ClientOp::Verify { key }).await {
+            ClientReply::Verified { held } => Ok(held),
+            other => Err(self.failure(&other, Access::Read)),
+        }
+    }
+
+    /// Returns the physical time at which a version was written, in microseconds since 1970.
+    pub(crate) fn written_at(&self, bucket: &OpenBucket, version: Version) -> u64 {
+        let config = &bucket.view.config;
+        self.runtime().physical_time_of(config, version)
+    }
+
+    fn deadline(&self, timeout: Duration) -> Mono {
+        self.runtime().now().mono.plus(timeout.as_micros() as u64)
+    }
+
+    fn request(&self, request: Request<'_>, bucket: BucketId, op: ClientOp) -> ClientRequest {
+        ClientRequest {
+            deadline: self.deadline(request.timeout),
+            trace: request.trace.clone(),
             bucket,
-            key,
-            record,
-            w,
-        };
-        let (message, id) = (signer.encode(&write), signer.id(&write));
-        let left = Duration::from_micros(deadline.since(self.now().mono).max(1_000));
-        queue
-            .put(message, &id, left)
-            .await
-            .map_err(EnqueueError::Queue)?;
-        Ok(Accepted {
-            id,
-            record: write.record,
-        })
+            op,
+        }
     }
-}
 
-/// Returns whether a read uses fewer replicas than the bucket's default `r`.
-fn is_by_fewer(bucket: &Bucket, r: Option<Quorum>) -> bool {
-    let asked = |r: Quorum| r.required(usize::from(bucket.n));
-    r.is_some_and(|r| asked(r) < asked(bucket.r))
+    /// Runs an operation that is already authorized.
+    async fn run(&self, request: Request<'_>, bucket: BucketId, op: ClientOp) -> ClientReply {
+        let request = self.request(request, bucket, op);
+        self.submit_with(request, false).await.0
+    }
+
+    fn found(&self, reply: ClientReply, is_cached: bool) -> Result<Found, KeyError> {
+        match reply {
+            ClientReply::Found { record, now_micros } => Ok(Found {
+                record,
+                now_micros,
+                is_cached,
+            }),
+            other => Err(self.failure(&other, Access::Read)),
+        }
+    }
+
+    /// Converts a reply that is not the operation's success.
+    fn failure(&self, reply: &ClientReply, access: Access) -> KeyError {
+        match reply {
+            ClientReply::Failed(error) => self.error(*error, access),
+            _ => KeyError::Internal,
+        }
+    }
+
+    fn error(&self, error: ClientError, access: Access) -> KeyError {
+        KeyError::Failed {
+            error,
+            access,
+            readiness: self.runtime().ready(),
+            lacking_regions: Box::default(),
+        }
+    }
+
+    /// Adds the lacking regions to a failed quorum. `each` comes from [`OpenBucket::partition_if_each`].
+    fn name_regions(
+        &self,
+        mut error: KeyError,
+        bucket: &OpenBucket,
+        each: Option<PartitionId>,
+    ) -> KeyError {
+        if let Some(partition) = each
+            && let KeyError::Failed {
+                error:
+                    ClientError::Quorum { .. }
+                    | ClientError::Unavailable { .. }
+                    | ClientError::Refused { .. },
+                lacking_regions,
+                ..
+            } = &mut error
+        {
+            let dead = self.runtime().state().dead;
+            *lacking_regions = bucket.regions_without_majority(partition, &dead);
+        }
+        error
+    }
 }

@@ -1,34 +1,46 @@
-//! Request semantics, independent of HTTP.
+//! Request semantics, independent of any wire protocol. Key operations go through [`Keys`].
 
 pub(crate) mod admin;
+pub(crate) mod audit;
 pub(crate) mod auth;
 pub(crate) mod backups;
 pub mod config_update;
+#[cfg(test)]
+pub(crate) mod fake;
 mod health;
 pub(crate) mod keys;
+pub(crate) mod monitor;
 mod outbox;
 pub(crate) mod plans;
-mod range_watch;
+mod read_only;
 pub(crate) mod recovery;
+mod regions;
 mod registers;
-pub(crate) mod scan;
 pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod upgrade;
 pub(crate) mod views;
 
-use std::ops::Deref;
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::mpsc;
-use torc_ring::NodeId;
+use torc_protocol::client::{ClientReply, ClientRequest};
+use torc_protocol::cluster_admin::{AdminError, AdminReply, AdminRequest};
+use torc_protocol::floor::FloorStatus;
+use torc_protocol::shard_io::View;
+use torc_protocol::time::Now;
+use torc_ring::{ConfigVersion, NodeId, RingVersion};
 
 use self::backups::BackupTimes;
+pub(crate) use self::keys::Keys;
 use self::plans::Plans;
 use crate::config::Settings;
 use crate::metrics::Metrics;
-use crate::runtime::{RuntimeHandle, Submission};
-use crate::side::{Side, SideOwner};
+use crate::runtime::{Parts, RuntimeHandle, Submission};
+use crate::side::Side;
+use crate::status::{Agreement, Load, NotReady, State, TransferProgress};
 
 /// A node's services: its runtime together with its side services. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -37,10 +49,19 @@ pub struct Handle(Arc<Services>);
 #[derive(Debug)]
 struct Services {
     backups: BackupTimes,
-    runtime: RuntimeHandle,
-    side: OnceLock<Side>,
+    keys: Keys,
     plans: Plans,
-    range_watches: range_watch::RangeWatches,
+}
+
+/// Defines methods that call the runtime's methods of the same name.
+macro_rules! delegate {
+    ($(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
+        #[doc = concat!("See [`RuntimeHandle::", stringify!($name), "`].")]
+        #[allow(clippy::missing_errors_doc, reason = "documented at the link")]
+        pub fn $name(&self, $($argument: $type),*) $(-> $result)? {
+            self.keys().runtime().$name($($argument),*)
+        }
+    )*};
 }
 
 impl Handle {
@@ -52,43 +73,84 @@ impl Handle {
         node: NodeId,
         shards: Vec<mpsc::Sender<Submission>>,
     ) -> Self {
+        Self::with_runtime(RuntimeHandle::new(settings, metrics, node, shards), None)
+    }
+
+    pub(crate) fn with_runtime(runtime: RuntimeHandle, side: Option<Side>) -> Self {
         Self(Arc::new(Services {
-            backups: BackupTimes::load(&settings.data),
-            runtime: RuntimeHandle::new(settings, metrics, node, shards),
-            side: OnceLock::new(),
+            backups: BackupTimes::load(&runtime.settings().data),
+            keys: Keys::new(runtime, side),
             plans: Plans::default(),
-            range_watches: range_watch::RangeWatches::default(),
         }))
+    }
+
+    pub(crate) fn keys(&self) -> &Keys {
+        &self.0.keys
     }
 
     /// Returns a handle of the runtime alone.
     #[must_use]
     pub fn runtime(&self) -> RuntimeHandle {
-        self.0.runtime.clone()
+        self.keys().runtime().clone()
     }
 
-    pub(crate) fn backups(&self) -> &BackupTimes {
+    fn backups(&self) -> &BackupTimes {
         &self.0.backups
     }
 
-    /// Sets the side services. Only the first call has an effect; until then, the node has none.
+    /// Sets the side services of a handle from [`Self::new`]. Only the first call has an effect.
     pub fn set_side(&self, side: Side) {
-        let _ = self.0.side.set(side);
+        self.keys().set_side(side);
     }
 
     /// The side services.
     #[must_use]
     pub fn side(&self) -> &Side {
-        static NONE: Side = Side::NONE;
-        self.0.side.get().unwrap_or(&NONE)
+        self.keys().side()
     }
-}
 
-impl Deref for Handle {
-    type Target = RuntimeHandle;
+    /// Executes a request, without authorization or admission, and responds by its deadline. A full queue fails at
+    /// once with `Overloaded`. Eligible reads are served from the cache.
+    pub async fn submit(&self, request: ClientRequest) -> ClientReply {
+        self.keys().submit_with(request, false).await.0
+    }
 
-    fn deref(&self) -> &RuntimeHandle {
-        &self.0.runtime
+    /// Like [`Self::submit`], for a read that may be served from the cache regardless of its bucket's settings. Also
+    /// returns whether it was.
+    pub async fn submit_to_cache(&self, request: ClientRequest) -> (ClientReply, bool) {
+        self.keys().submit_with(request, true).await
+    }
+
+    /// Sends an admin request to the cluster state machine.
+    ///
+    /// # Errors
+    /// As [`RuntimeHandle::admin`].
+    pub async fn admin(&self, request: AdminRequest) -> Result<AdminReply, AdminError> {
+        self.keys().runtime().admin(request).await
+    }
+
+    delegate! {
+        fn settings() -> &Settings;
+        fn metrics() -> &Metrics;
+        fn shared_metrics() -> Arc<Metrics>;
+        fn node() -> NodeId;
+        fn now() -> Now;
+        fn parts() -> Option<&Parts>;
+        fn view() -> Option<Arc<View>>;
+        fn region() -> Option<&str>;
+        fn ready() -> Result<(), NotReady>;
+        fn is_behind() -> bool;
+        fn agreement() -> Agreement;
+        fn floors() -> FloorStatus;
+        fn progress(ring: RingVersion) -> TransferProgress;
+        fn changes_for(ring: RingVersion) -> Option<Duration>;
+        fn load(node: NodeId) -> Option<Load>;
+        fn repair();
+        fn update_state(change: impl FnOnce(&mut State));
+        fn forget_all_but(members: &BTreeSet<NodeId>);
+        fn set_view(view: Arc<View>);
+        fn set_decided(version: ConfigVersion);
+        fn set_hints(shard: usize, target: NodeId, waiting: u64, bytes: u64);
     }
 }
 
@@ -98,7 +160,19 @@ impl From<Handle> for RuntimeHandle {
     }
 }
 
-impl SideOwner for Handle {
+// For other crates only. Inside this one it would let a front end reach the runtime without naming it, unseen by
+// `scripts/check-layers.py`. The unit tests are built without it, so no such use compiles.
+#[cfg(not(test))]
+impl std::ops::Deref for Handle {
+    type Target = RuntimeHandle;
+
+    fn deref(&self) -> &RuntimeHandle {
+        self.keys().runtime()
+    }
+}
+
+#[cfg(not(test))]
+impl crate::side::SideOwner for Handle {
     fn adopt(&self, side: Side) {
         self.set_side(side);
     }

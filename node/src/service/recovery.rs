@@ -9,7 +9,7 @@ use torc_protocol::cluster_admin::{
 };
 use torc_ring::auth::Credential;
 use torc_ring::recovery::Recovery;
-use torc_ring::{Config, ConfigVersion, PartitionId, Ring};
+use torc_ring::{Config, ConfigVersion, ConflictMode, NodeId, PartitionId, Quorum, Ring};
 
 use super::admin::{self, Failure, Names};
 use super::{Handle, upgrade};
@@ -103,14 +103,22 @@ fn describe(present: &Config, forced: &Config) -> api::RecoveryPreview {
             partitions_at_risk: 0,
         };
         for partition in 0..ring.partitions() {
-            let owners = ring.owners(bucket.n, PartitionId(partition as u16));
-            let gone = owners
-                .iter()
-                .filter(|id| forced.abandoned.binary_search(id).is_ok())
-                .count();
-            if gone == owners.len() {
+            let owners = ring
+                .owners_of(bucket, PartitionId(partition as u16))
+                .current;
+            let is_gone = |id: &&NodeId| forced.abandoned.binary_search(id).is_ok();
+            let gone = |nodes: &[NodeId]| nodes.iter().filter(is_gone).count();
+            let loses_quorum = |nodes: &[NodeId]| gone(nodes) >= bucket.w.required(nodes.len());
+            let may_roll_back = match bucket.w {
+                Quorum::LOCAL => ring.by_region(owners).any(loses_quorum),
+                Quorum::EACH if bucket.conflict != ConflictMode::Linearizable => {
+                    ring.by_region(owners).all(loses_quorum)
+                }
+                _ => loses_quorum(owners),
+            };
+            if gone(owners) == owners.len() {
                 loss.partitions_lost += 1;
-            } else if bucket.sloppy || gone >= bucket.w.required(owners.len()) {
+            } else if bucket.sloppy || may_roll_back {
                 loss.partitions_at_risk += 1;
             }
         }

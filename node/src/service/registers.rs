@@ -3,7 +3,7 @@
 use torc_protocol::cluster_admin::AdminError;
 use torc_ring::auth::Credential;
 use torc_ring::revisions::REVISION_FLOOR_MAX;
-use torc_ring::{Bucket, Config, ConflictMode, Feature};
+use torc_ring::{Bucket, Config, ConfigError, ConflictMode, Feature, Quorum};
 
 use super::Handle;
 use super::admin::Failure;
@@ -32,6 +32,9 @@ pub(super) fn check_settings(
     config
         .require(Feature::Linearizable)
         .map_err(AdminError::from)?;
+    if [bucket.r, bucket.w].contains(&Quorum::LOCAL) {
+        return Err(ConfigError::LocalLinearizable.into());
+    }
     if bucket.sloppy || !bucket.r.is_majority(bucket.n) || !bucket.w.is_majority(bucket.n) {
         let detail = "a `linearizable` bucket needs a majority of each key's replicas: `r` and \
             `w` cannot be lower, and `sloppy` must be false";

@@ -5,9 +5,15 @@ use torc_protocol::shard_io::View;
 use torc_ring::{NodeId, PartitionId, Token};
 use torc_storage::{Compaction, StorageError, Store};
 
+use super::Handle;
+
 /// Bytes that one request reads of a bucket, and of all buckets together.
 const SAMPLE_BYTES: usize = 32 << 20;
 const TOTAL_SAMPLE_BYTES: usize = 256 << 20;
+
+pub(crate) fn store(handle: &Handle) -> Option<Store> {
+    handle.parts().map(|parts| parts.store.clone())
+}
 
 /// Estimates each bucket's size in the cluster from the partitions that `node` owns. Blocks.
 pub(crate) fn usage(

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use torc_client::api::{CreatedToken, TokenRequest, TokenSecret};
+use torc_client::api::{CreatedToken, TokenRequest, TokenSecret, TokenUpdate, UpdatedToken};
 use torc_protocol::cluster_admin::AdminError;
 use torc_ring::Feature;
 use torc_ring::auth::{ApiToken, Auth, AuthError, Credential, SecretHash};
@@ -80,34 +80,39 @@ async fn update_by<T>(
     Ok(result)
 }
 
+/// Returns the end of a lifetime that starts now, in milliseconds since 1970.
+fn expiry(handle: &Handle, lifetime: Option<&str>) -> Result<Option<u64>, AuthError> {
+    let Some(text) = lifetime else {
+        return Ok(None);
+    };
+    let lifetime = parse_duration(text)
+        .filter(|time| (1..=3_650 * 86_400_000).contains(&time.as_millis()))
+        .ok_or(AuthError::Invalid(
+            "`expires` must be a duration of at most 3650d, such as 12h or 90d",
+        ))?;
+    let now_ms = handle.now().wall.0 / 1_000;
+    Ok(Some(now_ms + lifetime.as_millis() as u64))
+}
+
+/// The thread's generator is a CSPRNG seeded by the operating system.
+fn generate_secret() -> TokenSecret {
+    let random = blake3::Hash::from_bytes(rand::random());
+    TokenSecret(format!("{SECRET_PREFIX}{random}"))
+}
+
 pub(crate) async fn create(
     handle: &Handle,
     client: Credential,
     request: TokenRequest,
 ) -> Result<CreatedToken, TokenError> {
-    let expiry = |text: &str| {
-        let lifetime = parse_duration(text)
-            .filter(|time| (1..=3_650 * 86_400_000).contains(&time.as_millis()));
-        let lifetime = lifetime.ok_or(AuthError::Invalid(
-            "`expires` must be a duration of at most 3650d, such as 12h or 90d",
-        ));
-        lifetime.map(|time| handle.now().wall.0 / 1_000 + time.as_millis() as u64)
-    };
-    // The thread's generator is a CSPRNG seeded by the operating system.
-    let generate = || {
-        TokenSecret(format!(
-            "{SECRET_PREFIX}{}",
-            blake3::Hash::from_bytes(rand::random())
-        ))
-    };
-    let secret = request.secret.unwrap_or_else(generate);
+    let secret = request.secret.unwrap_or_else(generate_secret);
     let token = ApiToken {
         name: request.name,
         hash: hash(&secret.0)?,
         role: request.role,
         bucket: request.bucket,
         prefix: request.prefix,
-        expires_ms: request.expires.as_deref().map(expiry).transpose()?,
+        expires_ms: expiry(handle, request.expires.as_deref())?,
     };
     update(handle, client, |auth, _| auth.create(token.clone())).await?;
     Ok(CreatedToken {
@@ -116,9 +121,50 @@ pub(crate) async fn create(
     })
 }
 
+/// Changes a token in one config change. A secret's permissions never change, so that a leaked secret cannot gain
+/// any, and narrower ones also end its requests in flight: new permissions come with a new secret.
+pub(crate) async fn change(
+    handle: &Handle,
+    client: Credential,
+    name: &str,
+    request: TokenUpdate,
+) -> Result<UpdatedToken, TokenError> {
+    let expires = request.expires.as_ref();
+    let expires_ms = expires.map(|text| expiry(handle, text.as_deref()));
+    let expires_ms = expires_ms.transpose()?;
+    let secret = generate_secret();
+    let edit = |auth: &mut Auth, now_ms| {
+        let old = auth.tokens().iter().find(|token| token.name == name);
+        let old = old.ok_or(AuthError::NotFound)?.clone();
+        let mut token = ApiToken {
+            role: request.role.unwrap_or(old.role),
+            bucket: request.bucket.as_ref().unwrap_or(&old.bucket).clone(),
+            prefix: request.prefix.as_ref().unwrap_or(&old.prefix).clone(),
+            ..old.clone()
+        };
+        let rotates = request.rotate || token != old;
+        token.expires_ms = expires_ms.unwrap_or(old.expires_ms);
+        // The last admin token may be replaced by another, so the check for a lockout comes last.
+        let is_enabled = auth.is_enabled();
+        auth.set_enabled(false, now_ms)?;
+        if rotates {
+            auth.revoke(name, now_ms)?;
+            token.hash = hash(&secret.0)?;
+        }
+        auth.create(token.clone())?;
+        auth.set_enabled(is_enabled, now_ms)?;
+        let secret = rotates.then(|| secret.clone());
+        Ok(UpdatedToken::new((&token).into(), secret))
+    };
+    update(handle, client, edit).await
+}
+
 /// Returns the sorted names of the unexpired tokens that are limited to a bucket of this name.
 pub(crate) fn limited_to(handle: &Handle, bucket: &str) -> Vec<String> {
-    let (index, now_ms) = (handle.tokens(), handle.now().wall.0 / 1_000);
+    let (index, now_ms) = (
+        handle.keys().runtime().tokens(),
+        handle.now().wall.0 / 1_000,
+    );
     let tokens = index.grants.values().map(|grant| &grant.token);
     let mut names: Vec<String> = tokens
         .filter(|token| token.bucket.as_deref() == Some(bucket) && !token.is_expired(now_ms))
@@ -159,7 +205,7 @@ pub(crate) async fn register_admin(handle: Handle, hash: SecretHash) {
                 continue;
             }
         }
-        if !handle.tokens().enabled {
+        if !handle.keys().runtime().tokens().enabled {
             warn!("authentication is disabled; enable it with `torc auth enable`");
         }
         return;

@@ -4,11 +4,9 @@
 
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use torc_client::{
     Agreement, BucketView, ChangeNode, ChangeView, CopyView, LastView, LayoutView, NodePlanView,
-    Owner, OwnersView, PlanView, ProgressView, RingBucket, RingMember, RingTable, Text, VerifyView,
+    Owner, OwnersView, PlanView, ProgressView, RingBucket, RingMember, Text, VerifyView,
     WaitingView, api,
 };
 use torc_protocol::client::{Held, Holding};
@@ -18,8 +16,8 @@ use torc_protocol::shard_io::View;
 use torc_ring::config::DEFAULT_BUCKET;
 use torc_ring::{Bucket, Config, Member, NodeId, Plan};
 
-use super::Handle;
-use crate::config::format_duration;
+use super::{Handle, regions};
+use crate::config::{format_duration, format_size};
 use crate::status::State;
 
 /// Returns bytes as JSON carries them, and the `encoding` field that goes with them.
@@ -40,14 +38,12 @@ fn default_replicas(config: &Config) -> u8 {
     config.bucket(DEFAULT_BUCKET).map_or(0, |bucket| bucket.n)
 }
 
-pub(crate) fn ring(handle: &Handle, view: &View) -> api::Ring {
+pub(crate) fn ring(handle: &Handle, view: &View) -> api::RingDetails {
     let (config, state) = (&view.config, handle.state());
     let moved = handle.progress(config.ring_version);
-    let tables = config.tables.iter().map(|table| RingTable {
-        n: table.n(),
-        owners: STANDARD.encode(table.as_bytes()),
-    });
-    api::Ring {
+    // A client that knows no regions would apply a region's table to all members.
+    let tables = config.tables.iter().filter(|_| !config.has_regions());
+    let ring = api::Ring {
         cluster: config.cluster.to_string(),
         node: handle.node().to_string(),
         config_version: config.version.0,
@@ -69,8 +65,16 @@ pub(crate) fn ring(handle: &Handle, view: &View) -> api::Ring {
             .iter()
             .map(|it| bucket_brief(config, it))
             .collect(),
-        tables: tables.collect(),
-    }
+        tables: tables.map(regions::table).collect(),
+    };
+    api::RingDetails::new(ring, regions::of_ring(handle, config))
+}
+
+pub(crate) fn cluster_details(handle: &Handle, view: &View) -> api::ClusterDetails {
+    let mut details = api::ClusterDetails::default();
+    details.cluster = cluster(handle, view);
+    details.regions = regions::overview(handle, &view.config);
+    details
 }
 
 pub(crate) fn cluster(handle: &Handle, view: &View) -> api::ClusterView {
@@ -84,7 +88,9 @@ pub(crate) fn cluster(handle: &Handle, view: &View) -> api::ClusterView {
             clock_offset_us: drift.map(|&(_, micros)| micros),
             hints_waiting: hints.map_or(0, |hint| hint.1),
             hint_bytes: hints.map_or(0, |hint| hint.2),
-            requests_per_second: load.map(|load| load.requests),
+            requests_per_second: load
+                .filter(|_| !state.dead.contains(&m.id))
+                .map(|load| load.requests),
             agreement_age_seconds: load.map(|load| load.agreement_age),
             disk_bytes: load.map(|load| load.disk_bytes),
             disk_free_bytes: load.map(|load| load.free_bytes),
@@ -142,7 +148,9 @@ fn member(member: &Member, view: &View, state: &State) -> RingMember {
         name: member.name.clone(),
         zone: member.zone.clone(),
         weight: member.weight,
-        share: view.ring.share(default_replicas(config), member.id),
+        share: config
+            .bucket(DEFAULT_BUCKET)
+            .map_or(0.0, |it| view.ring.share_of(it, member.id)),
         peer: member.peer.clone(),
         http: member.http.clone(),
         alive: !state.dead.contains(&member.id),
@@ -161,9 +169,9 @@ pub(crate) fn agreement(handle: &Handle) -> Agreement {
     }
 }
 
-pub(crate) fn bucket(config: &Config, bucket: &Bucket) -> api::Bucket {
+pub(crate) fn bucket(handle: &Handle, config: &Config, bucket: &Bucket) -> api::BucketDetails {
     let has_revisions = bucket.conflict == torc_ring::ConflictMode::Linearizable;
-    api::Bucket {
+    let mut details = api::BucketDetails::from(api::Bucket {
         ordered: config.is_ordered(bucket.id),
         colocate: config.layout(bucket.id).colocate,
         index_percent: None,
@@ -184,7 +192,14 @@ pub(crate) fn bucket(config: &Config, bucket: &Bucket) -> api::Bucket {
             read_repair: word(bucket.read_repair),
             sloppy: bucket.sloppy,
         },
-    }
+    });
+    details.replicas = crate::regions::are_named(config).then(|| config.placement(bucket));
+    details.read_only = config.is_read_only(bucket.id);
+    details.last_backup_ms = handle.backups().last_ms(config, bucket.id);
+    details.changes = config
+        .change_log(bucket.id)
+        .map(|log| format_size(log.bytes_max));
+    details
 }
 
 fn bucket_brief(config: &Config, bucket: &Bucket) -> api::BucketBrief {
@@ -213,10 +228,10 @@ pub(crate) fn owners(view: &View, state: &State, bucket: &Bucket, key: &[u8]) ->
             n: bucket.n,
             token: format!("{:016x}", token.0),
             partition: partition.0.into(),
-            owners: list(view.ring.owners(bucket.n, partition)),
-            stand_ins: list(view.ring.stand_ins(bucket.n, partition)),
+            owners: list(view.ring.owners_of(bucket, partition).current),
+            stand_ins: list(view.ring.stand_ins_of(bucket, partition)),
         },
-        next_owners: view.ring.target_owners(bucket.n, partition).map(list),
+        next_owners: view.ring.target_owners_of(bucket, partition).map(list),
     }
 }
 

@@ -34,9 +34,9 @@ pub(super) const CHANGES: &str = "torc.changes";
 /// Deliveries after which the broker dead-letters a message, such as one that crashes every worker.
 const DELIVERIES_MAX: i64 = 50;
 /// Timeout for connecting to one broker, including the declarations.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Grace period for a connection's closing handshake.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Heartbeat interval in seconds. A broker that is silent for twice as long is considered dead.
 const HEARTBEAT_SECONDS: u16 = 5;
 
@@ -58,7 +58,7 @@ pub(super) enum BrokerError {
         broker: String,
         source: lapin::Error,
     },
-    #[error("{broker} did not respond within {PATIENCE:?}")]
+    #[error("{broker} did not respond within {TIMEOUT:?}")]
     Silent { broker: String },
 }
 
@@ -115,7 +115,7 @@ impl Drop for Socket {
             return wire.lock().cut();
         };
         runtime.spawn(async move {
-            sleep(FAREWELL).await;
+            sleep(CLOSE_TIMEOUT).await;
             wire.lock().cut();
         });
     }
@@ -142,7 +142,7 @@ impl Brokers {
         let at = self.next % self.settings.brokers.len().max(1);
         self.next = self.next.wrapping_add(1);
         let broker = self.settings.brokers.get(at).cloned().unwrap_or_default();
-        match timeout(PATIENCE, self.open(&broker)).await {
+        match timeout(TIMEOUT, self.open(&broker)).await {
             Ok(Ok(open)) => {
                 // After a brief outage, try the working broker first.
                 self.next = at;
@@ -182,7 +182,7 @@ impl Brokers {
             vhost: self.settings.vhost.clone(),
             query: AMQPQueryString {
                 heartbeat: Some(HEARTBEAT_SECONDS),
-                connection_timeout: Some(PATIENCE.as_millis() as u64),
+                connection_timeout: Some(TIMEOUT.as_millis() as u64),
                 ..AMQPQueryString::default()
             },
         };
@@ -195,7 +195,7 @@ impl Brokers {
             uri,
             lapin::runtime::default_runtime()?,
             async move |uri, runtime| {
-                let stream = timeout(PATIENCE, uri.connect_async(&runtime))
+                let stream = timeout(TIMEOUT, uri.connect_async(&runtime))
                     .await
                     .map_err(io::Error::from)??;
                 if let AsyncTcpStream::Plain(plain) = &stream {
@@ -339,7 +339,7 @@ mod tests {
             0,
             "the socket is shut"
         );
-        let end = Instant::now() + 4 * PATIENCE;
+        let end = Instant::now() + 4 * TIMEOUT;
         while threads() > 0 {
             assert!(Instant::now() < end, "the thread leaked");
             sleep(Duration::from_millis(5)).await;

@@ -29,8 +29,8 @@ use torc_protocol::shard_io::View;
 use torc_ring::{Bucket, BucketId, Quorum};
 use tracing::{info, warn};
 
-use self::doubts::Doubts;
-use self::finder::Finder;
+use self::doubts::StaleKeys;
+use self::finder::MasterLookup;
 use super::SideError;
 use crate::config;
 use crate::metrics::{CacheResult, Metrics};
@@ -38,17 +38,17 @@ pub use crate::status::CacheState;
 use crate::status::Condition;
 
 /// Interval between polls of the sentinels and of Redis's statistics.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for connecting and for reading statistics.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Consecutive failures after which Redis is bypassed for [`REST`].
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Consecutive failures after which Redis is bypassed for [`BYPASS_TIME`].
 const FAILURES_MAX: u32 = 5;
 /// How long a failing Redis is bypassed, so that requests do not each wait for its timeout.
-const REST: Duration = Duration::from_millis(250);
+const BYPASS_TIME: Duration = Duration::from_millis(250);
 /// Maximum read results queued for insertion into the cache; further ones are dropped.
 const FILLS_MAX: usize = 1024;
 /// Doubtful entries removed from Redis per command.
-const DOUBTS_PAGE: usize = 512;
+const STALE_KEYS_PAGE: usize = 512;
 /// Length of an entry's header: its expiry in microseconds since 1970. An odd value marks a result read from fewer
 /// replicas than the bucket's default `r`, which may already have been stale.
 const HEAD: usize = 8;
@@ -89,15 +89,15 @@ return 1
 /// The cache of a node.
 pub struct Cache {
     settings: config::Cache,
-    finder: Finder,
+    finder: MasterLookup,
     metrics: Arc<Metrics>,
     connection: RwLock<Option<Connected>>,
     /// Failures in a row.
     failures: AtomicU32,
-    resting_until: Mutex<Option<Instant>>,
+    bypassed_until: Mutex<Option<Instant>>,
     /// Wakes the reconnect loop.
     lost: Notify,
-    doubts: Doubts,
+    doubts: StaleKeys,
     put: Script,
     fills: mpsc::Sender<(Bytes, Bytes, u64)>,
     waiting: Mutex<Option<mpsc::Receiver<(Bytes, Bytes, u64)>>>,
@@ -107,20 +107,20 @@ pub struct Cache {
     misses: AtomicU64,
 }
 
-/// A write in flight; see [`Cache::undecided`].
-pub(crate) struct Undecided<'a> {
+/// A write in flight; see [`Cache::write_guard`].
+pub(crate) struct WriteGuard<'a> {
     cache: &'a Cache,
     name: Option<Bytes>,
 }
 
-impl Undecided<'_> {
+impl WriteGuard<'_> {
     /// Disarms the guard once the cache has been updated.
-    pub(crate) fn decided(mut self) {
+    pub(crate) fn disarm(mut self) {
         self.name = None;
     }
 }
 
-impl Drop for Undecided<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         if let Some(name) = self.name.take() {
             self.cache.doubts.add(name, self.cache.settings.ttl);
@@ -159,7 +159,7 @@ impl Cache {
             .as_deref()
             .map(super::password)
             .transpose()?;
-        let finder = Finder::new(&settings, password.as_deref(), of_sentinels.as_deref())?;
+        let finder = MasterLookup::new(&settings, password.as_deref(), of_sentinels.as_deref())?;
         let (fills, waiting) = mpsc::channel(FILLS_MAX);
         Ok(Self {
             settings,
@@ -167,9 +167,9 @@ impl Cache {
             metrics,
             connection: RwLock::new(None),
             failures: AtomicU32::new(0),
-            resting_until: Mutex::new(None),
+            bypassed_until: Mutex::new(None),
             lost: Notify::new(),
-            doubts: Doubts::default(),
+            doubts: StaleKeys::default(),
             put: Script::new(PUT),
             fills,
             waiting: Mutex::new(Some(waiting)),
@@ -219,12 +219,12 @@ impl Cache {
     }
 
     /// Returns a key's record as a read found it at most `ttl` ago; `None` on a miss or bypass. A result from fewer
-    /// replicas than the bucket's default `r` is returned only if `by_fewer` is set.
+    /// replicas than the bucket's default `r` is returned only if `below_default` is set.
     pub async fn find(
         &self,
         (view, bucket): (&View, BucketId),
         key: &[u8],
-        (now_micros, by_fewer): (u64, bool),
+        (now_micros, below_default): (u64, bool),
     ) -> Option<Record> {
         let name = name_of(view, bucket, key);
         let found = if self.doubts.contains(&name) {
@@ -241,7 +241,7 @@ impl Cache {
         let result = match found {
             None => Err(CacheResult::Bypassed),
             Some(entry) => entry
-                .and_then(|entry| fresh(&entry, now_micros, by_fewer))
+                .and_then(|entry| fresh(&entry, now_micros, below_default))
                 .ok_or(CacheResult::Miss),
         };
         match result {
@@ -258,19 +258,19 @@ impl Cache {
         }
     }
 
-    /// Queues the result of a read that began at `begun_micros` for caching, best effort. `by_fewer` means that it used
+    /// Queues the result of a read that began at `begun_micros` for caching, best effort. `below_default` means that it used
     /// fewer replicas than the bucket's default `r`.
     pub fn fill(
         &self,
         (view, bucket): (&View, BucketId),
         key: &[u8],
         record: &Record,
-        (begun_micros, by_fewer): (u64, bool),
+        (begun_micros, below_default): (u64, bool),
     ) {
         if !self.fits(record) || self.connection.read().is_none() {
             return;
         }
-        let (entry, end_ms) = self.entry(record, begun_micros, by_fewer);
+        let (entry, end_ms) = self.entry(record, begun_micros, below_default);
         // A full queue means that Redis is slow; skipping a fill is harmless.
         let _ = self
             .fills
@@ -279,9 +279,9 @@ impl Cache {
 
     /// Returns a guard that marks the key doubtful when dropped. The caller may be cancelled before the write's outcome
     /// is known, and the write can still take effect.
-    pub(crate) fn undecided(&self, view: &View, write: &Written) -> Undecided<'_> {
+    pub(crate) fn write_guard(&self, view: &View, write: &Written) -> WriteGuard<'_> {
         let name = name_of(view, write.bucket, &write.key);
-        Undecided {
+        WriteGuard {
             cache: self,
             name: Some(name),
         }
@@ -305,13 +305,13 @@ impl Cache {
             } => {}
             ClientReply::Stored { digest, .. } => {
                 let record = match &request.what {
-                    What::Value(value) => record_with_offset(
+                    Payload::Value(value) => record_with_offset(
                         digest.version,
                         value.as_ref(),
                         bucket.ttl_ms,
                         view.config.extensions.clock.offset(),
                     ),
-                    What::Record(record) => record.clone(),
+                    Payload::Record(record) => record.clone(),
                 };
                 // A value too large to cache must still invalidate the old entry. The digests differ if the clock
                 // offset was raised meanwhile.
@@ -361,9 +361,9 @@ impl Cache {
     }
 
     /// Removes the doubtful entries from Redis, so that other nodes do not read them either.
-    async fn settle_doubts(&self) {
+    async fn remove_stale_entries(&self) {
         loop {
-            let names = self.doubts.some(DOUBTS_PAGE);
+            let names = self.doubts.some(STALE_KEYS_PAGE);
             let bare: Vec<Bytes> = names.iter().map(|(name, _)| name.clone()).collect();
             if bare.is_empty() || self.unlink(&bare).await.is_none() {
                 return;
@@ -399,9 +399,9 @@ impl Cache {
         record.kind() != Kind::Siblings && record.value_bytes().len() <= self.settings.value_bytes
     }
 
-    fn entry(&self, record: &Record, begun_micros: u64, by_fewer: bool) -> (Bytes, u64) {
+    fn entry(&self, record: &Record, begun_micros: u64, below_default: bool) -> (Bytes, u64) {
         let end = begun_micros.saturating_add(self.settings.ttl.as_micros() as u64);
-        let end = end & !1 | u64::from(by_fewer);
+        let end = end & !1 | u64::from(below_default);
         let mut entry = Vec::with_capacity(HEAD + record.len());
         entry.put_u64(end);
         entry.put_slice(record.as_bytes());
@@ -414,7 +414,7 @@ impl Cache {
         F: Future<Output = Result<T, RedisError>>,
     {
         let connected = self.connection.read().clone()?;
-        if let Some(until) = *self.resting_until.lock()
+        if let Some(until) = *self.bypassed_until.lock()
             && Instant::now() < until
         {
             return None;
@@ -422,7 +422,7 @@ impl Cache {
         match timeout(self.settings.budget, ask(connected.connection)).await {
             Ok(Ok(answer)) => {
                 if self.failures.swap(0, Ordering::Relaxed) > 0 {
-                    *self.resting_until.lock() = None;
+                    *self.bypassed_until.lock() = None;
                 }
                 Some(answer)
             }
@@ -439,7 +439,7 @@ impl Cache {
 
     fn on_failure(&self) {
         if self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX {
-            *self.resting_until.lock() = Some(Instant::now() + REST);
+            *self.bypassed_until.lock() = Some(Instant::now() + BYPASS_TIME);
         }
     }
 
@@ -487,10 +487,10 @@ impl Cache {
             let mut told = false;
             loop {
                 generation += 1;
-                match timeout(PATIENCE * 3, self.look(generation)).await {
+                match timeout(TIMEOUT * 3, self.poll(generation)).await {
                     Ok(Ok(())) => {
                         told = false;
-                        self.settle_doubts().await;
+                        self.remove_stale_entries().await;
                     }
                     outcome => {
                         let reason = match outcome {
@@ -506,8 +506,8 @@ impl Cache {
                     }
                 }
                 // A lost connection wakes the loop early; this sleep limits the reconnect rate.
-                tokio::time::sleep(LOOK_EVERY / 5).await;
-                let _ = timeout(LOOK_EVERY, self.lost.notified()).await;
+                tokio::time::sleep(POLL_INTERVAL / 5).await;
+                let _ = timeout(POLL_INTERVAL, self.lost.notified()).await;
             }
         };
         tokio::select! {
@@ -517,12 +517,12 @@ impl Cache {
         }
     }
 
-    async fn look(&self, generation: u64) -> Result<(), RedisError> {
+    async fn poll(&self, generation: u64) -> Result<(), RedisError> {
         let (client, address) = match self.finder.find().await {
             Ok(found) => found,
             // Keep using a responsive master while the sentinels are unreachable.
             Err(error) if self.connection.read().is_none() => return Err(error),
-            Err(_) => return self.read_figures().await,
+            Err(_) => return self.read_stats().await,
         };
         let same = self
             .connection
@@ -531,8 +531,8 @@ impl Cache {
             .is_some_and(|connected| connected.address == address);
         if !same {
             let config = AsyncConnectionConfig::new()
-                .set_connection_timeout(Some(PATIENCE))
-                .set_response_timeout(Some(PATIENCE));
+                .set_connection_timeout(Some(TIMEOUT))
+                .set_response_timeout(Some(TIMEOUT));
             let connection = client
                 .get_multiplexed_async_connection_with_config(&config)
                 .await?;
@@ -543,12 +543,12 @@ impl Cache {
                 generation,
             });
             self.failures.store(0, Ordering::Relaxed);
-            *self.resting_until.lock() = None;
+            *self.bypassed_until.lock() = None;
         }
-        self.read_figures().await
+        self.read_stats().await
     }
 
-    async fn read_figures(&self) -> Result<(), RedisError> {
+    async fn read_stats(&self) -> Result<(), RedisError> {
         let Some(Connected { mut connection, .. }) = self.connection.read().clone() else {
             return Ok(());
         };
@@ -572,11 +572,11 @@ impl Cache {
 pub struct Written {
     bucket: BucketId,
     key: Bytes,
-    what: What,
+    what: Payload,
 }
 
 #[derive(Debug)]
-enum What {
+enum Payload {
     Value(Option<torc_protocol::client::Value>),
     Record(Record),
 }
@@ -586,16 +586,20 @@ impl Written {
     #[must_use]
     pub fn of(request: &ClientRequest) -> Option<Self> {
         let (key, what) = match &request.op {
-            ClientOp::Put { key, value, .. } => (key, What::Value(value.clone())),
-            ClientOp::Store { key, record, .. } => (key, What::Record(record.clone())),
+            ClientOp::Put { key, value, .. } => (key, Payload::Value(value.clone())),
+            ClientOp::Store { key, record, .. } => (key, Payload::Record(record.clone())),
             ClientOp::Prepare { .. }
             | ClientOp::Get { .. }
             | ClientOp::Watch { .. }
             | ClientOp::Update { .. }
+            | ClientOp::Transact(_)
             | ClientOp::Replace { .. }
             | ClientOp::Verify { .. }
             | ClientOp::Scan(_)
             | ClientOp::WatchRange(_)
+            | ClientOp::MultiStep(_)
+            | ClientOp::Changes(_)
+            | ClientOp::Quiesce { .. }
             | ClientOp::List { .. } => return None,
         };
         Some(Self {
@@ -612,9 +616,9 @@ fn name_of(view: &View, bucket: BucketId, key: &[u8]) -> Bytes {
     name.into()
 }
 
-fn fresh(entry: &Bytes, now_micros: u64, by_fewer: bool) -> Option<Record> {
+fn fresh(entry: &Bytes, now_micros: u64, below_default: bool) -> Option<Record> {
     let end = u64::from_be_bytes(*entry.first_chunk::<HEAD>()?);
-    if now_micros >= end || (end % 2 == 1 && !by_fewer) {
+    if now_micros >= end || (end % 2 == 1 && !below_default) {
         return None;
     }
     Record::parse(entry.slice(HEAD..)).ok()

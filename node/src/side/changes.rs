@@ -13,15 +13,17 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use lapin::BasicProperties;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use torc_protocol::changes::{self, Change, Duty, Lane};
-use torc_protocol::client::ClientError;
+use torc_protocol::client::{ClientError, ClientReply, ClientRequest, MultiStepOp};
 use torc_protocol::context::etag;
 use torc_protocol::hlc::SHARDS_MAX;
 use torc_protocol::shard_io::View;
 use torc_protocol::store::{Batch, CommitId, StateKey, Sync, Write};
+use torc_ring::ConflictMode;
 use torc_storage::{Committer, Store};
 use tracing::{debug, error};
 
@@ -33,9 +35,12 @@ pub use crate::runtime::outbox::Outbox;
 /// Entries published or scanned at a time.
 const PAGE: usize = 256;
 /// Timeout for the broker to confirm one page.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between scans of the entries kept for other replicas.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// Entries of one page that are resolved concurrently.
+const RESOLVES_IN_FLIGHT: usize = 8;
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failure.
 const PAUSE: Duration = Duration::from_millis(500);
 /// AMQP's maximum length of a routing key in bytes.
@@ -49,32 +54,33 @@ pub async fn tell(
     (store, committer): (Store, Committer),
     mut stopping: watch::Receiver<bool>,
 ) {
-    let mut teller = Teller {
+    let mut publisher = Publisher {
         handle: handle.into(),
         queue,
         outbox,
         store,
         committer,
-        told_until: [None; 2],
-        gaps_told: 0,
+        published_until: [None; 2],
+        gaps_published: 0,
     };
     let telling = async {
         loop {
-            teller.queue.wait_connected().await;
-            match teller.turn().await {
+            publisher.queue.wait_connected().await;
+            match publisher.turn().await {
                 Ok(()) => {
                     // Poll again when new entries are recorded, or after the sweep interval.
-                    let _ = tokio::time::timeout(SWEEP_EVERY, teller.outbox.noted.notified()).await;
+                    let _ =
+                        tokio::time::timeout(SWEEP_EVERY, publisher.outbox.noted.notified()).await;
                 }
-                Err(TellError::Publish(error)) => {
+                Err(FeedError::Publish(error)) => {
                     debug!(%error, "failed to publish changes; retrying later");
                     tokio::time::sleep(PAUSE).await;
                 }
-                Err(TellError::Consensus(error)) => {
+                Err(FeedError::Consensus(error)) => {
                     debug!(%error, "failed to read a register for the change feed; retrying");
                     tokio::time::sleep(PAUSE).await;
                 }
-                Err(TellError::Storage) => tokio::time::sleep(PAUSE * 10).await,
+                Err(FeedError::Storage) => tokio::time::sleep(PAUSE * 10).await,
             }
         }
     };
@@ -84,43 +90,63 @@ pub async fn tell(
     }
 }
 
-struct Teller {
+/// Returns the event to publish for an entry: the chosen state of a register, or the merged set of siblings.
+async fn resolve(handle: &RuntimeHandle, change: Change) -> Result<Change, ClientError> {
+    let bucket = change.key.bucket;
+    if matches!(handle.conflict_mode(bucket), None | Some(ConflictMode::Lww)) {
+        return Ok(change);
+    }
+    let request = ClientRequest {
+        deadline: handle.now().mono.plus(RESOLVE_TIMEOUT.as_micros() as u64),
+        trace: Bytes::new(),
+        bucket,
+        op: MultiStepOp::ResolveChange(change.clone()).into(),
+    };
+    match handle.dispatch(request).await {
+        ClientReply::Resolved(resolved) => Ok(*resolved),
+        ClientReply::Failed(ClientError::NoBucket) => Ok(change),
+        ClientReply::Failed(error) => Err(error),
+        _ => Err(ClientError::Mode),
+    }
+}
+
+struct Publisher {
     handle: RuntimeHandle,
     queue: Arc<Queue>,
     outbox: Arc<Outbox>,
     store: Store,
     committer: Committer,
     /// The last processed sequence number of each lane. Its deletion may not be committed yet.
-    told_until: [Option<u64>; 2],
-    gaps_told: u64,
+    published_until: [Option<u64>; 2],
+    gaps_published: u64,
 }
 
-enum TellError {
+enum FeedError {
     Publish(PublishError),
     Consensus(ClientError),
     Storage,
 }
 
-impl Teller {
-    async fn turn(&mut self) -> Result<(), TellError> {
+impl Publisher {
+    async fn turn(&mut self) -> Result<(), FeedError> {
         while self.page(Lane::First).await? == PAGE {}
-        self.tell_gap().await?;
+        self.publish_gap().await?;
         while self.page(Lane::Later).await? == PAGE {}
         Ok(())
     }
 
     /// Processes the next page of a lane, and returns the number of entries finished.
-    async fn page(&mut self, lane: Lane) -> Result<usize, TellError> {
+    async fn page(&mut self, lane: Lane) -> Result<usize, FeedError> {
         let at = usize::from(lane == Lane::Later);
-        let (store, after) = (self.store.clone(), self.told_until[at]);
+        let (store, after) = (self.store.clone(), self.published_until[at]);
         let found = tokio::task::spawn_blocking(move || store.changes(lane, after, PAGE)).await;
         let notes = match found {
             Ok(Ok(notes)) => notes,
             Ok(Err(error)) => {
                 error!(%error, "failed to read change feed entries; the feed is stalled");
-                return Err(TellError::Storage);
+                return Err(FeedError::Storage);
             }
-            Err(_) => return Err(TellError::Storage),
+            Err(_) => return Err(FeedError::Storage),
         };
         if notes.is_empty() {
             // Reset the count, which also includes entries whose batch failed to commit.
@@ -147,18 +173,17 @@ impl Teller {
             }
             done.push(number);
         }
-        let tell = self
-            .handle
-            .chosen_changes(tell)
-            .await
-            .map_err(TellError::Consensus)?;
+        let resolved = stream::iter(tell).map(|change| resolve(&self.handle, change));
+        let resolved = resolved.buffered(RESOLVES_IN_FLIGHT).try_collect().await;
+        let mut tell: Vec<Change> = resolved.map_err(FeedError::Consensus)?;
+        tell.dedup_by(|a, b| a.key == b.key && a.digest == b.digest);
         self.publish(&view, &tell).await?;
         self.handle.metrics().on_change("told", tell.len() as u64);
         self.remove(lane, &done)?;
         Ok(done.len())
     }
 
-    async fn publish(&self, view: &View, changes: &[Change]) -> Result<(), TellError> {
+    async fn publish(&self, view: &View, changes: &[Change]) -> Result<(), FeedError> {
         let told = changes.iter().filter_map(|change| event_of(view, change));
         let sent = told.map(|event| async move {
             let properties = BasicProperties::default()
@@ -166,16 +191,16 @@ impl Teller {
                 .with_message_id(event.id.into())
                 .with_timestamp(event.seconds);
             self.queue
-                .publish((CHANGES, &event.routing), event.body, properties, PATIENCE)
+                .publish(CHANGES, &event.routing, event.body, properties, TIMEOUT)
                 .await
         });
         for outcome in join_all(sent).await {
-            outcome.map_err(TellError::Publish)?;
+            outcome.map_err(FeedError::Publish)?;
         }
         Ok(())
     }
 
-    fn remove(&mut self, lane: Lane, done: &[u64]) -> Result<(), TellError> {
+    fn remove(&mut self, lane: Lane, done: &[u64]) -> Result<(), FeedError> {
         let Some(&last) = done.last() else {
             return Ok(());
         };
@@ -192,33 +217,28 @@ impl Teller {
             .submit(COMMIT_INDEX, CommitId(0), batch)
             .is_err()
         {
-            return Err(TellError::Storage);
+            return Err(FeedError::Storage);
         }
-        self.told_until[usize::from(lane == Lane::Later)] = Some(last);
+        self.published_until[usize::from(lane == Lane::Later)] = Some(last);
         self.outbox.lane(lane).forget(done.len() as u64);
         Ok(())
     }
 
     /// Publishes a gap event for dropped changes, once the backlog has cleared.
-    async fn tell_gap(&mut self) -> Result<(), TellError> {
+    async fn publish_gap(&mut self) -> Result<(), FeedError> {
         let dropped = self.outbox.dropped.load(Ordering::Relaxed);
-        if dropped == self.gaps_told {
+        if dropped == self.gaps_published {
             return Ok(());
         }
         let name = &self.handle.settings().name;
-        let left_out = dropped - self.gaps_told;
+        let left_out = dropped - self.gaps_published;
         let body = json!({"op": "gap", "node": name, "dropped": left_out}).to_string();
         let properties = BasicProperties::default().with_content_type("application/json".into());
         self.queue
-            .publish(
-                (CHANGES, "torc.gap"),
-                body.into_bytes(),
-                properties,
-                PATIENCE,
-            )
+            .publish(CHANGES, "torc.gap", body.into_bytes(), properties, TIMEOUT)
             .await
-            .map_err(TellError::Publish)?;
-        self.gaps_told = dropped;
+            .map_err(FeedError::Publish)?;
+        self.gaps_published = dropped;
         Ok(())
     }
 }
@@ -254,7 +274,7 @@ fn event_of(view: &View, change: &Change) -> Option<Event> {
         told["expires_us"] = json!(change.expiry);
     }
     let mut id = etag.trim_matches('"').to_owned();
-    if bucket.conflict == torc_ring::ConflictMode::Linearizable {
+    if bucket.conflict == ConflictMode::Linearizable {
         told["revision"] = json!(torc_protocol::register::revision(change.digest));
         // Revisions, and so ETags, are unique only within a key.
         id = format!("{id}-{:016x}", change.key.token.0);

@@ -90,19 +90,26 @@ pub async fn start(
     handle: &impl SideOwner,
     (store, committer): (&Store, &Committer),
 ) -> Result<watch::Sender<bool>, SideError> {
-    let (stop, stopping) = watch::channel(false);
-    let side = Side::start(settings, &handle.shared_metrics(), store, &stopping).await?;
-    if let (Some(queue), Some(outbox)) = (&side.queue, &side.outbox) {
-        let tells = (
-            RuntimeHandle::clone(handle),
-            Arc::clone(queue),
-            Arc::clone(outbox),
-        );
-        let from = (store.clone(), committer.clone());
-        tokio::spawn(changes::tell(tells, from, stopping));
-    }
+    let (side, stop) = start_with(settings, handle, store, committer).await?;
     handle.adopt(side);
     Ok(stop)
+}
+
+/// Like [`start`], but returns the services.
+pub(crate) async fn start_with(
+    settings: &Settings,
+    runtime: &RuntimeHandle,
+    store: &Store,
+    committer: &Committer,
+) -> Result<(Side, watch::Sender<bool>), SideError> {
+    let (stop, stopping) = watch::channel(false);
+    let side = Side::start(settings, &runtime.shared_metrics(), store, &stopping).await?;
+    if let (Some(queue), Some(outbox)) = (&side.queue, &side.outbox) {
+        let feed = (runtime.clone(), Arc::clone(queue), Arc::clone(outbox));
+        let storage = (store.clone(), committer.clone());
+        tokio::spawn(changes::tell(feed, storage, stopping));
+    }
+    Ok((side, stop))
 }
 
 /// Reads a password file, stripping the trailing newline that editors add.

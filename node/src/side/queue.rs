@@ -22,11 +22,11 @@ use crate::status::Condition;
 pub use crate::status::QueueState;
 
 /// Interval between polls of the queue depth. It also bounds how long a lost connection goes unnoticed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Initial and maximum delay between connection attempts.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// Timeout for reading the queue depth.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const PERSISTENT: u8 = 2;
 /// Bytes of messages that a broker may leave unconfirmed. They are kept in memory until it confirms them.
 const UNCONFIRMED_MAX: usize = 64 << 20;
@@ -53,7 +53,7 @@ struct Link {
     // Dropping the last reference closes the connection.
     connection: Arc<Line>,
     /// Memory budget for unconfirmed messages.
-    room: MemoryBudget,
+    budget: MemoryBudget,
     /// Size of the largest message that this broker is known to accept.
     accepted_size: Arc<AtomicUsize>,
 }
@@ -156,7 +156,7 @@ impl Queue {
         let properties = BasicProperties::default()
             .with_content_type("application/vnd.torc.write".into())
             .with_headers(of_id(id));
-        self.publish(("", WRITES), message, properties, time).await
+        self.publish("", WRITES, message, properties, time).await
     }
 
     /// Publishes a persistent message and waits for the broker's confirmation.
@@ -165,14 +165,15 @@ impl Queue {
     /// The error tells whether the broker may still have the message.
     pub(super) async fn publish(
         &self,
-        (exchange, key): (&str, &str),
+        exchange: &str,
+        key: &str,
         message: Vec<u8>,
         properties: BasicProperties,
         time: Duration,
     ) -> Result<(), PublishError> {
         let until = Instant::now() + time;
         let link = self.link.read().clone().ok_or(PublishError::Away)?;
-        let share = link.room.take(message.len().min(UNCONFIRMED_MAX));
+        let share = link.budget.take(message.len().min(UNCONFIRMED_MAX));
         let share = share.filter(|_| !link.connection.status().blocked());
         let share = share.ok_or(PublishError::Full)?;
         // A write must be routed to its queue, but a change event may have no subscribers.
@@ -289,7 +290,7 @@ impl Queue {
                             channel,
                             broker: brokers.last().to_owned(),
                             connection: Arc::new(connection),
-                            room: MemoryBudget::new(UNCONFIRMED_MAX),
+                            budget: MemoryBudget::new(UNCONFIRMED_MAX),
                             accepted_size: Arc::new(AtomicUsize::new(ALWAYS_ACCEPTED)),
                         };
                         info!(broker = link.broker, "queue connected");
@@ -322,12 +323,12 @@ impl Queue {
     /// Polls the queue depths until the connection is lost.
     async fn watch(&self, link: &Link) {
         loop {
-            let look = async {
+            let poll = async {
                 let depth = broker::depth(&link.channel, WRITES).await?;
                 let dead = broker::depth(&link.channel, broker::DEAD).await?;
                 Ok::<_, lapin::Error>((depth, dead))
             };
-            match timeout(PATIENCE, look).await {
+            match timeout(TIMEOUT, poll).await {
                 Ok(Ok((depth, dead))) => {
                     self.depth.store(depth, Ordering::Relaxed);
                     self.dead.store(dead, Ordering::Relaxed);
@@ -340,7 +341,7 @@ impl Queue {
             if self.link.read().is_none() {
                 return;
             }
-            let _ = timeout(LOOK_EVERY, self.lost.notified()).await;
+            let _ = timeout(POLL_INTERVAL, self.lost.notified()).await;
         }
     }
 }

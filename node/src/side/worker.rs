@@ -113,7 +113,7 @@ pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
         answered(dead.ack(BasicAckOptions::default())).await?;
         moved += 1;
     }
-    let _ = timeout(PATIENCE, connection.close(200, "done".into())).await;
+    let _ = timeout(TIMEOUT, connection.close(200, "done".into())).await;
     Ok(moved)
 }
 
@@ -121,10 +121,10 @@ pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
 async fn answered<T>(
     answer: impl Future<Output = Result<T, lapin::Error>>,
 ) -> Result<T, WorkerError> {
-    match timeout(PATIENCE, answer).await {
+    match timeout(TIMEOUT, answer).await {
         Ok(answer) => answer.map_err(|error| WorkerError::Broker(error.to_string())),
         Err(_) => Err(WorkerError::Broker(format!(
-            "no response within {PATIENCE:?}"
+            "no response within {TIMEOUT:?}"
         ))),
     }
 }
@@ -136,12 +136,12 @@ const RECONNECT: (Duration, Duration) = (Duration::from_millis(100), Duration::f
 /// Time for messages in flight to finish at shutdown; the rest are redelivered to another worker.
 const STOP_MAX: Duration = Duration::from_secs(8);
 /// Interval between polls of the queue depth.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A worker's status and counters.
 #[derive(Debug, Default)]
-pub(super) struct Book {
+pub(super) struct WorkerStats {
     connected: AtomicBool,
     stopping: AtomicBool,
     in_work: AtomicUsize,
@@ -162,7 +162,7 @@ enum End {
     /// Acknowledge it.
     Acknowledge,
     /// Move it to the dead-letter queue.
-    Bury,
+    DeadLetter,
     /// Leave it in the queue, because the worker is stopping.
     Leave,
 }
@@ -188,9 +188,9 @@ pub async fn run_with_credentials(
     stop: impl Future<Output = ()>,
 ) -> Result<(), WorkerError> {
     let mut brokers = Brokers::new(settings.queue.clone(), "worker")?;
-    let book = Arc::new(Book::default());
+    let stats = Arc::new(WorkerStats::default());
     let (stop_all, stopping) = watch::channel(false);
-    let address = torc_face::serve(settings.http, Arc::clone(&book), stopping.clone())
+    let address = torc_face::serve(settings.http, Arc::clone(&stats), stopping.clone())
         .await
         .map_err(|source| WorkerError::Listen {
             address: settings.http,
@@ -200,7 +200,7 @@ pub async fn run_with_credentials(
     let worker = Arc::new(Worker {
         nodes: Nodes::new(&settings.nodes, credentials),
         tries: settings.tries,
-        book,
+        stats,
         stopping,
     });
     let working = worker.clone().work(&mut brokers, settings.prefetch);
@@ -209,10 +209,10 @@ pub async fn run_with_credentials(
         () = &mut working => {}
         () = stop => {
             info!("stopping");
-            worker.book.stopping.store(true, Ordering::Relaxed);
+            worker.stats.stopping.store(true, Ordering::Relaxed);
             let _ = stop_all.send(true);
             // The worker stops by itself; the margin is for an unresponsive broker.
-            if timeout(STOP_MAX + PATIENCE, working).await.is_err() {
+            if timeout(STOP_MAX + TIMEOUT, working).await.is_err() {
                 warn!("broker not responding; messages in flight will be redelivered");
             }
         }
@@ -224,7 +224,7 @@ pub async fn run_with_credentials(
 struct Worker {
     nodes: Nodes,
     tries: u32,
-    book: Arc<Book>,
+    stats: Arc<WorkerStats>,
     stopping: watch::Receiver<bool>,
 }
 
@@ -241,9 +241,9 @@ impl Worker {
                         Ok(()) => return,
                         Err(error) => warn!(broker, %error, "broker connection lost"),
                     }
-                    self.book.connected.store(false, Ordering::Relaxed);
+                    self.stats.connected.store(false, Ordering::Relaxed);
                     // The broker redelivers the messages that were in flight.
-                    self.book.in_work.store(0, Ordering::Relaxed);
+                    self.stats.in_work.store(0, Ordering::Relaxed);
                     brokers.skip();
                 }
                 Err(error) if !std::mem::replace(&mut told, true) => {
@@ -269,22 +269,22 @@ impl Worker {
             channel
                 .basic_qos(prefetch, BasicQosOptions::default())
                 .await?;
-            let figures = connection.create_channel().await?;
+            let stats_channel = connection.create_channel().await?;
             let options = BasicConsumeOptions::default();
             let deliveries = channel
                 .basic_consume(WRITES.into(), tag.into(), options, FieldTable::default())
                 .await?;
-            Ok::<_, lapin::Error>((figures, deliveries))
+            Ok::<_, lapin::Error>((stats_channel, deliveries))
         };
         let silent = lapin::ErrorKind::MissingHeartbeatError;
-        let (figures, mut deliveries) = timeout(PATIENCE, begin)
+        let (stats_channel, mut deliveries) = timeout(TIMEOUT, begin)
             .await
             .unwrap_or(Err(silent.into()))?;
         info!("consuming queued writes");
-        self.book.connected.store(true, Ordering::Relaxed);
+        self.stats.connected.store(true, Ordering::Relaxed);
         let mut stopping = self.stopping.clone();
         let mut work = JoinSet::new();
-        let mut look = tokio::time::interval(LOOK_EVERY);
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
         loop {
             tokio::select! {
                 _ = stopping.wait_for(|stop| *stop) => break,
@@ -297,12 +297,12 @@ impl Worker {
                     None => return Err(lapin::ErrorKind::MissingHeartbeatError.into()),
                 },
                 Some(_) = work.join_next(), if !work.is_empty() => {}
-                _ = look.tick() => self.look(&figures).await?,
+                _ = poll.tick() => self.poll(&stats_channel).await?,
             }
-            self.book.in_work.store(work.len(), Ordering::Relaxed);
+            self.stats.in_work.store(work.len(), Ordering::Relaxed);
         }
         let _ = timeout(
-            PATIENCE,
+            TIMEOUT,
             channel.basic_cancel(tag.into(), BasicCancelOptions::default()),
         )
         .await;
@@ -310,35 +310,33 @@ impl Worker {
         while let Ok(Some(_)) = timeout_at(until, work.join_next()).await {}
         // Closing the connection requeues the messages still in flight.
         let _ = timeout(
-            PATIENCE,
+            TIMEOUT,
             connection.close(200, "worker shutting down".into()),
         )
         .await;
         Ok(())
     }
 
-    async fn look(&self, channel: &Channel) -> Result<(), lapin::Error> {
+    async fn poll(&self, channel: &Channel) -> Result<(), lapin::Error> {
         let silent = lapin::ErrorKind::MissingHeartbeatError;
         let both = async {
             let depth = broker::depth(channel, WRITES).await?;
             Ok::<_, lapin::Error>((depth, broker::depth(channel, broker::DEAD).await?))
         };
-        let (depth, dead) = timeout(PATIENCE, both)
-            .await
-            .unwrap_or(Err(silent.into()))?;
-        self.book.depth.store(depth, Ordering::Relaxed);
-        self.book.dead.store(dead, Ordering::Relaxed);
+        let (depth, dead) = timeout(TIMEOUT, both).await.unwrap_or(Err(silent.into()))?;
+        self.stats.depth.store(depth, Ordering::Relaxed);
+        self.stats.dead.store(dead, Ordering::Relaxed);
         Ok(())
     }
 
     async fn handle(&self, delivery: Delivery) {
         if delivery.redelivered {
-            self.book.redelivered.add(1);
+            self.stats.redelivered.add(1);
         }
         let Delivery { data, acker, .. } = delivery;
         let outcome = match self.store(&data.into()).await {
             End::Acknowledge => acker.ack(BasicAckOptions::default()).await,
-            End::Bury => {
+            End::DeadLetter => {
                 let options = BasicNackOptions {
                     requeue: false,
                     ..BasicNackOptions::default()
@@ -360,15 +358,15 @@ impl Worker {
             let reason = match self.nodes.store(message).await {
                 Answer::Stored { superseded } => {
                     let counter = if superseded {
-                        &self.book.superseded
+                        &self.stats.superseded
                     } else {
-                        &self.book.applied
+                        &self.stats.applied
                     };
                     counter.add(1);
                     return End::Acknowledge;
                 }
                 Answer::Unavailable => {
-                    self.book.waited.add(1);
+                    self.stats.waited.add(1);
                     waits += 1;
                     if self.pause(waits).await {
                         return End::Leave;
@@ -376,17 +374,17 @@ impl Worker {
                     continue;
                 }
                 Answer::Poison(reason) => {
-                    self.book.poison.add(1);
+                    self.stats.poison.add(1);
                     warn!(
                         reason,
                         "message is not a queued write of this cluster; moving it to the dead-letter queue"
                     );
-                    return End::Bury;
+                    return End::DeadLetter;
                 }
                 Answer::Refused(reason) => {
                     refused += 1;
                     if refused < self.tries {
-                        self.book.retried.add(1);
+                        self.stats.retried.add(1);
                         if self.pause(refused).await {
                             return End::Leave;
                         }
@@ -411,12 +409,12 @@ impl Worker {
                 }
             } else {
                 // Any other response is final: nothing more can be done.
-                self.book.failed.add(1);
+                self.stats.failed.add(1);
                 warn!(
                     reason,
                     "queued write failed permanently; moving it to the dead-letter queue"
                 );
-                return End::Bury;
+                return End::DeadLetter;
             }
         }
     }
@@ -432,7 +430,7 @@ impl Worker {
 }
 
 /// Classifies a node's response to a message.
-fn judge(status: StatusCode, superseded: bool, detail: impl FnOnce() -> String) -> Answer {
+fn classify(status: StatusCode, superseded: bool, detail: impl FnOnce() -> String) -> Answer {
     match status {
         StatusCode::NO_CONTENT | StatusCode::OK => Answer::Stored { superseded },
         // Overloaded, no quorum, not ready, disk full, or a bad worker token: retry later.
@@ -464,7 +462,7 @@ mod tests {
 
     #[test]
     fn transient_errors_never_fail_a_message() {
-        let of = |status| judge(status, false, || "why".to_owned());
+        let of = |status| classify(status, false, || "why".to_owned());
         for status in [401, 403, 429, 502, 503, 504, 507, 408] {
             let status = StatusCode::from_u16(status).expect("a status");
             assert_eq!(of(status), Answer::Unavailable, "{status}");

@@ -24,7 +24,7 @@ use super::frame::{PREFIX_LEN, Splitter, TooLong};
 use super::hello::Hello;
 use super::peer::{Link, NotAdded, Peer};
 use super::queue::SMALL_LEN_MAX;
-use super::{Build, Inner, tls};
+use super::{Build, Inner, query, tls};
 use crate::pki::PEER_DNS_NAME;
 
 /// Timeout for the TLS handshake and both hellos.
@@ -141,10 +141,10 @@ async fn dial_one(
             found: hello.node,
         });
     }
-    judge(inner, &hello, &connection).map_err(|refused| refuse(&connection, addr, refused))?;
+    check_hello(inner, &hello, &connection)
+        .map_err(|refused| refuse(&connection, addr, refused))?;
     let node = hello.node;
-    let streams = (out, from);
-    admit(inner, hello, connection.clone(), streams)
+    admit(inner, hello, connection.clone(), out, from)
         .map_err(|refused| refuse(&connection, addr, refused))?;
     Ok(node)
 }
@@ -183,7 +183,8 @@ async fn receive_one(inner: &Arc<Inner>, incoming: quinn::Incoming) -> Result<()
         }
         None => return Err(lost(connection.closed().await)),
     };
-    judge(inner, &hello, &connection).map_err(|refused| refuse(&connection, addr, refused))?;
+    check_hello(inner, &hello, &connection)
+        .map_err(|refused| refuse(&connection, addr, refused))?;
     inner
         .check_incoming(&hello, addr)
         .await
@@ -191,7 +192,7 @@ async fn receive_one(inner: &Arc<Inner>, incoming: quinn::Incoming) -> Result<()
     if inner.hello(None).send(&mut out).await.is_err() {
         return Err(lost(connection.closed().await));
     }
-    admit(inner, hello, connection.clone(), (out, from))
+    admit(inner, hello, connection.clone(), out, from)
         .map_err(|refused| refuse(&connection, addr, refused))
 }
 
@@ -201,7 +202,7 @@ fn refuse(connection: &Connection, addr: SocketAddr, (reason, what): Refused) ->
 }
 
 /// Runs the checks on a hello that do not depend on the member list.
-fn judge(inner: &Inner, hello: &Hello, connection: &Connection) -> Result<(), Refused> {
+fn check_hello(inner: &Inner, hello: &Hello, connection: &Connection) -> Result<(), Refused> {
     if hello.wire != WIRE_VERSION {
         let what = format!("wire version {}, expected {WIRE_VERSION}", hello.wire);
         return Err((Reason::WireVersion, what));
@@ -250,7 +251,8 @@ fn admit(
     inner: &Arc<Inner>,
     hello: Hello,
     connection: Connection,
-    (out, from): (SendStream, RecvStream),
+    out: SendStream,
+    from: RecvStream,
 ) -> Result<(), Refused> {
     // Small frames have priority; large values use the remaining bandwidth.
     let _ = out.set_priority(1);
@@ -262,8 +264,10 @@ fn admit(
         name: hello.name,
         advertise: hello.advertise,
         build: Build::of_peer(hello.tail.build.as_ref()),
+        serves_queries: hello.tail.queries,
         out: tokio::sync::Mutex::new(out),
         active_ms: AtomicU64::new(inner.clock_ms()),
+        counted: parking_lot::Mutex::default(),
     });
     let peer = loop {
         let peer = inner.peer_for(hello.node, &link)?;
@@ -303,6 +307,7 @@ async fn receive_all(inner: Arc<Inner>, peer: Arc<Peer>, link: Arc<Link>, from: 
         }
         End::Refused(reason, what) => inner.refuse_link(&link, reason, what),
     }
+    inner.count_traffic(&peer, &link);
     if peer.remove(inner.settings.node, link.id) && !peer.is_member() {
         inner.forget(&peer);
     }
@@ -341,7 +346,7 @@ async fn receive_small(inner: &Inner, peer: &Peer, link: &Link, mut from: RecvSt
         }
         inner.metrics.received(peer.counted(), bytes as u64);
         // Complete messages before a bad frame are still valid.
-        if let Err(end) = deliver(inner, (peer, link), messages) {
+        if let Err(end) = deliver(inner, peer, link, messages) {
             return end;
         }
         if let Some(bad) = bad {
@@ -363,6 +368,9 @@ async fn receive_streams(
                 Ok(stream) => start_stream(inner, peer, link, stream, streams),
                 Err(error) => return End::Closed(error),
             },
+            Ok(stream) = link.connection.accept_bi() => {
+                streams.spawn(query::serve(inner.clone(), peer.clone(), stream));
+            }
             Some(_) = streams.join_next() => {}
         }
     }
@@ -447,7 +455,7 @@ async fn receive_stream(
                 .received(peer.counted(), (len + PREFIX_LEN + 1) as u64);
             let message = wire::decode(&frame).map_err(BadFrame::from)?;
             link.active_ms.store(inner.clock_ms(), Ordering::Relaxed);
-            deliver(inner, (peer, link), vec![message])
+            deliver(inner, peer, link, vec![message])
         }
         KIND_GOSSIP => {
             let bytes = match timeout(STALL_TIME, rest(&mut from, GOSSIP_LEN_MAX)).await {
@@ -549,14 +557,17 @@ async fn lost(link: &Link, error: ReadError) -> End {
 /// refused, because members' certificates are bound to their names.
 fn deliver(
     inner: &Inner,
-    (peer, link): (&Peer, &Link),
+    peer: &Peer,
+    link: &Link,
     mut messages: Vec<PeerMessage>,
 ) -> Result<(), End> {
     if peer.is_cut() {
         return Ok(());
     }
     let joiner = messages.iter().find_map(|message| match &message.body {
-        PeerBody::Cluster(ClusterMessage::Join { member, .. }) => Some(member),
+        PeerBody::Cluster(
+            ClusterMessage::Join { member, .. } | ClusterMessage::JoinRegion { member, .. },
+        ) => Some(member),
         _ => None,
     });
     if let Some(joiner) = joiner.filter(|joiner| joiner.name != link.name) {

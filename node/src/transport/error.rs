@@ -10,7 +10,7 @@ use torc_ring::NodeId;
 use crate::pki::PkiError;
 
 /// Maximum characters of a peer's text quoted in an error.
-const SAID_LEN_MAX: usize = 200;
+const REASON_LEN_MAX: usize = 200;
 
 /// The reason that a node refuses another one or closes a connection. The message says what to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
@@ -258,7 +258,7 @@ impl TransportError {
 /// Truncates and sanitizes a peer's text for a log line.
 pub(super) fn printable(said: &str) -> String {
     said.chars()
-        .take(SAID_LEN_MAX)
+        .take(REASON_LEN_MAX)
         .map(|c| if c.is_control() { '?' } else { c })
         .collect()
 }

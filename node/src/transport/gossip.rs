@@ -9,22 +9,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::transport::{Socket, Transport as ChitchatTransport};
 use chitchat::{
-    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable,
-    FailureDetectorConfig, Serializable, spawn_chitchat,
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat,
 };
 use parking_lot::Mutex;
+use rand::seq::IteratorRandom;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 use tracing::warn;
 
+use self::carrier::Carrier;
 use crate::status::{Load, Report};
 use crate::transport::Transport;
+
+mod carrier;
 
 /// Capacity of the queue of incoming gossip. Further messages are dropped; the next round repeats their content.
 const ARRIVALS_MAX: usize = 256;
@@ -42,6 +43,8 @@ const RESTART_WAIT: Duration = Duration::from_millis(200);
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// Graceful shutdown timeout.
 const STOP_TIME: Duration = Duration::from_secs(1);
+/// Round trips that a member in another region may be silent beyond `patience`: a lost heartbeat takes about three.
+const SILENT_ROUND_TRIPS: u32 = 4;
 /// Sampling window of chitchat's own failure detector, in intervals. That detector only paces its rounds.
 const SAMPLES: usize = 100;
 
@@ -169,10 +172,7 @@ pub async fn start(
         task: Mutex::new(None),
     });
     let runner = Runner {
-        carrier: Carrier {
-            transport: transport.clone(),
-            arrivals: Arc::new(tokio::sync::Mutex::new(arrivals.0)),
-        },
+        carrier: Carrier::new(transport.clone(), arrivals, settings.interval),
         transport,
         news: shared.news.subscribe(),
         load: shared.load.subscribe(),
@@ -319,13 +319,14 @@ impl Runner {
                     return Ok(());
                 }
                 _ = tick.tick() => {}
-                _ = self.news.changed() => {}
-                _ = self.members.changed() => {}
+                _ = self.news.changed() => self.carrier.on_change(),
+                _ = self.members.changed() => self.carrier.on_change(),
             }
             let news = self.news.borrow_and_update().encode();
             let load = self.load.borrow_and_update().encode();
             let members = self.members.borrow_and_update().clone();
             let own = self.settings.node;
+            let remote = self.transport.remote_members();
             let view = handle
                 .with_chitchat(|chitchat| {
                     let own_state = chitchat.self_node_state();
@@ -335,10 +336,16 @@ impl Runner {
                     self.look(
                         chitchat,
                         members.iter().copied().filter(|node| *node != own),
+                        &remote,
                     )
                 })
                 .await;
             self.greet(handle, &view, &members);
+            if !remote.is_empty() {
+                // chitchat picks peers at random, so just after a cut a whole round may go to the other side.
+                let local = view.live.iter().filter(|node| !remote.contains_key(node));
+                self.gossip_with_one(handle, local);
+            }
             self.view.send_if_modified(|current| {
                 let changed = *current != view;
                 *current = view;
@@ -347,8 +354,13 @@ impl Runner {
         }
     }
 
-    /// Derives the members' liveness and status from chitchat's state.
-    fn look(&mut self, chitchat: &Chitchat, members: impl Iterator<Item = NodeId>) -> GossipView {
+    /// Derives the members' liveness and status from chitchat's state. `remote` has the round trips to other regions.
+    fn look(
+        &mut self,
+        chitchat: &Chitchat,
+        members: impl Iterator<Item = NodeId>,
+        remote: &BTreeMap<NodeId, Duration>,
+    ) -> GossipView {
         let now = Instant::now();
         // If this process was paused, the others' silence during the pause says nothing about them.
         let pause = now
@@ -385,8 +397,9 @@ impl Runner {
                     moved,
                 };
             }
-            let silent = now.duration_since(heartbeat.moved_at) > self.settings.patience;
-            if silent {
+            let rtt = remote.get(&node).copied().unwrap_or_default();
+            let patience = self.settings.patience + rtt * SILENT_ROUND_TRIPS;
+            if now.duration_since(heartbeat.moved_at) > patience {
                 heartbeat.moved = false;
                 view.dead.push(node);
             } else if heartbeat.moved {
@@ -416,13 +429,21 @@ impl Runner {
     /// Starts a round with one member that is not live, so that new and returning members are detected within a few
     /// intervals.
     fn greet(&self, handle: &ChitchatHandle, view: &GossipView, members: &[NodeId]) {
-        let silent: Vec<_> = members
+        let silent = members
             .iter()
-            .filter(|node| **node != self.settings.node && view.live.binary_search(node).is_err())
-            .filter_map(|node| self.transport.address_of(*node))
-            .collect();
-        if !silent.is_empty() {
-            let _ = handle.gossip(silent[rand::random_range(0..silent.len())]);
+            .filter(|node| **node != self.settings.node && view.live.binary_search(node).is_err());
+        self.gossip_with_one(handle, silent);
+    }
+
+    /// Starts a round with a random one of `nodes` that is connected.
+    fn gossip_with_one<'a>(
+        &self,
+        handle: &ChitchatHandle,
+        nodes: impl Iterator<Item = &'a NodeId>,
+    ) {
+        let connected = nodes.filter_map(|node| self.transport.address_of(*node));
+        if let Some(address) = connected.choose(&mut rand::rng()) {
+            let _ = handle.gossip(address);
         }
     }
 }
@@ -445,48 +466,6 @@ impl News {
             hlc_bound: next()?,
             oldest_hint: next()?,
         })
-    }
-}
-
-/// Adapts the peer connections to chitchat's transport interface.
-#[derive(Clone)]
-struct Carrier {
-    transport: Transport,
-    /// Outlives a restart of chitchat.
-    arrivals: Arc<tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>>,
-}
-
-#[async_trait]
-impl ChitchatTransport for Carrier {
-    async fn open(&self, _listen: SocketAddr) -> Result<Box<dyn Socket>, anyhow::Error> {
-        Ok(Box::new(self.clone()))
-    }
-}
-
-#[async_trait]
-impl Socket for Carrier {
-    async fn send(
-        &mut self,
-        to: SocketAddr,
-        message: ChitchatMessage,
-    ) -> Result<(), anyhow::Error> {
-        self.transport
-            .send_gossip(to, message.serialize_to_vec().into());
-        Ok(())
-    }
-
-    async fn recv(&mut self) -> Result<(SocketAddr, ChitchatMessage), anyhow::Error> {
-        let mut arrivals = self.arrivals.lock().await;
-        loop {
-            let Some((from, bytes)) = arrivals.recv().await else {
-                // The node is shutting down; `stop` will end this task.
-                return std::future::pending().await;
-            };
-            match ChitchatMessage::deserialize(&mut &bytes[..]) {
-                Ok(message) => return Ok((from, message)),
-                Err(error) => tracing::debug!(%from, %error, "failed to decode a gossip message"),
-            }
-        }
     }
 }
 
@@ -552,6 +531,7 @@ mod tests {
         let member = Member {
             id: NodeId(id),
             name,
+            region: torc_ring::DEFAULT_REGION.to_owned(),
             zone: String::new(),
             weight: 100,
             peer,

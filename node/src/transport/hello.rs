@@ -45,6 +45,9 @@ pub(crate) struct Tail {
     pub(crate) build: Option<Build>,
     /// Id and name of the member that the sender has dialled.
     pub(crate) target: Option<(NodeId, String)>,
+    /// Whether the sender responds to queries. Releases before 0.3.0 do not.
+    #[serde(default)]
+    pub(crate) queries: bool,
 }
 
 impl Hello {
@@ -158,11 +161,23 @@ mod tests {
         let tail = Tail {
             build: Some(Build::own()),
             target: Some((NodeId(u64::MAX), "b".into())),
+            queries: true,
         };
         let longer = Hello { tail, ..hello() };
         let bytes = longer.encode();
         assert!(bytes[2..].starts_with(&hello().encode()[2..]));
         assert_eq!(Hello::decode(&bytes[2..]), Ok(longer));
+    }
+
+    #[test]
+    fn older_release_offers_no_queries() {
+        let bytes = [
+            &hello().encode()[2..],
+            br#"{"build":null,"target":[1,"b"]}"#,
+        ]
+        .concat();
+        let tail = Hello::decode(&bytes).unwrap().tail;
+        assert!(tail.target.is_some() && !tail.queries);
     }
 
     #[test]

@@ -8,6 +8,7 @@
 
 mod admission;
 mod build;
+mod congestion;
 mod connection;
 mod error;
 mod frame;
@@ -15,10 +16,12 @@ pub mod gossip;
 mod hello;
 mod listener;
 mod peer;
+mod query;
 mod queue;
 mod renewal;
 mod sender;
 mod tls;
+mod wan;
 
 #[cfg(test)]
 mod tests;
@@ -26,8 +29,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -43,7 +46,9 @@ pub use self::build::Build;
 pub use self::error::{Reason, TransportError};
 use self::hello::Hello;
 use self::peer::{Link, Peer, Role};
+pub(crate) use self::query::{Query, QueryError};
 use self::queue::{Bounds, Rejected};
+pub(crate) use self::wan::Traffic;
 use crate::pki::Identity;
 
 /// Label of `torc_shed_total` for messages dropped because a peer's queue was full or they waited too long.
@@ -170,10 +175,13 @@ struct Inner {
     metrics: Arc<dyn TransportMetrics>,
     inbound: Arc<dyn Inbound>,
     state: RwLock<State>,
+    queries: OnceLock<tokio::sync::mpsc::Sender<Query>>,
     next_link: AtomicU64,
     handshakes: Arc<Semaphore>,
     /// Memory budget for large messages being received, in KiB.
     bulk_room: Semaphore,
+    /// By remote region.
+    wan_traffic: Mutex<BTreeMap<String, Traffic>>,
     logged: Mutex<HashMap<(String, &'static str), Instant>>,
 }
 
@@ -228,9 +236,11 @@ impl Transport {
             metrics,
             inbound,
             state: RwLock::default(),
+            queries: OnceLock::new(),
             next_link: AtomicU64::new(0),
             handshakes: Arc::new(Semaphore::new(settings.handshakes)),
             bulk_room: Semaphore::new(BULK_ROOM >> 10),
+            wan_traffic: Mutex::default(),
             logged: Mutex::default(),
             settings,
         });
@@ -261,6 +271,7 @@ impl Transport {
     pub fn set_members(&self, members: &[Member]) {
         let inner = &self.0;
         let own = inner.settings.node;
+        let itself = members.iter().find(|member| member.id == own);
         let members: BTreeMap<NodeId, &Member> = members
             .iter()
             .filter(|member| member.id != own)
@@ -295,6 +306,9 @@ impl Transport {
             } else {
                 let peer = inner.new_peer(node, role);
                 state.peers.insert(node, peer);
+            }
+            if itself.is_some_and(|itself| itself.region != member.region) {
+                state.peers[&node].set_remote(&member.region);
             }
         }
         state.apply_cut();
@@ -419,6 +433,7 @@ impl Inner {
             tail: hello::Tail {
                 build: Some(Build::own()),
                 target,
+                queries: true,
             },
         }
     }
@@ -557,8 +572,8 @@ impl Peer {
         while self.queue.depth().0 > 0 {
             sleep(Duration::from_millis(2)).await;
         }
-        // A slot is released once the peer has received the whole message.
-        let _slots = self.bulk.acquire_many(peer::BULK_STREAMS_MAX as u32).await;
+        // A message's share is released once the peer has received all of it.
+        let _window = self.bulk.acquire_many(tls::BULK_WINDOW).await;
         // Makes the writer release its stream.
         self.chosen.send_replace(None);
         for link in self.links() {

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use quinn::{Connection, SendStream};
@@ -16,9 +16,10 @@ use torc_ring::NodeId;
 
 use super::error::Reason;
 use super::queue::{Bounds, Queue};
+use super::tls::BULK_WINDOW;
 
-/// Maximum concurrent streams per peer for large messages, and separately for gossip.
-pub(super) const BULK_STREAMS_MAX: usize = 4;
+/// Maximum concurrent gossip streams per peer.
+const GOSSIP_STREAMS_MAX: usize = 4;
 /// Maximum open connections dialled by each side.
 const LINKS_MAX: usize = 4;
 /// Maximum former processes remembered per node.
@@ -54,10 +55,13 @@ pub(super) struct Link {
     /// Where others reach it.
     pub(super) advertise: SocketAddr,
     pub(super) build: super::Build,
+    pub(super) serves_queries: bool,
     /// The stream of small messages.
     pub(super) out: tokio::sync::Mutex<SendStream>,
     /// When data last arrived, in milliseconds since the transport started.
     pub(super) active_ms: AtomicU64,
+    /// The part of its traffic that its region's total already includes.
+    pub(super) counted: Mutex<super::Traffic>,
 }
 
 impl Link {
@@ -75,9 +79,12 @@ pub(super) struct Peer {
     pub(super) role: watch::Sender<Role>,
     /// The connection to send on.
     pub(super) chosen: watch::Sender<Option<Arc<Link>>>,
+    /// The unused part of [`BULK_WINDOW`], in bytes.
     pub(super) bulk: Arc<Semaphore>,
     pub(super) gossip: Arc<Semaphore>,
     pub(super) refusal: Mutex<Option<super::Refusal>>,
+    /// Its region, if that is not this node's.
+    pub(super) remote_region: OnceLock<String>,
     member: AtomicBool,
     cut: AtomicBool,
     links: Mutex<Links>,
@@ -109,9 +116,10 @@ impl Peer {
             queue: Queue::new(bounds),
             role: watch::channel(role).0,
             chosen: watch::channel(None).0,
-            bulk: Arc::new(Semaphore::new(BULK_STREAMS_MAX)),
-            gossip: Arc::new(Semaphore::new(BULK_STREAMS_MAX)),
+            bulk: Arc::new(Semaphore::new(BULK_WINDOW as usize)),
+            gossip: Arc::new(Semaphore::new(GOSSIP_STREAMS_MAX)),
             refusal: Mutex::default(),
+            remote_region: OnceLock::new(),
             member: AtomicBool::new(member),
             cut: AtomicBool::new(false),
             links: Mutex::default(),
@@ -174,6 +182,9 @@ impl Peer {
         if let (Some(oldest), LINKS_MAX..) = (same.next().cloned(), same.count() + 1) {
             oldest.close(Reason::Replaced, "");
             links.all.retain(|old| old.id != oldest.id);
+        }
+        if self.is_remote() {
+            link.tune_for_wan();
         }
         links.all.push(link.clone());
         *self.refusal.lock() = None;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use torc_protocol::message::{PeerBody, PeerMessage, ReplyKind, RequestKind};
+use torc_protocol::message::{PeerBody, PeerMessage, ReplyKind, Request, RequestKind};
 use torc_protocol::sync_message::{SyncAnswer, SyncAsk, SyncBody, SyncEntry};
 use torc_protocol::wire::{self, WireError};
 
@@ -259,12 +259,8 @@ impl State {
 /// Estimates a large message's encoded length in bytes from its payload, without encoding it.
 fn payload_len(message: &PeerMessage) -> usize {
     match &message.body {
-        PeerBody::Request(request) => match &request.kind {
-            RequestKind::Write { record, .. } | RequestKind::StandIn { record, .. } => {
-                record.as_bytes().len()
-            }
-            _ => 0,
-        },
+        PeerBody::Request(request) => written_len(request),
+        PeerBody::Relay(relay) => written_len(&relay.request),
         PeerBody::Reply(reply) => match &reply.kind {
             ReplyKind::Full {
                 record: Some(record),
@@ -284,5 +280,14 @@ fn payload_len(message: &PeerMessage) -> usize {
             _ => 0,
         },
         PeerBody::Cluster(_) | PeerBody::Floor(_) => 0,
+    }
+}
+
+fn written_len(request: &Request) -> usize {
+    match &request.kind {
+        RequestKind::Write { record, .. } | RequestKind::StandIn { record, .. } => {
+            record.as_bytes().len()
+        }
+        _ => 0,
     }
 }

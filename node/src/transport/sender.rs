@@ -16,6 +16,7 @@ use super::error::Reason;
 use super::frame::PREFIX_LEN;
 use super::peer::{Link, Peer, Role};
 use super::queue::Large;
+use super::tls::{BULK_WINDOW, STREAM_WINDOW, WAN_UNI_STREAMS_MAX};
 
 /// Initial and maximum delay between connection attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -35,7 +36,7 @@ const ENCODE_INLINE_MAX: usize = 1 << 20;
 pub(super) fn start(inner: &Arc<Inner>, peer: &Arc<Peer>) {
     tokio::spawn(write_small(inner.clone(), peer.clone()));
     tokio::spawn(write_large(inner.clone(), peer.clone()));
-    tokio::spawn(keep_linked(inner.clone(), peer.clone()));
+    tokio::spawn(keep_connected(inner.clone(), peer.clone()));
 }
 
 /// Writes small messages to the chosen connection, and reports when the link goes up or down.
@@ -112,7 +113,18 @@ async fn wait_for_other(chosen: &mut watch::Receiver<Option<Arc<Link>>>, link: &
     let _ = timeout(Duration::from_secs(1), other).await;
 }
 
-/// Hands large messages to streams of their own, a few at a time.
+/// Returns the bytes of [`BULK_WINDOW`] that a message holds until it is acknowledged. Within a region four messages
+/// fill a link; a long round trip takes many. They use at most half of the streams, so that gossip always gets one.
+fn window_share(peer: &Peer, payload: usize) -> usize {
+    let least = if peer.is_remote() {
+        BULK_WINDOW / (WAN_UNI_STREAMS_MAX / 2)
+    } else {
+        STREAM_WINDOW
+    };
+    payload.clamp(least as usize, STREAM_WINDOW as usize)
+}
+
+/// Hands large messages to streams of their own, as far as the window allows.
 async fn write_large(inner: Arc<Inner>, peer: Arc<Peer>) {
     let mut chosen = peer.chosen.subscribe();
     let mut role = peer.role.subscribe();
@@ -128,7 +140,7 @@ async fn write_large(inner: Arc<Inner>, peer: Arc<Peer>) {
             }
             continue;
         };
-        let Ok(slot) = peer.bulk.clone().acquire_owned().await else {
+        let Ok(mut slot) = peer.bulk.clone().acquire_many_owned(STREAM_WINDOW).await else {
             return;
         };
         let (next, dropped) = peer.queue.take_large(Instant::now());
@@ -141,6 +153,7 @@ async fn write_large(inner: Arc<Inner>, peer: Arc<Peer>) {
             }
             continue;
         };
+        drop(slot.split(STREAM_WINDOW as usize - window_share(&peer, payload)));
         let (inner, peer) = (inner.clone(), peer.clone());
         tokio::spawn(async move {
             match send_large(&link, message, payload).await {
@@ -217,7 +230,7 @@ pub(super) fn send_gossip(inner: &Arc<Inner>, peer: &Arc<Peer>, bytes: Bytes) {
 }
 
 /// Dials a member whenever there is no connection with it.
-async fn keep_linked(inner: Arc<Inner>, peer: Arc<Peer>) {
+async fn keep_connected(inner: Arc<Inner>, peer: Arc<Peer>) {
     let mut chosen = peer.chosen.subscribe();
     let mut role = peer.role.subscribe();
     let mut backoff = BACKOFF_MIN;

@@ -15,6 +15,7 @@ use super::*;
 use crate::pki;
 
 mod guests;
+mod queries;
 mod repeated;
 
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -120,6 +121,7 @@ impl Node {
         let member = Member {
             id,
             name,
+            region: torc_ring::DEFAULT_REGION.to_owned(),
             zone: String::new(),
             weight: 100,
             peer,

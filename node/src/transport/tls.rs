@@ -1,8 +1,8 @@
 //! QUIC settings: mutual TLS 1.3 with the cluster's CA, no 0-RTT (it can be replayed), flow control windows that bound
 //! memory, and fast detection of dead peers.
 //!
-//! Small frames must never wait behind large values. The bulk streams' windows together (their number × their window)
-//! stay below the connection's, which leaves flow control credit for the higher-priority stream of small frames.
+//! Small frames must never wait behind large values. The bulk streams together have at most [`BULK_WINDOW`] bytes in
+//! flight, less than the connection's window, which leaves flow control credit for the higher-priority stream of small frames.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::CertificateDer;
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::congestion;
 use super::error::TransportError;
 use crate::pki::{self, Identity};
 
@@ -25,18 +26,24 @@ pub(super) const ALPN: &[u8] = b"torc-peer/1";
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
 /// Idle timeout in milliseconds, after which a silent peer's connection is closed.
 const IDLE_MS_MAX: u32 = 3_000;
-/// Bytes that one stream may have in flight.
-pub(super) const STREAM_WINDOW: u32 = 1 << 20;
+/// Bytes that one stream may have in flight: a value of the default maximum size needs no window update.
+pub(super) const STREAM_WINDOW: u32 = 2 << 20;
+/// Bytes that all streams of large messages to one peer may have in flight.
+pub(super) const BULK_WINDOW: u32 = 4 * STREAM_WINDOW;
 /// Streams of single values and gossip that a peer may have open at a time.
 pub(super) const UNI_STREAMS_MAX: u32 = 16;
+/// The same for a member in another region, where each stream stays open for a long round trip.
+pub(super) const WAN_UNI_STREAMS_MAX: u32 = 1_024;
+/// The stream of small frames, and queries.
+const BIDI_STREAMS_MAX: u32 = 4;
 /// Bytes that a connection may have in flight, in each direction.
-const CONNECTION_WINDOW: u32 = (UNI_STREAMS_MAX + 4) * STREAM_WINDOW;
+const CONNECTION_WINDOW: u32 = 20 << 20;
 /// Requested socket buffer size; the kernel caps it at `net.core.[rw]mem_max`.
 const SOCKET_BUFFER: usize = 4 << 20;
 /// Maximum handshakes waiting to be accepted.
 const INCOMING_MAX: usize = 256;
 
-const _: () = assert!(CONNECTION_WINDOW > (UNI_STREAMS_MAX + 1) * STREAM_WINDOW);
+const _: () = assert!(CONNECTION_WINDOW >= 2 * BULK_WINDOW + STREAM_WINDOW);
 
 /// Creates an endpoint that listens on `listen`, and can dial peers that use the same `alpn`.
 pub(super) fn endpoint(
@@ -129,11 +136,12 @@ pub(super) fn client_config(
 fn transport_config() -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
-        .max_concurrent_bidi_streams(VarInt::from_u32(1))
+        .max_concurrent_bidi_streams(VarInt::from_u32(BIDI_STREAMS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .send_window(u64::from(CONNECTION_WINDOW))
+        .congestion_controller_factory(Arc::new(congestion::Factory))
         .datagram_receive_buffer_size(None)
         .keep_alive_interval(Some(KEEP_ALIVE))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_MS_MAX))));

@@ -6,13 +6,19 @@
 //! - A client's change is authorized by the config that it follows. If this node has missed a newer config,
 //!   such as a revocation, that one takes the change's version, and a retry is checked against it.
 
+mod buckets;
+mod forced;
+mod upgrade;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use torc_ring::change::{StageError, stage};
 use torc_ring::{ChangeEnd, Config, ConfigVersion, Member, NodeId, RingChange};
 
-use super::Cluster;
+use super::context::Context;
+use super::drive::{self, Drive};
+use super::vote::Votes;
 use crate::io::admin::{
     AdminError, AdminId, AdminReply, AdminRequest, ChangePhase, NodeStatus, RecoveryRefusal, Role,
     Status,
@@ -28,11 +34,9 @@ const COMMIT_WAIT: u64 = 10 * SECOND;
 const STATUS_WAIT: u64 = 300 * MS;
 /// Time for which a join request is remembered, in microseconds.
 const WAITING_AGE_MAX: u64 = 30 * SECOND;
-/// A node counts as alive this long after its last message, in microseconds.
-pub(super) const ALIVE: u64 = 5 * SECOND;
-
 #[derive(Debug, Default)]
 pub(super) struct Admin {
+    started: Mono,
     commits: Vec<Commit>,
     statuses: Vec<(AdminId, Mono)>,
     waiting: BTreeMap<NodeId, (Member, Mono)>,
@@ -43,12 +47,19 @@ pub(super) struct Admin {
 struct Commit {
     id: AdminId,
     base: Arc<Config>,
-    wish: Arc<Config>,
+    proposed: Arc<Config>,
     decided: bool,
     until: Mono,
 }
 
 impl Admin {
+    pub(super) fn new(started: Mono) -> Self {
+        Self {
+            started,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn deadline(&self) -> Option<Mono> {
         let commits = self.commits.iter().map(|commit| commit.until);
         let statuses = self.statuses.iter().map(|(_, at)| *at);
@@ -56,36 +67,113 @@ impl Admin {
     }
 
     pub(super) fn leads(&self, config: &Config) -> bool {
-        self.commits.iter().any(|commit| *commit.wish == *config)
+        self.commits
+            .iter()
+            .any(|commit| *commit.proposed == *config)
     }
-}
 
-impl Cluster {
-    pub(super) fn on_admin(&mut self, id: AdminId, request: AdminRequest, now: Now) {
-        if let Err(error) = self.admin(id, request, now) {
-            self.reply(id, Err(error));
+    /// Records a join request.
+    pub(super) fn record_join_request(&mut self, member: &Member, now: Mono) {
+        self.forget_waiting(now);
+        if self.waiting.len() < PENDING_MAX || self.waiting.contains_key(&member.id) {
+            let entry = (member.clone(), now);
+            self.waiting.insert(member.id, entry);
         }
     }
 
-    pub(super) fn reply(&mut self, id: AdminId, reply: Result<AdminReply, AdminError>) {
-        self.out.push_back(ClusterOutput::AdminReply(id, reply));
+    /// Drops expired join requests.
+    fn forget_waiting(&mut self, now: Mono) {
+        let fresh = |at: Mono| now.since(at) <= WAITING_AGE_MAX;
+        self.waiting.retain(|_, (_, at)| fresh(*at));
     }
 
-    fn admin(&mut self, id: AdminId, request: AdminRequest, now: Now) -> Result<(), AdminError> {
+    fn waiting(&mut self, now: Mono) -> BTreeMap<NodeId, Member> {
+        self.forget_waiting(now);
+        let waiting = self.waiting.iter();
+        waiting
+            .map(|(id, (member, _))| (*id, member.clone()))
+            .collect()
+    }
+
+    /// Marks the commits that proposed `config` as decided, and fails those that lost to it.
+    pub(super) fn on_decided(&mut self, cx: &mut Context, config: &Config) {
+        let mut over = Vec::new();
+        for commit in &mut self.commits {
+            if *commit.proposed == *config {
+                commit.decided = true;
+            } else if commit.proposed.version == config.version && !commit.decided {
+                over.push(commit.id);
+            }
+        }
+        self.commits.retain(|commit| !over.contains(&commit.id));
+        for id in over {
+            let version = config.version;
+            respond(cx, id, Err(AdminError::Overtaken { version }));
+        }
+    }
+
+    /// Completes the requests for `proposed` if it changes nothing, and returns whether it did. A majority's promises
+    /// have confirmed that no newer config exists, so no version is consumed.
+    pub(super) fn confirm_unchanged(&mut self, cx: &mut Context, proposed: &Config) -> bool {
+        let is_unchanged = |latest: &Arc<Config>| {
+            latest.with_buckets(latest.buckets.clone(), latest.next_bucket) == *proposed
+        };
+        let Some(latest) = cx
+            .acting()
+            .filter(|it| self.leads(proposed) && is_unchanged(it))
+        else {
+            return false;
+        };
+        let (version, ring) = (latest.version, latest.ring_version);
+        for commit in self
+            .commits
+            .extract_if(.., |commit| *commit.proposed == *proposed)
+        {
+            respond(cx, commit.id, Ok(AdminReply::Committed { version, ring }));
+        }
+        true
+    }
+}
+
+fn respond(cx: &mut Context, id: AdminId, reply: Result<AdminReply, AdminError>) {
+    cx.fx.output(ClusterOutput::AdminReply(id, reply));
+}
+
+/// The components that an admin request works on.
+pub(super) struct Handler<'a> {
+    pub(super) admin: &'a mut Admin,
+    pub(super) cx: &'a mut Context,
+    pub(super) votes: &'a mut Votes,
+    pub(super) drive: &'a mut Drive,
+}
+
+impl Handler<'_> {
+    pub(super) fn on_request(&mut self, id: AdminId, request: AdminRequest) {
+        if let Err(error) = self.execute(id, request) {
+            respond(self.cx, id, Err(error));
+        }
+    }
+
+    fn execute(&mut self, id: AdminId, request: AdminRequest) -> Result<(), AdminError> {
         if let AdminRequest::OnBehalf(credential, request) = request {
-            let auth = &self.latest().ok_or(AdminError::NotServing)?.extensions.auth;
-            auth.authorize_admin(credential, now.wall.0 / MS)?;
-            return self.admin(id, *request, now);
+            let auth = &self
+                .cx
+                .latest()
+                .ok_or(AdminError::NotServing)?
+                .extensions
+                .auth;
+            auth.authorize_admin(credential, self.cx.now.wall.0 / MS)?;
+            return self.execute(id, *request);
         }
         let waiting = self.admin.commits.len() + self.admin.statuses.len();
         if waiting >= PENDING_MAX {
             return Err(AdminError::TooMany);
         }
         if matches!(request, AdminRequest::Status) {
-            return self.admin_status(id, now);
+            return self.request_status(id);
         }
         if let AdminRequest::Recover(request) = &request {
-            return self.force_recovery(id, request, now);
+            return self.force_recovery(id, request);
         }
         let latest = self.deciding()?;
         match request {
@@ -93,170 +181,129 @@ impl Cluster {
                 unreachable!("handled above")
             }
             AdminRequest::Plan(changes) => {
-                let joint = self.staged(&latest, &changes, now)?;
+                let joint = self.staged(&latest, &changes)?;
                 let reply = AdminReply::Planned {
                     present: latest,
                     joint: Box::new(joint),
                 };
-                self.reply(id, Ok(reply));
+                respond(self.cx, id, Ok(reply));
                 Ok(())
             }
             AdminRequest::Commit { changes, version } => {
-                is_still(version, &latest)?;
-                let joint = self.staged(&latest, &changes, now)?;
-                self.commit_wish(id, (latest, joint), now)
+                check_version(version, &latest)?;
+                let joint = self.staged(&latest, &changes)?;
+                self.propose_for(id, latest, joint)
             }
             AdminRequest::Abort if latest.is_forced() => Err(RecoveryRefusal::CannotAbort.into()),
             AdminRequest::Abort => {
                 let back = latest
                     .aborted(ChangeEnd::Aborted)
                     .ok_or(AdminError::NothingToAbort)?;
-                if !self.may_abort(&latest, now) {
-                    return Err(AdminError::Busy(Box::new(self.status(&latest, now))));
+                if !drive::may_abort(self.cx, &latest) {
+                    return Err(AdminError::Busy(Box::new(self.status(&latest))));
                 }
                 // An abort may race with a switch that this node proposed; only one is decided.
-                self.withdraw_all();
-                self.commit_wish(id, (latest, back), now)
+                self.votes.withdraw_all();
+                self.propose_for(id, latest, back)
             }
             AdminRequest::SetExtensions {
                 version,
                 extensions,
             } => {
-                is_still(Some(version), &latest)?;
+                check_version(Some(version), &latest)?;
                 latest.extensions.check_change(&extensions)?;
                 let mut next = latest.with_extensions(*extensions);
                 if next.extensions.revision_floors != latest.extensions.revision_floors {
                     // Fences off proposers that still use the old floors.
                     next.ring_version.0 = next.version.0;
                 }
-                self.commit_wish(id, (latest, next), now)
+                self.propose_for(id, latest, next)
             }
             AdminRequest::Finalize { supported } => {
-                let next = self.finalized(&latest, &supported, now)?;
-                self.commit_wish(id, (latest, next), now)
+                let next = self.finalized(&latest, &supported)?;
+                self.propose_for(id, latest, next)
             }
             AdminRequest::Bucket(change) => {
-                let next = self.with_bucket(&latest, change, now)?;
-                self.commit_wish(id, (latest, next), now)
+                let next = self.with_bucket(&latest, change)?;
+                self.propose_for(id, latest, next)
             }
         }
     }
 
     /// The newest config, when this node may propose what follows it.
     fn deciding(&self) -> Result<Arc<Config>, AdminError> {
-        if !self.is_serving() {
+        if !self.cx.is_serving() {
             return Err(AdminError::NotServing);
         }
-        let latest = self.acting().ok_or(AdminError::NotMember)?;
-        if self.clock_trusted() {
+        let latest = self.cx.acting().ok_or(AdminError::NotMember)?;
+        if self.cx.clock_trusted {
             Ok(latest)
         } else {
             Err(AdminError::ClockDrift)
         }
     }
 
-    pub(super) fn staged(
+    fn staged(
         &mut self,
         latest: &Arc<Config>,
         changes: &[RingChange],
-        now: Now,
     ) -> Result<Config, AdminError> {
         for change in changes {
             if let RingChange::Remove { node } | RingChange::Replace { dead: node, .. } = change
-                && self.is_alive(*node, now)
+                && self.cx.is_alive(*node)
             {
                 return Err(AdminError::Alive { node: *node });
             }
         }
-        let waiting = self.waiting(now);
+        let waiting = self.admin.waiting(self.cx.now.mono);
         match stage(latest, changes, &waiting) {
-            Err(StageError::Running) => Err(AdminError::Busy(Box::new(self.status(latest, now)))),
+            Err(StageError::Running) => Err(AdminError::Busy(Box::new(self.status(latest)))),
             staged => Ok(staged?),
         }
     }
 
-    /// Whether the member was heard from recently.
-    pub(super) fn is_alive(&self, node: NodeId, now: Now) -> bool {
-        node == self.node || self.peers.heard_within(node, ALIVE, now.mono)
-    }
-
-    /// Proposes `wish`, and responds to request `id` once the outcome is known.
-    pub(super) fn commit_wish(
+    /// Proposes `proposed`, and responds to request `id` once the outcome is known.
+    fn propose_for(
         &mut self,
         id: AdminId,
-        (base, wish): (Arc<Config>, Config),
-        now: Now,
+        base: Arc<Config>,
+        proposed: Config,
     ) -> Result<(), AdminError> {
-        wish.validate()?;
+        proposed.validate()?;
         // The ring change must be able to complete, so quorums must also fit the target n.
-        wish.switched().map_or(Ok(()), |next| next.validate())?;
-        let wish = Arc::new(wish);
-        if self.votes.is_proposing() || !self.propose(Arc::clone(&wish), now) {
-            return Err(AdminError::Busy(Box::new(self.status(&base, now))));
+        proposed.switched().map_or(Ok(()), |next| next.validate())?;
+        let proposed = Arc::new(proposed);
+        if self.votes.is_proposing() || !self.votes.propose(self.cx, Arc::clone(&proposed)) {
+            return Err(AdminError::Busy(Box::new(self.status(&base))));
         }
-        self.await_decision(id, base, wish, now);
+        self.await_decision(id, base, proposed);
         Ok(())
     }
 
     /// Answers request `id` once the version after `base` is decided, or at the timeout.
-    pub(super) fn await_decision(
-        &mut self,
-        id: AdminId,
-        base: Arc<Config>,
-        wish: Arc<Config>,
-        now: Now,
-    ) {
+    fn await_decision(&mut self, id: AdminId, base: Arc<Config>, proposed: Arc<Config>) {
         assert!(
-            base.version == self.configs.latest_version() && wish.version.0 == base.version.0 + 1,
+            base.version == self.cx.configs.latest_version()
+                && proposed.version.0 == base.version.0 + 1,
             "a change follows the config that authorized it"
         );
         self.admin.commits.push(Commit {
             id,
             base,
-            wish,
+            proposed,
             decided: false,
-            until: now.mono.plus(COMMIT_WAIT),
+            until: self.cx.now.mono.plus(COMMIT_WAIT),
         });
     }
 
-    /// Marks the commits that proposed `config` as decided, and fails those that lost to it.
-    pub(super) fn admin_decided(&mut self, config: &Config) {
-        let mut over = Vec::new();
-        for commit in &mut self.admin.commits {
-            if *commit.wish == *config {
-                commit.decided = true;
-            } else if commit.wish.version == config.version && !commit.decided {
-                over.push(commit.id);
-            }
-        }
-        self.admin
-            .commits
-            .retain(|commit| !over.contains(&commit.id));
-        for id in over {
-            let version = config.version;
-            self.reply(id, Err(AdminError::Overtaken { version }));
-        }
-    }
-
-    /// Completes a no-op `wish`: a majority has confirmed that `present` is the newest config.
-    pub(super) fn admin_confirmed(&mut self, wish: &Config, present: &Config) {
-        let commits = std::mem::take(&mut self.admin.commits).into_iter();
-        let (done, rest) = commits.partition(|commit| *commit.wish == *wish);
-        self.admin.commits = rest;
-        let (version, ring) = (present.version, present.ring_version);
-        for commit in done {
-            self.reply(commit.id, Ok(AdminReply::Committed { version, ring }));
-        }
-    }
-
-    pub(super) fn tick_admin(&mut self, now: Now) {
+    pub(super) fn tick(&mut self) {
         if self.admin.commits.is_empty() && self.admin.statuses.is_empty() {
             return;
         }
-        let (node, peers) = (self.node, &self.peers);
-        let mine = self.configs.latest_version();
+        let (node, peers) = (self.cx.node, &self.cx.peers);
+        let mine = self.cx.configs.latest_version();
         let is_stored = |commit: &Commit| {
-            let version = commit.wish.version;
+            let version = commit.proposed.version;
             let knows = |id: NodeId| {
                 let known = if id == node { mine } else { peers.decided(id) };
                 known >= version
@@ -265,17 +312,17 @@ impl Cluster {
                 commit
                     .base
                     .voters()
-                    .filter(|m| !commit.wish.is_excluded(m.id))
+                    .filter(|m| !commit.proposed.is_excluded(m.id))
             };
             commit.decided && voters().filter(|m| knows(m.id)).count() > voters().count() / 2
         };
         let (done, rest): (Vec<Commit>, Vec<Commit>) = std::mem::take(&mut self.admin.commits)
             .into_iter()
-            .partition(|commit| is_stored(commit) || commit.until <= now.mono);
+            .partition(|commit| is_stored(commit) || commit.until <= self.cx.now.mono);
         let replies: Vec<_> = done
             .iter()
             .map(|commit| {
-                let (version, ring) = (commit.wish.version, commit.wish.ring_version);
+                let (version, ring) = (commit.proposed.version, commit.proposed.ring_version);
                 let reply = if is_stored(commit) {
                     Ok(AdminReply::Committed { version, ring })
                 } else {
@@ -286,64 +333,75 @@ impl Cluster {
             .collect();
         self.admin.commits = rest;
         for (id, reply) in replies {
-            self.reply(id, reply);
+            respond(self.cx, id, reply);
         }
         let due: Vec<AdminId> = self
             .admin
             .statuses
             .iter()
-            .filter(|(_, at)| *at <= now.mono)
+            .filter(|(_, at)| *at <= self.cx.now.mono)
             .map(|(id, _)| *id)
             .collect();
         self.admin.statuses.retain(|(id, _)| !due.contains(id));
         for id in due {
-            if let Some(latest) = self.configs.latest().cloned() {
-                let status = self.status(&latest, now);
-                self.reply(id, Ok(AdminReply::Status(Box::new(status))));
+            if let Some(latest) = self.cx.configs.latest().cloned() {
+                let status = self.status(&latest);
+                respond(self.cx, id, Ok(AdminReply::Status(Box::new(status))));
             }
         }
     }
 
-    fn admin_status(&mut self, id: AdminId, now: Now) -> Result<(), AdminError> {
+    fn request_status(&mut self, id: AdminId) -> Result<(), AdminError> {
         let latest = self
+            .cx
             .configs
             .latest()
             .cloned()
             .ok_or(AdminError::NotServing)?;
-        if self.watch_progress(now) {
-            self.admin.statuses.push((id, now.mono.plus(STATUS_WAIT)));
+        if self.drive.watch_progress(self.cx) {
+            self.admin.statuses.push((
+                id,
+                self.cx
+                    .now
+                    .mono
+                    .plus(STATUS_WAIT + self.cx.longest_round_trip()),
+            ));
         } else {
-            let status = self.status(&latest, now);
-            self.reply(id, Ok(AdminReply::Status(Box::new(status))));
+            let status = self.status(&latest);
+            respond(self.cx, id, Ok(AdminReply::Status(Box::new(status))));
         }
         Ok(())
     }
 
-    pub(super) fn status(&self, latest: &Arc<Config>, now: Now) -> Status {
+    fn status(&self, latest: &Arc<Config>) -> Status {
         let mut members: Vec<&Member> = latest.all_members().collect();
         members.sort_by_key(|member| member.id);
         let phase = match (&latest.target, self.votes.is_proposing()) {
-            (Some(_), true) if self.is_complete(latest) => ChangePhase::Switching,
+            (Some(_), true) if self.drive.is_complete(self.cx, latest) => ChangePhase::Switching,
             (Some(_), _) => ChangePhase::Joint,
             (None, true) => ChangePhase::Proposing,
             (None, false) => ChangePhase::Idle,
         };
         let nodes = members.into_iter().map(|member| {
-            let own = member.id == self.node;
+            let own = member.id == self.cx.node;
             NodeStatus {
                 member: member.clone(),
                 role: role(latest, member.id),
                 silent_us: if own {
                     Some(0)
                 } else {
-                    self.peers.heard_at(member.id).map(|at| now.mono.since(at))
+                    self.cx
+                        .peers
+                        .heard_at(member.id)
+                        .map(|at| self.cx.now.mono.since(at))
                 },
                 version: if own {
-                    self.configs.latest_version()
+                    self.cx.configs.latest_version()
                 } else {
-                    self.peers.decided(member.id)
+                    self.cx.peers.decided(member.id)
                 },
-                progress: self.drive.told(member.id),
+                progress: self.drive.reported(member.id),
+                round_trip_us: self.cx.peers.round_trip(member.id),
             }
         });
         Status {
@@ -354,39 +412,16 @@ impl Cluster {
                 .admin
                 .waiting
                 .values()
-                .filter(|(member, at)| is_waiting(latest, member, *at, now))
+                .filter(|(member, at)| is_waiting(latest, member, *at, self.cx.now))
                 .map(|(member, _)| member.clone())
                 .collect(),
             config: Arc::clone(latest),
         }
     }
-
-    /// Records a join request.
-    pub(super) fn note_waiting(&mut self, member: &Member, now: Now) {
-        self.forget_waiting(now);
-        if self.admin.waiting.len() < PENDING_MAX || self.admin.waiting.contains_key(&member.id) {
-            let entry = (member.clone(), now.mono);
-            self.admin.waiting.insert(member.id, entry);
-        }
-    }
-
-    /// Drops expired join requests.
-    fn forget_waiting(&mut self, now: Now) {
-        let fresh = |at: Mono| now.mono.since(at) <= WAITING_AGE_MAX;
-        self.admin.waiting.retain(|_, (_, at)| fresh(*at));
-    }
-
-    fn waiting(&mut self, now: Now) -> BTreeMap<NodeId, Member> {
-        self.forget_waiting(now);
-        let waiting = self.admin.waiting.iter();
-        waiting
-            .map(|(id, (member, _))| (*id, member.clone()))
-            .collect()
-    }
 }
 
 /// Rejects a request that was based on a config version other than the latest.
-pub(super) fn is_still(version: Option<ConfigVersion>, latest: &Config) -> Result<(), AdminError> {
+fn check_version(version: Option<ConfigVersion>, latest: &Config) -> Result<(), AdminError> {
     let now = latest.version;
     match version {
         Some(planned) if planned != now => Err(AdminError::Moved { planned, now }),
@@ -415,6 +450,7 @@ fn role(config: &Config, node: NodeId) -> Role {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::Cluster;
     use crate::fixture::{config, member};
 
     #[test]
@@ -431,18 +467,15 @@ mod tests {
     #[test]
     fn join_requests_expire_and_are_bounded() {
         use crate::fixture::START;
-        let mut cluster = Cluster::serving(&config(3));
-        let at = |after: u64| Now {
-            mono: START.mono.plus(after),
-            ..START
-        };
+        let mut admin = Admin::default();
+        let at = |after: u64| START.mono.plus(after);
         for id in 0..=PENDING_MAX as u64 {
-            cluster.note_waiting(&member(10 + id), at(0));
+            admin.record_join_request(&member(10 + id), at(0));
         }
-        assert_eq!(cluster.waiting(at(0)).len(), PENDING_MAX);
-        cluster.note_waiting(&member(10), at(5));
-        assert_eq!(cluster.waiting(at(WAITING_AGE_MAX)).len(), PENDING_MAX);
-        let left = cluster.waiting(at(WAITING_AGE_MAX + 1));
+        assert_eq!(admin.waiting(at(0)).len(), PENDING_MAX);
+        admin.record_join_request(&member(10), at(5));
+        assert_eq!(admin.waiting(at(WAITING_AGE_MAX)).len(), PENDING_MAX);
+        let left = admin.waiting(at(WAITING_AGE_MAX + 1));
         assert!(left.keys().eq([&NodeId(10)]), "node 10 retried");
     }
 
@@ -455,7 +488,7 @@ mod tests {
         let commit = |until| Commit {
             id: AdminId(1),
             base: Arc::clone(&base),
-            wish: Arc::clone(&base),
+            proposed: Arc::clone(&base),
             decided: false,
             until: START.mono.plus(until),
         };
@@ -463,7 +496,7 @@ mod tests {
         assert_eq!(cluster.admin.deadline(), Some(START.mono.plus(5)));
         cluster.admin.statuses = vec![(AdminId(2), START.mono.plus(6)); PENDING_MAX - 3];
         let is_refused = |cluster: &mut Cluster| {
-            let answer = cluster.admin(AdminId(9), AdminRequest::Status, START);
+            let answer = cluster.admin().execute(AdminId(9), AdminRequest::Status);
             matches!(answer, Err(AdminError::TooMany))
         };
         assert!(!is_refused(&mut cluster));

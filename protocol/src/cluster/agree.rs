@@ -30,22 +30,22 @@ pub type Verdict = paxos::Verdict<Arc<Config>>;
 #[derive(Clone, Debug)]
 pub struct Proposer {
     round: paxos::Proposer<Arc<Config>>,
-    wish: Arc<Config>,
+    proposed: Arc<Config>,
 }
 
 impl Proposer {
     /// Starts a round for the version after `decided`, whose `current` members are the acceptors.
-    /// It proposes `wish` unless an acceptor reports a value that may already be decided.
+    /// It proposes `proposed` unless an acceptor reports a value that may already be decided.
     #[must_use]
-    pub fn new(ballot: Ballot, decided: &Config, wish: Arc<Config>) -> Self {
+    pub fn new(ballot: Ballot, decided: &Config, proposed: Arc<Config>) -> Self {
         assert_eq!(
-            wish.version.0,
+            proposed.version.0,
             decided.version.0 + 1,
             "a proposal follows a decided version"
         );
         let acceptors = decided.voters().map(|member| member.id).collect();
         let round = paxos::Proposer::new(ballot, vec![acceptors]);
-        Self { round, wish }
+        Self { round, proposed }
     }
 
     /// This round's ballot.
@@ -67,7 +67,7 @@ impl Proposer {
         ballot: Ballot,
         accepted: Option<AcceptedValue>,
     ) -> Verdict {
-        let propose = |adopted: Option<_>| adopted.unwrap_or_else(|| Arc::clone(&self.wish));
+        let propose = |adopted: Option<_>| adopted.unwrap_or_else(|| Arc::clone(&self.proposed));
         self.round.on_promise(from, ballot, accepted, propose)
     }
 
@@ -88,7 +88,7 @@ mod tests {
         config(1).with_members((1..=members).map(member).collect())
     }
 
-    fn wish(base: &Config, extra: u64) -> Arc<Config> {
+    fn proposed(base: &Config, extra: u64) -> Arc<Config> {
         let mut members = base.current.clone();
         members.push(member(extra));
         Arc::new(base.with_members(members))
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn a_value_that_may_be_decided_is_adopted() {
         let base = decided(3);
-        let (mine, theirs) = (wish(&base, 10), wish(&base, 11));
+        let (mine, theirs) = (proposed(&base, 10), proposed(&base, 11));
         let mut acceptor = Acceptor::default();
         acceptor
             .accept(ballot(5, 2), Arc::clone(&theirs))
@@ -115,8 +115,8 @@ mod tests {
             proposer.on_promise(NodeId(3), ballot(9, 1), None),
             Verdict::Pending
         );
-        let told = acceptor.prepare(ballot(9, 1)).expect("higher");
-        let verdict = proposer.on_promise(NodeId(2), ballot(9, 1), told);
+        let reported = acceptor.prepare(ballot(9, 1)).expect("higher");
+        let verdict = proposer.on_promise(NodeId(2), ballot(9, 1), reported);
         assert_eq!(verdict, Verdict::Accept(Arc::clone(&theirs)));
         assert_eq!(
             proposer.on_accepted(NodeId(1), ballot(9, 1)),
@@ -148,7 +148,7 @@ mod tests {
         let base = decided(3);
         let mut acceptor = Acceptor::default();
         acceptor
-            .accept(ballot(5, 2), wish(&base, 10))
+            .accept(ballot(5, 2), proposed(&base, 10))
             .expect("nothing promised");
         acceptor.prepare(ballot(7, 3)).expect("higher");
         let mut again = Acceptor::decode(&acceptor.encode().expect("encodes")).expect("decodes");
@@ -156,16 +156,16 @@ mod tests {
         let refused = Err(Rejected {
             promised: ballot(7, 3),
         });
-        assert_eq!(again.accept(ballot(5, 2), wish(&base, 10)), refused);
+        assert_eq!(again.accept(ballot(5, 2), proposed(&base, 10)), refused);
         assert!(again.prepare(ballot(6, 9)).is_err());
-        assert!(again.accept(ballot(7, 3), wish(&base, 11)).is_ok());
+        assert!(again.accept(ballot(7, 3), proposed(&base, 11)).is_ok());
     }
 
     #[test]
     fn damaged_state_is_an_error() {
         let mut acceptor = Acceptor::default();
         acceptor
-            .accept(ballot(5, 2), wish(&decided(2), 10))
+            .accept(ballot(5, 2), proposed(&decided(2), 10))
             .expect("nothing promised");
         let bytes = acceptor.encode().expect("encodes");
         for len in 0..bytes.len() {
@@ -197,7 +197,7 @@ mod tests {
             for step in 1..400_u64 {
                 if rng.between(0, 12) == 0 {
                     let who = rng.between(0, 3) as usize;
-                    let mine = wish(&base, 20 + who as u64);
+                    let mine = proposed(&base, 20 + who as u64);
                     let proposer = Proposer::new(ballot(step, who as u64), &base, mine);
                     air.extend(
                         ids.iter()
@@ -221,8 +221,8 @@ mod tests {
                 let index = ids.iter().position(|id| *id == to).expect("known");
                 let verdict = match message {
                     Wire::Prepare(who, b) => {
-                        if let Ok(told) = acceptors[index].prepare(b) {
-                            air.push((to, Wire::Promise(who, to, b, told)));
+                        if let Ok(reported) = acceptors[index].prepare(b) {
+                            air.push((to, Wire::Promise(who, to, b, reported)));
                         }
                         Verdict::Pending
                     }
@@ -232,9 +232,9 @@ mod tests {
                         }
                         Verdict::Pending
                     }
-                    Wire::Promise(who, from, b, told) => proposers[who]
+                    Wire::Promise(who, from, b, reported) => proposers[who]
                         .as_mut()
-                        .map_or(Verdict::Pending, |p| p.on_promise(from, b, told)),
+                        .map_or(Verdict::Pending, |p| p.on_promise(from, b, reported)),
                     Wire::Accepted(who, from, b) => proposers[who]
                         .as_mut()
                         .map_or(Verdict::Pending, |p| p.on_accepted(from, b)),

@@ -9,12 +9,17 @@ use std::sync::Arc;
 
 use torc_ring::change::stage;
 use torc_ring::config::{MEMBERS_MAX, WEIGHT_MAX, is_node_name};
-use torc_ring::{ClusterId, Config, ConfigVersion, Member, NodeId, RingChange};
+use torc_ring::region::is_region_name;
+use torc_ring::{
+    ClusterId, Config, ConfigVersion, DEFAULT_REGION, Feature, Member, NodeId, RingChange,
+};
 
-use super::{Cluster, RESEND};
+use super::admin::Admin;
+use super::context::{Context, RESEND};
+use super::vote::Votes;
 use crate::io::cluster::{ChangeOutcome, ClusterEvent};
 use crate::types::rng::Rng;
-use crate::types::time::{MS, Mono, Now, SECOND};
+use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JOINERS_MAX, JoinRefusal};
 
 /// Joins that arrive within this time become one change, in microseconds.
@@ -34,6 +39,51 @@ pub(super) struct Changes {
     ids: Rng,
 }
 
+/// The fields of [`ClusterMessage::Join`].
+pub(super) struct JoinRequest {
+    pub(super) protocol: u32,
+    pub(super) version: ConfigVersion,
+    pub(super) cluster: ClusterId,
+    pub(super) member: Member,
+    pub(super) replaces: Option<String>,
+}
+
+impl JoinRequest {
+    /// Returns the request in either of the two join messages.
+    pub(super) fn of(message: ClusterMessage) -> Option<Self> {
+        match message {
+            ClusterMessage::Join {
+                protocol,
+                version,
+                cluster,
+                member,
+                replaces,
+            } => Some(Self {
+                protocol,
+                version,
+                cluster,
+                member,
+                replaces,
+            }),
+            ClusterMessage::JoinRegion {
+                protocol,
+                version,
+                cluster,
+                member,
+                replaces,
+                region,
+            } => Some(Self {
+                protocol,
+                version,
+                cluster,
+                member: Member { region, ..member },
+                replaces,
+            }),
+            _ => None,
+        }
+    }
+}
+
 /// A node that has requested to join.
 #[derive(Debug)]
 struct Joiner {
@@ -49,7 +99,7 @@ struct Change {
     base: Arc<Config>,
     joiners: BTreeMap<NodeId, Joiner>,
     /// The proposed joint config.
-    wish: Option<Arc<Config>>,
+    proposed: Option<Arc<Config>>,
     step: Step,
     deadline: Mono,
     resend_at: Mono,
@@ -62,40 +112,20 @@ enum Step {
     Proposing,
 }
 
-impl Changes {
-    pub(super) fn new(seed: u64) -> Self {
-        Self {
-            gathered: BTreeMap::new(),
-            gather_until: None,
-            running: None,
-            ids: Rng::new(seed),
-        }
-    }
-
-    pub(super) fn leads(&self, config: &Config) -> bool {
-        let wish = self.running.as_ref().and_then(|run| run.wish.as_ref());
-        wish.is_some_and(|wish| **wish == *config)
-    }
-
-    pub(super) fn deadline(&self) -> Option<Mono> {
-        let running = self
-            .running
-            .as_ref()
-            .map(|change| change.deadline.min(change.resend_at));
-        [self.gather_until, running].into_iter().flatten().min()
-    }
-}
-
 /// Returns why `member` cannot join `config`, if so. It may reuse the name and address of `dead`.
 fn refusal_of(config: &Config, member: &Member, dead: Option<NodeId>) -> Option<JoinRefusal> {
     let address_is_valid = |address: &str| !address.is_empty() && address.len() <= ADDRESS_LEN_MAX;
     let is_valid = is_node_name(&member.name)
         && member.zone.len() <= ZONE_LEN_MAX
+        && is_region_name(&member.region)
         && (1..=WEIGHT_MAX).contains(&member.weight)
         && address_is_valid(&member.peer)
         && address_is_valid(&member.http);
     if !is_valid {
         return Some(JoinRefusal::BadMember);
+    }
+    if let Some(refusal) = region_refusal(config, member, dead) {
+        return Some(refusal);
     }
     let others = || config.all_members().filter(|other| Some(other.id) != dead);
     if others().any(|other| other.name == member.name) {
@@ -114,20 +144,67 @@ fn refusal_of(config: &Config, member: &Member, dead: Option<NodeId>) -> Option<
     })
 }
 
-impl Cluster {
+fn region_refusal(config: &Config, member: &Member, dead: Option<NodeId>) -> Option<JoinRefusal> {
+    if let Some(dead) = dead.and_then(|id| config.member(id))
+        && dead.region != member.region
+    {
+        let (name, region) = (dead.name.clone(), dead.region.clone());
+        return Some(JoinRefusal::OtherRegion { name, region });
+    }
+    if member.region != DEFAULT_REGION {
+        return (!config.supports(Feature::Regions)).then_some(JoinRefusal::RegionsNotFinalized);
+    }
+    // A forgotten `--region` would otherwise found a region without replicas.
+    let regions = config.regions();
+    (!regions.contains(&DEFAULT_REGION)).then(|| JoinRefusal::RegionRequired {
+        regions: regions.join(", "),
+    })
+}
+
+impl Changes {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            gathered: BTreeMap::new(),
+            gather_until: None,
+            running: None,
+            ids: Rng::new(seed),
+        }
+    }
+
+    pub(super) fn leads(&self, config: &Config) -> bool {
+        let proposed = self.running.as_ref().and_then(|run| run.proposed.as_ref());
+        proposed.is_some_and(|proposed| **proposed == *config)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Mono> {
+        let running = self
+            .running
+            .as_ref()
+            .map(|change| change.deadline.min(change.resend_at));
+        [self.gather_until, running].into_iter().flatten().min()
+    }
+
     pub(super) fn on_join(
         &mut self,
+        cx: &mut Context,
+        votes: &Votes,
+        admin: &mut Admin,
         from: NodeId,
-        (protocol, version, cluster): (u32, ConfigVersion, ClusterId),
-        (member, replaces): (Member, Option<String>),
-        now: Now,
+        request: JoinRequest,
     ) {
-        let Some(latest) = self.acting() else {
-            self.send(from, ClusterMessage::JoinBusy);
+        let JoinRequest {
+            protocol,
+            version,
+            cluster,
+            member,
+            replaces,
+        } = request;
+        let Some(latest) = cx.acting() else {
+            cx.fx.send(from, ClusterMessage::JoinBusy);
             return;
         };
         if latest.member(from).is_some() {
-            self.publish_to(from, &latest);
+            cx.publish_to(from, &latest);
             return;
         }
         let other_protocol = (protocol != CLUSTER_PROTOCOL).then_some(JoinRefusal::Protocol {
@@ -141,23 +218,22 @@ impl Cluster {
         let not_itself = (member.id != from).then_some(JoinRefusal::BadMember);
         let dead = match other_protocol.or(other_cluster).or(not_itself) {
             Some(refusal) => Err(refusal),
-            None => self.replaced(&latest, replaces, now),
+            None => Self::replaced(cx, &latest, replaces),
         };
         let dead = match dead {
             Ok(dead) => dead,
             Err(refusal) => {
-                self.refuse(from, refusal);
+                Self::refuse(cx, from, refusal);
                 return;
             }
         };
         if let Some(refusal) = refusal_of(&latest, &member, dead) {
-            self.refuse(from, refusal);
+            Self::refuse(cx, from, refusal);
             return;
         }
-        self.note_waiting(&member, now);
-        let staged = self.changes.gathered.contains_key(&from)
+        admin.record_join_request(&member, cx.now.mono);
+        let staged = self.gathered.contains_key(&from)
             || self
-                .changes
                 .running
                 .as_ref()
                 .is_some_and(|run| run.joiners.contains_key(&from));
@@ -165,31 +241,28 @@ impl Cluster {
             return;
         }
         if let Some(refusal) = self.clash_with_gathered(&member) {
-            self.refuse(from, refusal);
+            Self::refuse(cx, from, refusal);
             return;
         }
         let can_begin = version == latest.version
             && latest.target.is_none()
-            && self.configs.is_settled()
-            && self.votes.is_quiet()
-            && self.changes.running.is_none()
-            && self.changes.gathered.len() < JOINERS_MAX.min(MEMBERS_MAX - latest.current.len());
+            && cx.configs.is_settled()
+            && votes.is_quiet()
+            && self.running.is_none()
+            && self.gathered.len() < JOINERS_MAX.min(MEMBERS_MAX - latest.current.len());
         if !can_begin {
-            self.send(from, ClusterMessage::JoinBusy);
+            cx.fx.send(from, ClusterMessage::JoinBusy);
             return;
         }
-        self.changes.gathered.insert(from, Joiner { member, dead });
-        self.changes
-            .gather_until
-            .get_or_insert(now.mono.plus(GATHER));
+        self.gathered.insert(from, Joiner { member, dead });
+        self.gather_until.get_or_insert(cx.now.mono.plus(GATHER));
     }
 
     /// Resolves the dead member that a joiner replaces, if any.
     fn replaced(
-        &self,
+        cx: &Context,
         config: &Config,
         replaces: Option<String>,
-        now: Now,
     ) -> Result<Option<NodeId>, JoinRefusal> {
         let Some(name) = replaces else {
             return Ok(None);
@@ -198,14 +271,13 @@ impl Cluster {
         let mut members = config.current.iter();
         match members.find(|m| m.name == name || Some(m.id) == id) {
             None => Err(JoinRefusal::NoSuchMember { name }),
-            Some(member) if self.is_alive(member.id, now) => Err(JoinRefusal::Alive { name }),
+            Some(member) if cx.is_alive(member.id) => Err(JoinRefusal::Alive { name }),
             Some(member) => Ok(Some(member.id)),
         }
     }
 
     fn clash_with_gathered(&self, member: &Member) -> Option<JoinRefusal> {
         let clash = self
-            .changes
             .gathered
             .values()
             .map(|other| &other.member)
@@ -221,49 +293,49 @@ impl Cluster {
         })
     }
 
-    fn refuse(&mut self, joiner: NodeId, refusal: JoinRefusal) {
-        self.event(ClusterEvent::JoinerRefused {
+    fn refuse(cx: &mut Context, joiner: NodeId, refusal: JoinRefusal) {
+        cx.fx.event(ClusterEvent::JoinerRefused {
             joiner,
             refusal: refusal.clone(),
         });
-        self.send(joiner, ClusterMessage::JoinRefused { refusal });
+        cx.fx.send(joiner, ClusterMessage::JoinRefused { refusal });
     }
 
-    fn begin_change(&mut self, now: Now) {
-        let joiners = std::mem::take(&mut self.changes.gathered);
-        let base = self.acting().filter(|latest| {
-            self.configs.is_settled()
-                && self.votes.is_quiet()
+    fn begin_change(&mut self, cx: &mut Context, votes: &Votes) {
+        let joiners = std::mem::take(&mut self.gathered);
+        let base = cx.acting().filter(|latest| {
+            cx.configs.is_settled()
+                && votes.is_quiet()
                 && joiners
                     .values()
                     .all(|joiner| refusal_of(latest, &joiner.member, joiner.dead).is_none())
         });
         let Some(base) = base else {
             for joiner in joiners.keys() {
-                self.send(*joiner, ClusterMessage::JoinBusy);
+                cx.fx.send(*joiner, ClusterMessage::JoinBusy);
             }
             return;
         };
         let names = joiners.keys().copied().collect();
-        self.event(ClusterEvent::Change {
+        cx.fx.event(ClusterEvent::Change {
             joiners: names,
             outcome: ChangeOutcome::Started,
         });
-        self.changes.running = Some(Change {
-            id: self.changes.ids.next_u64(),
+        self.running = Some(Change {
+            id: self.ids.next_u64(),
             base,
             joiners,
-            wish: None,
+            proposed: None,
             step: Step::Probing(BTreeMap::new()),
-            deadline: now.mono.plus(PROBE_WAIT),
-            resend_at: now.mono.plus(RESEND),
+            deadline: cx.now.mono.plus(PROBE_WAIT),
+            resend_at: cx.now.mono.plus(RESEND),
         });
-        self.ask_members();
+        self.ask_members(cx);
     }
 
     /// Sends the probe to the members that have not yet reached all joiners.
-    fn ask_members(&mut self) {
-        let Some(change) = &self.changes.running else {
+    fn ask_members(&mut self, cx: &mut Context) {
+        let Some(change) = &self.running else {
             return;
         };
         let Step::Probing(reached) = &change.step else {
@@ -281,12 +353,12 @@ impl Cluster {
             joiners,
         };
         for member in silent {
-            self.send(member, message.clone());
+            cx.fx.send(member, message.clone());
         }
     }
 
     pub(super) fn on_probed(&mut self, from: NodeId, id: u64, reached_by: &[NodeId]) {
-        let running = self.changes.running.as_mut();
+        let running = self.running.as_mut();
         let Some(change) = running.filter(|change| change.id == id) else {
             return;
         };
@@ -305,8 +377,8 @@ impl Cluster {
     }
 
     /// Ends probing once a majority has reached each joiner, or at the timeout.
-    fn judge_probing(&mut self, now: Now) {
-        let Some(change) = &mut self.changes.running else {
+    fn finish_probing(&mut self, cx: &mut Context, votes: &mut Votes) {
+        let Some(change) = &mut self.running else {
             return;
         };
         let Step::Probing(reached) = &change.step else {
@@ -315,7 +387,7 @@ impl Cluster {
         let members = change.base.current.len();
         let count = |joiner: &NodeId| reached.get(joiner).map_or(0, BTreeSet::len);
         let is_reached = |joiner: &NodeId| count(joiner) > members / 2;
-        if change.deadline > now.mono && !change.joiners.keys().all(is_reached) {
+        if change.deadline > cx.now.mono && !change.joiners.keys().all(is_reached) {
             return;
         }
         let lost: Vec<(NodeId, JoinRefusal)> = change
@@ -340,18 +412,18 @@ impl Cluster {
             .joiners
             .retain(|joiner, _| lost.iter().all(|(id, _)| id != joiner));
         if change.joiners.is_empty() {
-            self.changes.running = None;
+            self.running = None;
         } else {
-            self.propose_joint(now);
+            self.propose_joint(cx, votes);
         }
         for (joiner, refusal) in lost {
-            self.refuse(joiner, refusal);
+            Self::refuse(cx, joiner, refusal);
         }
     }
 
     /// Proposes the joint config that adds the reachable joiners.
-    fn propose_joint(&mut self, now: Now) {
-        let Some(change) = &mut self.changes.running else {
+    fn propose_joint(&mut self, cx: &mut Context, votes: &mut Votes) {
+        let Some(change) = &mut self.running else {
             return;
         };
         let changes: Vec<RingChange> = change
@@ -367,29 +439,29 @@ impl Cluster {
             .iter()
             .map(|(&node, joiner)| (node, joiner.member.clone()));
         let staged = stage(&change.base, &changes, &waiting.collect());
-        let Ok(wish) = staged else {
-            self.postpone_change();
+        let Ok(proposed) = staged else {
+            self.postpone_change(cx);
             return;
         };
-        let wish = Arc::new(wish);
+        let proposed = Arc::new(proposed);
         change.step = Step::Proposing;
-        change.wish = Some(Arc::clone(&wish));
+        change.proposed = Some(Arc::clone(&proposed));
         let joiners = change.joiners.keys().copied().collect();
-        if self.propose(wish, now) {
-            self.event(ClusterEvent::Change {
+        if votes.propose(cx, proposed) {
+            cx.fx.event(ClusterEvent::Change {
                 joiners,
                 outcome: ChangeOutcome::Proposed,
             });
         } else {
-            self.postpone_change();
+            self.postpone_change(cx);
         }
     }
 
     /// Reports that the proposal's outcome is unknown after a timeout. The proposal continues.
-    pub(super) fn change_unknown(&mut self) {
-        if let Some(change) = &self.changes.running {
+    pub(super) fn on_unknown(&mut self, cx: &mut Context) {
+        if let Some(change) = &self.running {
             let joiners = change.joiners.keys().copied().collect();
-            self.event(ClusterEvent::Change {
+            cx.fx.event(ClusterEvent::Change {
                 joiners,
                 outcome: ChangeOutcome::Unknown,
             });
@@ -397,12 +469,8 @@ impl Cluster {
     }
 
     /// Ends the running change if `config` is newer than its base.
-    pub(super) fn change_decided(&mut self, config: &Config) {
-        let Some(change) = self
-            .changes
-            .running
-            .take_if(|c| c.base.version < config.version)
-        else {
+    pub(super) fn on_decided(&mut self, cx: &mut Context, config: &Config) {
+        let Some(change) = self.running.take_if(|c| c.base.version < config.version) else {
             return;
         };
         let (taken, left): (Vec<NodeId>, Vec<NodeId>) = change
@@ -410,18 +478,18 @@ impl Cluster {
             .into_keys()
             .partition(|joiner| config.member(*joiner).is_some());
         for joiner in &left {
-            self.send(*joiner, ClusterMessage::JoinBusy);
+            cx.fx.send(*joiner, ClusterMessage::JoinBusy);
         }
         if !taken.is_empty() {
             let outcome = ChangeOutcome::Committed;
-            self.event(ClusterEvent::Change {
+            cx.fx.event(ClusterEvent::Change {
                 joiners: taken,
                 outcome,
             });
         }
         if !left.is_empty() {
             let outcome = ChangeOutcome::Postponed;
-            self.event(ClusterEvent::Change {
+            cx.fx.event(ClusterEvent::Change {
                 joiners: left,
                 outcome,
             });
@@ -429,38 +497,34 @@ impl Cluster {
     }
 
     /// Abandons the running change and tells its joiners to retry.
-    fn postpone_change(&mut self) {
-        let Some(change) = self.changes.running.take() else {
+    fn postpone_change(&mut self, cx: &mut Context) {
+        let Some(change) = self.running.take() else {
             return;
         };
         for joiner in change.joiners.keys() {
-            self.send(*joiner, ClusterMessage::JoinBusy);
+            cx.fx.send(*joiner, ClusterMessage::JoinBusy);
         }
         let joiners = change.joiners.into_keys().collect();
         let outcome = ChangeOutcome::Postponed;
-        self.event(ClusterEvent::Change { joiners, outcome });
+        cx.fx.event(ClusterEvent::Change { joiners, outcome });
     }
 
-    pub(super) fn tick_changes(&mut self, now: Now) {
-        if self
-            .changes
-            .gather_until
-            .is_some_and(|until| until <= now.mono)
-        {
-            self.changes.gather_until = None;
-            self.begin_change(now);
+    pub(super) fn tick(&mut self, cx: &mut Context, votes: &mut Votes) {
+        if self.gather_until.is_some_and(|until| until <= cx.now.mono) {
+            self.gather_until = None;
+            self.begin_change(cx, votes);
         }
-        self.judge_probing(now);
-        let Some(change) = &mut self.changes.running else {
+        self.finish_probing(cx, votes);
+        let Some(change) = &mut self.running else {
             return;
         };
         if matches!(change.step, Step::Proposing) {
             // The proposal has its own timers.
-            change.resend_at = now.mono.plus(SECOND);
-            change.deadline = now.mono.plus(SECOND);
-        } else if change.resend_at <= now.mono {
-            change.resend_at = now.mono.plus(RESEND);
-            self.ask_members();
+            change.resend_at = cx.now.mono.plus(SECOND);
+            change.deadline = cx.now.mono.plus(SECOND);
+        } else if change.resend_at <= cx.now.mono {
+            change.resend_at = cx.now.mono.plus(RESEND);
+            self.ask_members(cx);
         }
     }
 }

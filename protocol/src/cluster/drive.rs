@@ -13,11 +13,12 @@ use std::sync::Arc;
 
 use torc_ring::{ChangeEnd, Config, NodeId, PartitionId, Quorum, Ring, RingVersion};
 
-use super::{Cluster, RESEND};
+use super::context::{Context, RESEND};
+use super::vote::Votes;
 use crate::io::admin::Progress;
 use crate::io::cluster::ClusterEvent;
 use crate::mutant::Mutant;
-use crate::types::time::{Mono, Now, SECOND};
+use crate::types::time::{Mono, SECOND};
 use crate::wire::cluster::ClusterMessage;
 
 /// Delay before a member takes over a joint phase without a driver, in microseconds.
@@ -25,7 +26,7 @@ const DRIVE_AFTER: (u64, u64) = (2 * SECOND, 4 * SECOND);
 /// The polling interval grows by one step for each multiple of this many members.
 const ASK_MEMBERS: u64 = 64;
 /// Timeout for aborting a joint phase with unreachable target replicas, in microseconds.
-const PATIENCE: u64 = 10 * SECOND;
+const TARGET_TIMEOUT: u64 = 10 * SECOND;
 /// Time for which a status request keeps this node polling progress, in microseconds.
 const WATCH: u64 = 10 * SECOND;
 
@@ -40,51 +41,18 @@ pub(super) struct Drive {
     ask_at: Mono,
     /// Progress is polled until this time because of a status request.
     watched_until: Mono,
-    told: BTreeMap<NodeId, Progress>,
+    reported: BTreeMap<NodeId, Progress>,
     /// The joint config, kept to compute `owners` lazily: few changes stall long enough to need them.
     joint: Option<Arc<Config>>,
     /// The distinct pairs of current and target replica sets of the moving partitions.
     owners: Vec<(Owners, Owners)>,
-    judge_at: Mono,
+    check_at: Mono,
     own: (RingVersion, Progress),
     changed: bool,
 }
 
 /// A partition's replicas, and how many are needed to serve it: the read or write quorum, capped at a majority.
 type Owners = (Vec<NodeId>, usize);
-
-impl Drive {
-    pub(super) fn new(now: Mono) -> Self {
-        Self {
-            ring: RingVersion(0),
-            since: now,
-            driving: false,
-            take_over_at: now,
-            ask_at: now,
-            watched_until: Mono(0),
-            told: BTreeMap::new(),
-            joint: None,
-            owners: Vec::new(),
-            judge_at: now,
-            own: (RingVersion(0), Progress::default()),
-            changed: false,
-        }
-    }
-
-    pub(super) fn told(&self, node: NodeId) -> Option<Progress> {
-        self.told.get(&node).copied()
-    }
-
-    pub(super) fn deadline(&self) -> Option<Mono> {
-        if self.ring == RingVersion(0) {
-            return None;
-        }
-        let asks = self.driving || self.watched_until > self.ask_at;
-        let drive = (!self.driving).then_some(self.take_over_at);
-        let timers = [asks.then_some(self.ask_at), drive, Some(self.judge_at)];
-        timers.into_iter().flatten().min()
-    }
-}
 
 /// The members that must report completion before a switch: target members and those leaving gracefully.
 fn needed(config: &Config) -> impl Iterator<Item = NodeId> + '_ {
@@ -98,52 +66,78 @@ fn needed(config: &Config) -> impl Iterator<Item = NodeId> + '_ {
     target.chain(leavers)
 }
 
-impl Cluster {
+impl Drive {
+    pub(super) fn new(now: Mono) -> Self {
+        Self {
+            ring: RingVersion(0),
+            since: now,
+            driving: false,
+            take_over_at: now,
+            ask_at: now,
+            watched_until: Mono(0),
+            reported: BTreeMap::new(),
+            joint: None,
+            owners: Vec::new(),
+            check_at: now,
+            own: (RingVersion(0), Progress::default()),
+            changed: false,
+        }
+    }
+
+    pub(super) fn reported(&self, node: NodeId) -> Option<Progress> {
+        self.reported.get(&node).copied()
+    }
+
+    pub(super) fn deadline(&self) -> Option<Mono> {
+        if self.ring == RingVersion(0) {
+            return None;
+        }
+        let asks = self.driving || self.watched_until > self.ask_at;
+        let drive = (!self.driving).then_some(self.take_over_at);
+        let timers = [asks.then_some(self.ask_at), drive, Some(self.check_at)];
+        timers.into_iter().flatten().min()
+    }
+
     /// Handles a config that was decided, or loaded at startup. `led` is true if this node committed it.
-    pub(super) fn drive_decided(&mut self, config: &Arc<Config>, led: bool, now: Now) {
+    pub(super) fn on_decided(&mut self, cx: &mut Context, config: &Arc<Config>, led: bool) {
         let ring = match config.target {
             Some(_) => config.ring_version,
             None => RingVersion(0),
         };
-        if ring == self.drive.ring {
+        if ring == self.ring {
             return;
         }
         let take_over_at = if led {
-            now.mono
+            cx.now.mono
         } else {
-            self.jitter(now, DRIVE_AFTER.0, DRIVE_AFTER.1)
+            cx.jitter(DRIVE_AFTER.0, DRIVE_AFTER.1)
         };
-        let own = self.drive.own;
-        self.drive = Drive {
+        let own = self.own;
+        *self = Self {
             ring,
             take_over_at,
             own,
-            judge_at: now.mono.plus(SECOND),
+            check_at: cx.now.mono.plus(SECOND),
             joint: Some(Arc::clone(config)),
-            ..Drive::new(now.mono)
+            ..Self::new(cx.now.mono)
         };
     }
 
     /// Records that this node's shards have all the data that it gains under `ring`.
     pub(super) fn on_covered(&mut self, ring: RingVersion) {
-        // The node may have lost data. Its shards restart the transfer under a new ring version.
-        if !self.recovery.may_serve() {
-            return;
+        if self.own.0 < ring {
+            self.own = (ring, Progress::default());
         }
-        self.recovery_covered(ring);
-        if self.drive.own.0 < ring {
-            self.drive.own = (ring, Progress::default());
-        }
-        if self.drive.own.0 == ring {
-            self.drive.own.1.covered = true;
-            self.drive.changed = true;
+        if self.own.0 == ring {
+            self.own.1.covered = true;
+            self.changed = true;
         }
     }
 
     pub(super) fn on_own_progress(&mut self, ring: RingVersion, progress: Progress) {
-        if self.drive.own.0 <= ring {
-            let covered = self.drive.own.0 == ring && self.drive.own.1.covered;
-            self.drive.own = (
+        if self.own.0 <= ring {
+            let covered = self.own.0 == ring && self.own.1.covered;
+            self.own = (
                 ring,
                 Progress {
                     covered,
@@ -154,147 +148,159 @@ impl Cluster {
     }
 
     /// Responds to a progress request.
-    pub(super) fn on_ask(&mut self, from: NodeId, ring: RingVersion, drives: bool, now: Now) {
-        if drives && from != self.node && ring == self.drive.ring && !self.drive.driving {
-            self.drive.take_over_at = self.jitter(now, DRIVE_AFTER.0, DRIVE_AFTER.1);
+    pub(super) fn on_ask(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        ring: RingVersion,
+        drives: bool,
+    ) {
+        if drives && from != cx.node && ring == self.ring && !self.driving {
+            self.take_over_at = cx.jitter(DRIVE_AFTER.0, DRIVE_AFTER.1);
         }
-        let applied = self
+        let applied = cx
             .configs
             .applied_config()
             .map(|config| config.ring_version);
         if applied != Some(ring) {
             return;
         }
-        let progress = match self.drive.own {
-            (own, progress) if own == ring || self.has(Mutant::StaleCompletion) => progress,
+        let progress = match self.own {
+            (own, progress) if own == ring || cx.fx.has(Mutant::StaleCompletion) => progress,
             _ => Progress::default(),
         };
-        self.send(from, ClusterMessage::Progress { ring, progress });
+        cx.fx
+            .send(from, ClusterMessage::Progress { ring, progress });
     }
 
-    pub(super) fn on_progress(&mut self, from: NodeId, ring: RingVersion, progress: Progress) {
-        let this_one = ring == self.drive.ring || self.has(Mutant::StaleCompletion);
-        if this_one && self.drive.ring > RingVersion(0) {
-            let told = self.drive.told.entry(from).or_default();
+    pub(super) fn on_progress(
+        &mut self,
+        cx: &Context,
+        from: NodeId,
+        ring: RingVersion,
+        progress: Progress,
+    ) {
+        let this_one = ring == self.ring || cx.fx.has(Mutant::StaleCompletion);
+        if this_one && self.ring > RingVersion(0) {
+            let reported = self.reported.entry(from).or_default();
             // Completion is permanent, even if the node restarts and its counters reset.
-            let covered = told.covered || progress.covered;
-            *told = Progress {
+            let covered = reported.covered || progress.covered;
+            *reported = Progress {
                 covered,
                 ..progress
             };
-            self.drive.changed |= covered;
+            self.changed |= covered;
         }
     }
 
     /// Keeps polling for a while after a status request. Returns whether the known progress is stale.
-    pub(super) fn watch_progress(&mut self, now: Now) -> bool {
-        let stale = self.drive.ring > RingVersion(0)
-            && !self.drive.driving
-            && self.drive.watched_until <= now.mono;
-        self.drive.watched_until = now.mono.plus(WATCH);
+    pub(super) fn watch_progress(&mut self, cx: &Context) -> bool {
+        let stale =
+            self.ring > RingVersion(0) && !self.driving && self.watched_until <= cx.now.mono;
+        self.watched_until = cx.now.mono.plus(WATCH);
         if stale {
-            self.drive.ask_at = now.mono;
+            self.ask_at = cx.now.mono;
         }
         stale
     }
 
-    pub(super) fn is_complete(&self, config: &Config) -> bool {
-        let covered = |id: &NodeId| self.drive.told(*id).is_some_and(|p| p.covered);
-        if self.has(Mutant::SwitchEarly) {
+    pub(super) fn is_complete(&self, cx: &Context, config: &Config) -> bool {
+        let covered = |id: &NodeId| self.reported(*id).is_some_and(|p| p.covered);
+        if cx.fx.has(Mutant::SwitchEarly) {
             return needed(config).any(|id| covered(&id));
         }
         needed(config).all(|id| covered(&id))
     }
 
-    pub(super) fn tick_drive(&mut self, now: Now) {
-        if self.drive.ring == RingVersion(0) {
+    pub(super) fn tick(&mut self, cx: &mut Context, votes: &mut Votes) {
+        if self.ring == RingVersion(0) {
             return;
         }
-        let Some(latest) = self.configs.latest().cloned() else {
+        let Some(latest) = cx.configs.latest().cloned() else {
             return;
         };
         // A joiner, or a node that is not serving yet, only observes.
-        let acts = self.acting().is_some();
-        self.drive.driving &= acts;
-        if !self.drive.driving && self.drive.take_over_at <= now.mono {
-            self.drive.driving = acts;
-            self.drive.ask_at = now.mono;
-            self.drive.take_over_at = now.mono.plus(DRIVE_AFTER.1);
+        let acts = cx.acting().is_some();
+        self.driving &= acts;
+        if !self.driving && self.take_over_at <= cx.now.mono {
+            self.driving = acts;
+            self.ask_at = cx.now.mono;
+            self.take_over_at = cx.now.mono.plus(DRIVE_AFTER.1);
         }
-        let asks = self.drive.driving || self.drive.watched_until > now.mono;
-        if asks && self.drive.ask_at <= now.mono {
-            self.ask_progress(&latest, now);
+        let asks = self.driving || self.watched_until > cx.now.mono;
+        if asks && self.ask_at <= cx.now.mono {
+            self.ask_progress(cx, &latest);
         } else if !asks {
-            self.drive.ask_at = self.drive.ask_at.max(self.drive.watched_until);
+            self.ask_at = self.ask_at.max(self.watched_until);
         }
-        if self.drive.driving && std::mem::take(&mut self.drive.changed) {
-            self.propose_switch(&latest, now);
+        if self.driving && std::mem::take(&mut self.changed) {
+            self.propose_switch(cx, votes, &latest);
         }
-        if self.drive.judge_at <= now.mono {
-            self.drive.judge_at = now.mono.plus(SECOND);
+        if self.check_at <= cx.now.mono {
+            self.check_at = cx.now.mono.plus(SECOND);
             if acts {
-                self.judge_target(&latest, now);
+                self.check_target(cx, votes, &latest);
             }
-            if self.drive.driving {
-                self.propose_switch(&latest, now);
+            if self.driving {
+                self.propose_switch(cx, votes, &latest);
             }
         }
     }
 
-    fn ask_progress(&mut self, latest: &Arc<Config>, now: Now) {
+    fn ask_progress(&mut self, cx: &mut Context, latest: &Arc<Config>) {
         let members: BTreeSet<NodeId> = needed(latest).collect();
         let every = RESEND * (1 + members.len() as u64 / ASK_MEMBERS);
-        self.drive.ask_at = now.mono.plus(every);
-        let (ring, drives) = (self.drive.ring, self.drive.driving);
+        self.ask_at = cx.now.mono.plus(every);
+        let (ring, drives) = (self.ring, self.driving);
         for member in members {
-            if !self.drive.told(member).is_some_and(|p| p.covered) {
-                self.send(member, ClusterMessage::Ask { ring, drives });
+            if !self.reported(member).is_some_and(|p| p.covered) {
+                cx.fx.send(member, ClusterMessage::Ask { ring, drives });
             }
         }
         // Also poll the completed current members, so that they know there is a driver.
         let others: Vec<NodeId> = latest.current.iter().map(|member| member.id).collect();
         for member in others {
-            if drives && self.drive.told(member).is_some_and(|p| p.covered) {
-                self.send(member, ClusterMessage::Ask { ring, drives });
+            if drives && self.reported(member).is_some_and(|p| p.covered) {
+                cx.fx.send(member, ClusterMessage::Ask { ring, drives });
             }
         }
     }
 
-    fn propose_switch(&mut self, latest: &Arc<Config>, now: Now) {
-        if self.votes.is_proposing() || !self.is_complete(latest) {
+    fn propose_switch(&mut self, cx: &mut Context, votes: &mut Votes, latest: &Arc<Config>) {
+        if votes.is_proposing() || !self.is_complete(cx, latest) {
             return;
         }
         let Some(next) = latest.switched() else {
             return;
         };
-        if self.propose(Arc::new(next), now) {
-            self.event(ClusterEvent::Switching {
+        if votes.propose(cx, Arc::new(next)) {
+            cx.fx.event(ClusterEvent::Switching {
                 ring: latest.ring_version,
             });
-        } else if !self.clock_trusted() {
+        } else if !cx.clock_trusted {
             // Leave the switch to a member with a trusted clock.
-            self.drive.driving = false;
-            self.drive.take_over_at = self.jitter(now, 2 * DRIVE_AFTER.0, 2 * DRIVE_AFTER.1);
+            self.driving = false;
+            self.take_over_at = cx.jitter(2 * DRIVE_AFTER.0, 2 * DRIVE_AFTER.1);
         }
     }
 
     /// Aborts the change if a partition's target replicas stay unreachable, which makes it
     /// unavailable. Does not abort if its current replicas could not serve it either. Relies only
     /// on this node's own view of liveness, and only while it reaches a majority that could decide.
-    fn judge_target(&mut self, latest: &Arc<Config>, now: Now) {
+    fn check_target(&mut self, cx: &mut Context, votes: &mut Votes, latest: &Arc<Config>) {
         // Wait long enough to have heard from every live member.
-        let patience = PATIENCE.max(3 * self.peers.ping_every());
+        let patience = TARGET_TIMEOUT.max(3 * cx.peers.ping_every());
         // Skip the computation while all members are reachable.
-        let silent = latest.all_members().any(|m| !self.hears(m.id, now));
-        let waited = silent && now.mono.since(self.drive.since) > patience;
-        if waited && let Some(joint) = self.drive.joint.take() {
-            self.drive.owners = moving_owners(&joint);
+        let silent = latest.all_members().any(|m| !hears(cx, m.id));
+        let waited = silent && cx.now.mono.since(self.since) > patience;
+        if waited && let Some(joint) = self.joint.take() {
+            self.owners = moving_owners(&joint, cx.node);
         }
-        let lost = waited && self.hears_majority(latest.current.iter().map(|m| m.id), now) && {
+        let lost = waited && Self::hears_majority(cx, latest.current.iter().map(|m| m.id)) && {
             let reached = |(owners, need): &Owners| {
-                owners.iter().filter(|&&node| self.hears(node, now)).count() >= *need
+                owners.iter().filter(|&&node| hears(cx, node)).count() >= *need
             };
-            let mut owners = self.drive.owners.iter();
+            let mut owners = self.owners.iter();
             owners.any(|(current, target)| reached(current) && !reached(target))
         };
         let Some(back) = latest.aborted(ChangeEnd::NoTargetQuorum) else {
@@ -302,42 +308,58 @@ impl Cluster {
         };
         if !lost {
             // The target is reachable again.
-            self.withdraw(&back);
-        } else if !self.votes.is_proposing() && self.may_abort(latest, now) {
-            self.event(ClusterEvent::TargetLost {
+            votes.withdraw(&back);
+        } else if !votes.is_proposing() && may_abort(cx, latest) {
+            cx.fx.event(ClusterEvent::TargetLost {
                 ring: latest.ring_version,
             });
-            self.propose(Arc::new(back), now);
+            votes.propose(cx, Arc::new(back));
         }
     }
 
-    fn hears_majority(&self, nodes: impl Iterator<Item = NodeId>, now: Now) -> bool {
+    fn hears_majority(cx: &Context, nodes: impl Iterator<Item = NodeId>) -> bool {
         let (mut heard, mut all) = (0, 0);
         for node in nodes {
             all += 1;
-            heard += usize::from(self.hears(node, now));
+            heard += usize::from(hears(cx, node));
         }
         heard > all / 2
     }
-
-    pub(super) fn hears(&self, node: NodeId, now: Now) -> bool {
-        node == self.node || self.peers.heard_within(node, PATIENCE, now.mono)
-    }
 }
 
-/// Returns the distinct pairs of current and target replica sets of the moving partitions.
-fn moving_owners(config: &Config) -> Vec<(Owners, Owners)> {
+fn hears(cx: &Context, node: NodeId) -> bool {
+    node == cx.node || cx.peers.heard_within(node, TARGET_TIMEOUT, cx.now.mono)
+}
+
+/// Always true, except for a deliberate bug: an abort waits for the members of the target.
+pub(super) fn may_abort(cx: &Context, latest: &Config) -> bool {
+    let mut target = latest.target.iter().flatten();
+    !cx.fx.has(Mutant::AbortNeedsTarget) || target.all(|member| hears(cx, member.id))
+}
+
+/// Returns the distinct pairs of current and target replica sets of the moving partitions, as `node` needs them.
+fn moving_owners(config: &Config, node: NodeId) -> Vec<(Owners, Owners)> {
+    let ring = Ring::compute(config);
     let sorted = |owners: &[NodeId], quorum: Quorum| {
+        let owners = if quorum == Quorum::LOCAL {
+            ring.local_owners(node, owners)
+        } else {
+            owners
+        };
         let mut owners = owners.to_vec();
         owners.sort_unstable();
         let need = quorum.required(owners.len()).min(owners.len() / 2 + 1);
         (owners, need)
     };
-    let ring = Ring::compute(config);
     let mut sets = BTreeSet::new();
     let mut seen = Vec::new();
     for bucket in &config.buckets {
-        let kind = (bucket.n, config.target_replicas(bucket), bucket.r, bucket.w);
+        let kind = (
+            config.placement(bucket),
+            config.target_placement(bucket),
+            bucket.r,
+            bucket.w,
+        );
         if seen.contains(&kind) {
             continue;
         }
@@ -357,6 +379,7 @@ fn moving_owners(config: &Config) -> Vec<(Owners, Owners)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::Cluster;
 
     use crate::fixture::{START, config, member};
     use crate::types::time::MS;
@@ -382,8 +405,8 @@ mod tests {
     fn a_majority_is_more_than_half() {
         let hears = |members: u64, heard: u64| {
             let mut cluster = Cluster::serving(&config(members));
-            (2..=heard).for_each(|id| cluster.peers.heard(NodeId(id), START.mono));
-            cluster.hears_majority((1..=members).map(NodeId), START)
+            (2..=heard).for_each(|id| cluster.cx.peers.heard(NodeId(id), START.mono));
+            Drive::hears_majority(&cluster.cx, (1..=members).map(NodeId))
         };
         assert!(!hears(3, 1) && hears(3, 2) && !hears(4, 2) && hears(4, 3));
     }
@@ -394,7 +417,7 @@ mod tests {
         let mut drive = Drive::new(START.mono);
         assert_eq!(drive.deadline(), None, "the ring does not change");
         drive.ring = RingVersion(1);
-        (drive.ask_at, drive.take_over_at, drive.judge_at) = (at(1), at(5), at(9));
+        (drive.ask_at, drive.take_over_at, drive.check_at) = (at(1), at(5), at(9));
         assert_eq!(drive.deadline(), Some(at(5)));
         drive.watched_until = at(1);
         assert_eq!(drive.deadline(), Some(at(5)));
@@ -410,25 +433,36 @@ mod tests {
     fn completion_persists_while_counters_change() {
         let (mut cluster, config) = joint(3);
         let ring = config.ring_version;
-        cluster.on_progress(NodeId(2), ring, progress(true, 5));
-        cluster.on_progress(NodeId(2), ring, progress(false, 1));
-        assert_eq!(cluster.drive.told(NodeId(2)), Some(progress(true, 1)));
-        cluster.on_progress(NodeId(3), RingVersion(ring.0 + 1), progress(true, 5));
+        cluster
+            .drive
+            .on_progress(&cluster.cx, NodeId(2), ring, progress(true, 5));
+        cluster
+            .drive
+            .on_progress(&cluster.cx, NodeId(2), ring, progress(false, 1));
+        assert_eq!(cluster.drive.reported(NodeId(2)), Some(progress(true, 1)));
+        cluster.drive.on_progress(
+            &cluster.cx,
+            NodeId(3),
+            RingVersion(ring.0 + 1),
+            progress(true, 5),
+        );
         assert_eq!(
-            cluster.drive.told(NodeId(3)),
+            cluster.drive.reported(NodeId(3)),
             None,
             "of another ring version"
         );
         // The same holds for this node's own progress.
-        cluster.on_own_progress(ring, progress(false, 3));
-        cluster.on_covered(ring);
+        cluster.drive.on_own_progress(ring, progress(false, 3));
+        cluster.drive.on_covered(ring);
         assert_eq!(cluster.drive.own, (ring, progress(true, 3)));
-        cluster.on_own_progress(ring, progress(false, 4));
+        cluster.drive.on_own_progress(ring, progress(false, 4));
         assert_eq!(cluster.drive.own, (ring, progress(true, 4)));
-        cluster.on_own_progress(RingVersion(ring.0 - 1), progress(false, 9));
+        cluster
+            .drive
+            .on_own_progress(RingVersion(ring.0 - 1), progress(false, 9));
         assert_eq!(cluster.drive.own, (ring, progress(true, 4)));
         let next = RingVersion(ring.0 + 1);
-        cluster.on_own_progress(next, progress(false, 0));
+        cluster.drive.on_own_progress(next, progress(false, 0));
         assert_eq!(cluster.drive.own, (next, progress(false, 0)));
     }
 
@@ -440,7 +474,9 @@ mod tests {
             let (mut cluster, _) = joint(3);
             cluster.drive.take_over_at = START.mono;
             cluster.drive.driving = driving;
-            cluster.on_ask(NodeId(from), ring, drives, START);
+            cluster
+                .drive
+                .on_ask(&mut cluster.cx, NodeId(from), ring, drives);
             cluster.drive.take_over_at > START.mono
         };
         assert!(postpones(2, ring, true, false));
@@ -457,7 +493,7 @@ mod tests {
             cluster.drive.ring = RingVersion(ring);
             cluster.drive.driving = driving;
             cluster.drive.watched_until = Mono(watched);
-            cluster.watch_progress(START)
+            cluster.drive.watch_progress(&cluster.cx)
         };
         let now = START.mono.0;
         assert!(stale(1, false, 0) && stale(1, false, now));
@@ -467,12 +503,22 @@ mod tests {
     #[test]
     fn only_the_driver_polls_complete_members() {
         let (mut cluster, config) = joint(4);
-        cluster.on_progress(NodeId(2), config.ring_version, progress(true, 0));
-        cluster.on_progress(NodeId(1), config.ring_version, progress(true, 0));
+        cluster.drive.on_progress(
+            &cluster.cx,
+            NodeId(2),
+            config.ring_version,
+            progress(true, 0),
+        );
+        cluster.drive.on_progress(
+            &cluster.cx,
+            NodeId(1),
+            config.ring_version,
+            progress(true, 0),
+        );
         let mut asked = |driving: bool| {
             cluster.drive.driving = driving;
-            cluster.ask_progress(&config, START);
-            let mut asked: Vec<u64> = cluster.said().iter().map(|(to, _)| to.0).collect();
+            cluster.drive.ask_progress(&mut cluster.cx, &config);
+            let mut asked: Vec<u64> = cluster.sent().iter().map(|(to, _)| to.0).collect();
             asked.sort_unstable();
             asked
         };
@@ -484,7 +530,7 @@ mod tests {
     fn large_clusters_poll_progress_less_often() {
         for (members, times) in [(3, 1), (63, 1), (64, 2), (130, 3)] {
             let (mut cluster, config) = joint(members);
-            cluster.ask_progress(&config, START);
+            cluster.drive.ask_progress(&mut cluster.cx, &config);
             assert_eq!(cluster.drive.ask_at, START.mono.plus(times * RESEND));
         }
     }

@@ -9,16 +9,17 @@ use std::sync::Arc;
 use torc_ring::{Config, ConfigVersion, NodeId, change};
 
 use super::configs::HISTORY_MAX;
-use super::{After, Cluster};
+use super::context::Context;
+use super::effects::After;
 use crate::io::store::{StateKey, Write};
-use crate::types::time::{Mono, Now, SECOND};
+use crate::types::time::{Mono, SECOND};
 use crate::wire::cluster::{CONFIGS_MAX, ClusterMessage};
 use crate::wire::{self, Blob};
 
 /// Interval between backfill requests, in microseconds.
 const ASK_EVERY: u64 = SECOND;
 /// Consecutive fruitless requests after which the backfill assumes that no member has older configs.
-const VAIN_MAX: u32 = 64;
+const FRUITLESS_MAX: u32 = 64;
 
 /// The state of the backfill.
 #[derive(Debug)]
@@ -26,7 +27,7 @@ pub(super) struct History {
     /// Versions requested at a time; reduced if they do not fit in one response.
     step: u64,
     ask_at: Option<Mono>,
-    vain: u32,
+    fruitless: u32,
     storing: bool,
 }
 
@@ -35,7 +36,7 @@ impl History {
         Self {
             step: CONFIGS_MAX as u64,
             ask_at: Some(now),
-            vain: 0,
+            fruitless: 0,
             storing: false,
         }
     }
@@ -47,55 +48,52 @@ impl History {
     pub(super) fn storing_failed(&mut self) {
         self.storing = false;
     }
-}
 
-impl Cluster {
     /// Requests older versions from a random member until the history is complete.
-    pub(super) fn tick_history(&mut self, now: Now) {
-        if self.history.ask_at.is_none_or(|at| at > now.mono) {
+    pub(super) fn tick(&mut self, cx: &mut Context) {
+        if self.ask_at.is_none_or(|at| at > cx.now.mono) {
             return;
         }
-        self.history.ask_at = Some(now.mono.plus(ASK_EVERY));
+        self.ask_at = Some(cx.now.mono.plus(ASK_EVERY));
         // Until a config is applied, the oldest version is this node's starting point.
-        let (Some(oldest), true) = (self.configs.oldest(), self.configs.applied().0 > 0) else {
+        let (Some(oldest), true) = (cx.configs.oldest(), cx.configs.applied().0 > 0) else {
             return;
         };
-        let latest = self.configs.latest_version().0;
+        let latest = cx.configs.latest_version().0;
         let is_all = oldest.0 <= 1 || latest - oldest.0 >= HISTORY_MAX / 2;
-        if is_all || self.history.vain >= VAIN_MAX {
-            self.history.ask_at = None;
+        if is_all || self.fruitless >= FRUITLESS_MAX {
+            self.ask_at = None;
             return;
         }
-        if self.history.storing {
+        if self.storing {
             return;
         }
-        let members = self.configs.latest().into_iter().flat_map(|c| &c.current);
-        let others: Vec<NodeId> = members
-            .map(|m| m.id)
-            .filter(|id| *id != self.node)
-            .collect();
+        let members = cx.configs.latest().into_iter().flat_map(|c| &c.current);
+        let others: Vec<NodeId> = members.map(|m| m.id).filter(|id| *id != cx.node).collect();
         if others.is_empty() {
             return;
         }
-        let pick = self.rng.between(0, others.len() as u64) as usize;
-        let after = ConfigVersion(oldest.0.saturating_sub(self.history.step + 1));
-        self.history.vain += 1;
-        self.send(others[pick], ClusterMessage::Fetch { after: Some(after) });
+        let pick = cx.fx.rng.between(0, others.len() as u64) as usize;
+        let after = ConfigVersion(oldest.0.saturating_sub(self.step + 1));
+        self.fruitless += 1;
+        cx.fx
+            .send(others[pick], ClusterMessage::Fetch { after: Some(after) });
     }
 
     /// Stores the older versions in a fetch response if they are contiguous with the local history.
-    pub(super) fn take_older(&mut self, theirs: ConfigVersion, configs: &[Blob]) {
-        let Some(oldest) = self
-            .configs
-            .oldest()
-            .filter(|_| self.configs.applied().0 > 0)
-        else {
+    pub(super) fn store_older(
+        &mut self,
+        cx: &mut Context,
+        theirs: ConfigVersion,
+        configs: &[Blob],
+    ) {
+        let Some(oldest) = cx.configs.oldest().filter(|_| cx.configs.applied().0 > 0) else {
             return;
         };
-        if self.history.ask_at.is_none() || self.history.storing || theirs >= oldest {
+        if self.ask_at.is_none() || self.storing || theirs >= oldest {
             return;
         }
-        let Some(next) = self.configs.at(oldest).cloned() else {
+        let Some(next) = cx.configs.at(oldest).cloned() else {
             return;
         };
         let mut older: Vec<Arc<Config>> = Vec::new();
@@ -115,7 +113,7 @@ impl Cluster {
         if older.is_empty() || !joins_up {
             // The range did not fit in one response, or the peer retains fewer versions.
             let missing = oldest.0 - theirs.0;
-            self.history.step = (self.history.step / 2).min(missing).max(1);
+            self.step = (self.step / 2).min(missing).max(1);
             return;
         }
         let mut writes = Vec::with_capacity(older.len());
@@ -127,14 +125,14 @@ impl Cluster {
             let key = StateKey::Decided(config.version);
             writes.push(Write::StatePut { key, value });
         }
-        self.history.storing = true;
-        self.history.vain = 0;
-        self.commit(writes, After::Older(older));
+        self.storing = true;
+        self.fruitless = 0;
+        cx.fx.commit(writes, After::Older(older));
     }
 
-    pub(super) fn on_older(&mut self, older: Vec<Arc<Config>>, now: Now) {
-        self.history.storing = false;
-        self.history.ask_at = Some(now.mono);
-        self.configs.keep_older(older);
+    pub(super) fn on_older(&mut self, cx: &mut Context, older: Vec<Arc<Config>>) {
+        self.storing = false;
+        self.ask_at = Some(cx.now.mono);
+        cx.configs.keep_older(older);
     }
 }

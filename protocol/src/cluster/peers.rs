@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{ClusterId, ConfigVersion, NodeId};
+use torc_ring::{ClusterId, Config, ConfigVersion, NodeId};
 
-use super::{After, Cluster, Phase, put_number};
+use super::effects::{After, Effects, put_number};
 use crate::cluster::clocks::Clocks;
 use crate::io::cluster::ClusterEvent;
 use crate::io::store::{StateKey, Write};
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, Now, SECOND, Wall};
-use crate::wire::cluster::{ClusterMessage, Standing};
+use crate::wire::cluster::Standing;
 
 /// Ping interval per peer, in microseconds. It grows with cluster size above [`PING_PEERS`]
 /// members.
@@ -41,6 +41,8 @@ struct Peer {
     bound_durable: Hlc,
     ping: Option<(u64, Mono)>,
     heard: Option<Mono>,
+    /// In microseconds. It falls at once and rises slowly, because queues and lost packets only add to a sample.
+    round_trip: Option<u64>,
 }
 
 impl Peers {
@@ -92,6 +94,11 @@ impl Peers {
     pub(super) fn decided(&self, node: NodeId) -> ConfigVersion {
         let peer = self.known.get(&node);
         peer.map_or(ConfigVersion(0), |peer| peer.decided)
+    }
+
+    /// The smoothed round trip to the member, in microseconds.
+    pub(super) fn round_trip(&self, node: NodeId) -> Option<u64> {
+        self.known.get(&node)?.round_trip
     }
 
     /// The ping interval per peer, in microseconds.
@@ -160,168 +167,99 @@ impl Peers {
         let count = ahead.len().max(1) as u64;
         ahead.get((pick % count) as usize).copied()
     }
-}
 
-impl Cluster {
-    /// Updates the peer table to match the newest config.
-    pub(super) fn sync_peers(&mut self) {
-        let Some(latest) = self.configs.latest() else {
-            return;
-        };
-        let members: BTreeSet<NodeId> = latest
-            .all_members()
-            .map(|member| member.id)
-            .filter(|id| *id != self.node && !latest.is_excluded(*id))
+    /// Updates the table to match the newest config.
+    pub(super) fn sync(&mut self, latest: &Config, own: NodeId) {
+        let ids = latest.all_members().map(|member| member.id);
+        let members: BTreeSet<NodeId> = ids
+            .filter(|id| *id != own && !latest.is_excluded(*id))
             .collect();
-        let peers = &mut self.peers;
-        let gone = peers
-            .known
-            .keys()
-            .filter(|id| !members.contains(id))
-            .copied();
-        peers.forgotten.extend(gone);
-        peers.known.retain(|id, _| members.contains(id));
-        peers.clocks.retain(|id| members.contains(&id));
+        let gone = self.known.keys().filter(|id| !members.contains(id));
+        self.forgotten.extend(gone);
+        self.known.retain(|id, _| members.contains(id));
+        self.clocks.retain(|id| members.contains(&id));
         for id in members {
-            peers.known.entry(id).or_default();
+            self.known.entry(id).or_default();
         }
     }
 
-    fn standing(&self) -> Standing {
-        Standing {
-            cluster: self.configs.latest().map(|config| config.cluster),
-            decided: self.configs.latest_version(),
-            applied: self.configs.applied(),
-            bound: self.clock.bound(),
+    /// If a round of pings is due, schedules the next one and returns the peers to ping.
+    pub(super) fn due_pings(&mut self, fx: &mut Effects, now: Mono) -> Option<Vec<NodeId>> {
+        if self.ping_at > now {
+            return None;
         }
+        let every = self.ping_every();
+        self.ping_at = now.plus(fx.rng.between(every * 9 / 10, every * 11 / 10));
+        Some(self.known.keys().copied().collect())
     }
 
-    pub(super) fn ping(&mut self, to: NodeId, now: Now) {
-        let seq = self.peers.next_seq;
-        self.peers.next_seq += 1;
-        if let Some(peer) = self.peers.known.get_mut(&to) {
-            peer.ping = Some((seq, now.mono));
+    /// Records that a ping is sent, and returns its sequence number.
+    pub(super) fn start_ping(&mut self, to: NodeId, now: Mono) -> u64 {
+        let seq = self.next_seq;
+        self.next_seq += 1;
+        if let Some(peer) = self.known.get_mut(&to) {
+            peer.ping = Some((seq, now));
         }
-        let standing = self.standing();
-        self.send(to, ClusterMessage::Ping { seq, standing });
+        seq
     }
 
-    pub(super) fn on_ping(&mut self, from: NodeId, seq: u64, standing: Standing, now: Now) {
-        if self.is_foreign(from, standing.cluster) {
-            return;
-        }
-        self.take_standing(from, standing);
-        let standing = self.standing();
-        self.send(
-            from,
-            ClusterMessage::Pong {
-                seq,
-                wall: now.wall.0,
-                standing,
-            },
-        );
-    }
-
+    /// Samples the peer's clock. Returns whether the pong answers the outstanding ping.
     pub(super) fn on_pong(
         &mut self,
+        fx: &mut Effects,
         from: NodeId,
-        (seq, wall): (u64, u64),
-        standing: Standing,
+        seq: u64,
+        wall: Wall,
         now: Now,
-    ) {
-        if self.is_foreign(from, standing.cluster) {
-            return;
+    ) -> bool {
+        let peer = self.known.get_mut(&from);
+        let Some((_, sent)) = peer.and_then(|it| it.ping.take_if(|(asked, _)| *asked == seq))
+        else {
+            return false;
+        };
+        self.clocks.record(from, wall, sent, now);
+        if let Some(peer) = self.known.get_mut(&from) {
+            let sample = now.mono.since(sent);
+            peer.round_trip = Some(
+                peer.round_trip
+                    .map_or(sample, |known| sample.min((3 * known + sample) / 4)),
+            );
         }
-        self.take_standing(from, standing);
-        let Some(peer) = self.peers.known.get_mut(&from) else {
-            return;
-        };
-        let Some((_, sent)) = peer.ping.take_if(|(asked, _)| *asked == seq) else {
-            return;
-        };
-        self.peers.clocks.record(from, Wall(wall), sent, now);
-        if let Some(offset_us) = self.peers.clocks.offset(from, now) {
-            let round_trip_us = now.mono.since(sent);
-            self.event(ClusterEvent::PeerClock {
+        if let Some(offset_us) = self.clocks.offset(from, now) {
+            fx.event(ClusterEvent::PeerClock {
                 peer: from,
                 offset_us,
-                round_trip_us,
+                round_trip_us: now.mono.since(sent),
             });
         }
-        self.judge_clock(now);
-        if matches!(self.phase, Phase::Checking(_)) {
-            self.judge_start(now);
-        }
-    }
-
-    fn take_standing(&mut self, from: NodeId, standing: Standing) {
-        if let Some(peer) = self.peers.known.get_mut(&from) {
-            peer.decided = peer.decided.max(standing.decided);
-            peer.bound = peer.bound.max(standing.bound);
-        }
-        self.news(from, standing.decided);
-    }
-
-    /// Whether the sender belongs to another cluster. If so, reports it and notifies the sender.
-    pub(super) fn is_foreign(&mut self, from: NodeId, theirs: Option<ClusterId>) -> bool {
-        let ours = self.configs.latest().map(|config| config.cluster);
-        let (Some(ours), Some(theirs)) = (ours, theirs) else {
-            return false;
-        };
-        if ours == theirs {
-            return false;
-        }
-        self.report_foreign(from, theirs);
-        self.send(from, ClusterMessage::Foreign { cluster: ours });
         true
     }
 
-    pub(super) fn on_foreign(&mut self, from: NodeId, cluster: ClusterId) {
-        if self
-            .configs
-            .latest()
-            .is_some_and(|config| config.cluster != cluster)
-        {
-            self.report_foreign(from, cluster);
+    pub(super) fn on_standing(&mut self, from: NodeId, standing: Standing) {
+        if let Some(peer) = self.known.get_mut(&from) {
+            peer.decided = peer.decided.max(standing.decided);
+            peer.bound = peer.bound.max(standing.bound);
         }
     }
 
-    fn report_foreign(&mut self, peer: NodeId, cluster: ClusterId) {
-        if self.peers.foreign.len() < FOREIGN_MAX && self.peers.foreign.insert(peer) {
-            self.event(ClusterEvent::Foreign { peer, cluster });
+    pub(super) fn report_foreign(&mut self, fx: &mut Effects, peer: NodeId, cluster: ClusterId) {
+        if self.foreign.len() < FOREIGN_MAX && self.foreign.insert(peer) {
+            fx.event(ClusterEvent::Foreign { peer, cluster });
         }
     }
 
-    pub(super) fn tick_peers(&mut self, now: Now) {
-        if self.peers.ping_at > now.mono {
-            return;
-        }
-        let every = self.peers.ping_every();
-        self.peers.ping_at = self.jitter(now, every * 9 / 10, every * 11 / 10);
-        let peers: Vec<NodeId> = self.peers.known.keys().copied().collect();
-        for peer in peers {
-            self.ping(peer, now);
-        }
-        self.judge_clock(now);
-        self.store_bounds();
-        self.drop_old_probes(now);
-        self.record_addresses(now);
-    }
-
-    fn store_bounds(&mut self) {
+    pub(super) fn store_bounds(&mut self, fx: &mut Effects) {
         let risen = |peer: &Peer| {
             peer.bound_durable.micros().saturating_add(BOUND_STEP) <= peer.bound.micros()
         };
         let bounds: Vec<(NodeId, Hlc)> = self
-            .peers
             .known
             .iter()
             .filter(|(_, peer)| risen(peer))
             .map(|(node, peer)| (*node, peer.bound))
             .collect();
-        let pending = self
-            .commits
-            .values()
+        let pending = fx
+            .commits_in_flight()
             .any(|after| matches!(after, After::PeerBounds(_)));
         if bounds.is_empty() || pending {
             return;
@@ -330,7 +268,7 @@ impl Cluster {
             .iter()
             .map(|(node, bound)| put_number(StateKey::PeerBound(*node), bound.0))
             .collect();
-        self.commit(writes, After::PeerBounds(bounds));
+        fx.commit(writes, After::PeerBounds(bounds));
     }
 }
 

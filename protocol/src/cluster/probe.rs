@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::{Member, NodeId};
 
-use super::Cluster;
+use super::context::Context;
 use crate::io::cluster::ClusterOutput;
-use crate::types::time::{Mono, Now, SECOND};
+use crate::types::time::{Mono, SECOND};
 use crate::wire::cluster::{ClusterMessage, JOINERS_MAX};
 
 /// Maximum number of concurrent probes. Others are dropped, and their senders retry.
@@ -31,24 +31,30 @@ struct Probe {
     since: Option<Mono>,
 }
 
-impl Cluster {
-    pub(super) fn on_probe(&mut self, from: NodeId, change: u64, joiners: Vec<Member>) {
-        let Some(latest) = self.acting() else {
+impl Probes {
+    pub(super) fn on_probe(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        change: u64,
+        joiners: Vec<Member>,
+    ) {
+        let Some(latest) = cx.acting() else {
             return;
         };
         if !latest.is_current(from) || joiners.len() > JOINERS_MAX {
             return;
         }
-        if let Some(probe) = self.probes.asked.get(&(from, change)) {
+        if let Some(probe) = self.asked.get(&(from, change)) {
             let missing: Vec<Member> = joiners
                 .into_iter()
                 .filter(|joiner| !probe.reached.contains(&joiner.id))
                 .collect();
-            self.answer_probe(from, change);
-            self.dial(missing);
+            self.answer_probe(cx, from, change);
+            self.dial(cx, missing);
             return;
         }
-        if self.probes.asked.len() >= PROBES_MAX {
+        if self.asked.len() >= PROBES_MAX {
             return;
         }
         let probe = Probe {
@@ -56,49 +62,48 @@ impl Cluster {
             reached: BTreeSet::new(),
             since: None,
         };
-        self.probes.asked.insert((from, change), probe);
-        self.dial(joiners);
+        self.asked.insert((from, change), probe);
+        self.dial(cx, joiners);
     }
 
-    fn dial(&mut self, joiners: Vec<Member>) {
+    fn dial(&mut self, cx: &mut Context, joiners: Vec<Member>) {
         for joiner in joiners {
-            if self.probes.dialling.insert(joiner.id) {
-                self.out.push_back(ClusterOutput::Dial(joiner));
+            if self.dialling.insert(joiner.id) {
+                cx.fx.output(ClusterOutput::Dial(joiner));
             }
         }
     }
 
-    fn answer_probe(&mut self, to: NodeId, change: u64) {
-        let Some(probe) = self.probes.asked.get(&(to, change)) else {
+    fn answer_probe(&mut self, cx: &mut Context, to: NodeId, change: u64) {
+        let Some(probe) = self.asked.get(&(to, change)) else {
             return;
         };
         let reached = probe.reached.iter().copied().collect();
-        self.send(to, ClusterMessage::Probed { change, reached });
+        cx.fx.send(to, ClusterMessage::Probed { change, reached });
     }
 
-    pub(super) fn on_dialled(&mut self, node: NodeId, reached: bool) {
-        if !self.probes.dialling.remove(&node) || !reached {
+    pub(super) fn on_dialled(&mut self, cx: &mut Context, node: NodeId, reached: bool) {
+        if !self.dialling.remove(&node) || !reached {
             return;
         }
         let mut answer = Vec::new();
-        for ((asker, change), probe) in &mut self.probes.asked {
+        for ((asker, change), probe) in &mut self.asked {
             if probe.joiners.contains(&node) && probe.reached.insert(node) {
                 answer.push((*asker, *change));
             }
         }
         for (asker, change) in answer {
-            self.answer_probe(asker, change);
+            self.answer_probe(cx, asker, change);
         }
     }
 
-    pub(super) fn drop_old_probes(&mut self, now: Now) {
-        self.probes.asked.retain(|_, probe| {
-            let since = *probe.since.get_or_insert(now.mono);
-            now.mono.since(since) <= PROBE_AGE_MAX
+    pub(super) fn drop_old_probes(&mut self, cx: &Context) {
+        self.asked.retain(|_, probe| {
+            let since = *probe.since.get_or_insert(cx.now.mono);
+            cx.now.mono.since(since) <= PROBE_AGE_MAX
         });
-        let asked = &self.probes.asked;
-        self.probes
-            .dialling
+        let asked = &self.asked;
+        self.dialling
             .retain(|node| asked.values().any(|probe| probe.joiners.contains(node)));
     }
 }
@@ -106,11 +111,12 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::Cluster;
 
     use crate::fixture::{START, config, member};
 
     fn dialled(cluster: &mut Cluster) -> Vec<u64> {
-        let dialled = cluster.out.drain(..).filter_map(|output| match output {
+        let dialled = cluster.outputs().filter_map(|output| match output {
             ClusterOutput::Dial(member) => Some(member.id.0),
             _ => None,
         });
@@ -126,7 +132,9 @@ mod tests {
             (9, 1, 0),
         ] {
             let mut cluster = Cluster::serving(&config(3));
-            cluster.on_probe(NodeId(from), 1, joiners(count));
+            cluster
+                .probes
+                .on_probe(&mut cluster.cx, NodeId(from), 1, joiners(count));
             assert_eq!(dialled(&mut cluster).len(), expected);
         }
     }
@@ -135,19 +143,25 @@ mod tests {
     fn probe_redials_unreached_joiners_and_expires() {
         let mut cluster = Cluster::serving(&config(3));
         let joiners = vec![member(10), member(11)];
-        cluster.on_probe(NodeId(2), 1, joiners.clone());
+        cluster
+            .probes
+            .on_probe(&mut cluster.cx, NodeId(2), 1, joiners.clone());
         assert_eq!(dialled(&mut cluster), [10, 11]);
-        cluster.on_dialled(NodeId(10), true);
-        cluster.on_dialled(NodeId(11), false);
-        cluster.on_probe(NodeId(2), 1, joiners);
+        cluster.probes.on_dialled(&mut cluster.cx, NodeId(10), true);
+        cluster
+            .probes
+            .on_dialled(&mut cluster.cx, NodeId(11), false);
+        cluster
+            .probes
+            .on_probe(&mut cluster.cx, NodeId(2), 1, joiners);
         assert_eq!(dialled(&mut cluster), [11]);
-        let mut now = START;
-        cluster.drop_old_probes(now);
-        now.mono = START.mono.plus(PROBE_AGE_MAX);
-        cluster.drop_old_probes(now);
+
+        cluster.probes.drop_old_probes(&cluster.cx);
+        cluster.cx.now.mono = START.mono.plus(PROBE_AGE_MAX);
+        cluster.probes.drop_old_probes(&cluster.cx);
         assert_eq!(cluster.probes.asked.len(), 1);
-        now.mono = now.mono.plus(1);
-        cluster.drop_old_probes(now);
+        cluster.cx.now.mono = cluster.cx.now.mono.plus(1);
+        cluster.probes.drop_old_probes(&cluster.cx);
         assert!(cluster.probes.asked.is_empty() && cluster.probes.dialling.is_empty());
     }
 }

@@ -14,9 +14,10 @@ use std::sync::Arc;
 
 use torc_ring::{Config, NodeId, RingVersion};
 
-use super::Cluster;
+use super::context::Context;
+use super::vote::Votes;
 use crate::io::cluster::{ClusterEvent, ClusterOutput};
-use crate::types::time::{MS, Mono, Now};
+use crate::types::time::{MS, Mono};
 use crate::wire::cluster::ClusterMessage;
 
 /// Retry interval for a request that is not decided yet, in microseconds.
@@ -38,16 +39,16 @@ pub(super) struct Recovery {
 enum Lost {
     Nothing,
     /// Records may be lost, and no config above this ring version says so yet.
-    Untold(RingVersion),
+    Unreported(RingVersion),
     /// Records may be lost, and the config lists this node as recovering.
-    Told,
+    Reported,
 }
 
 impl Recovery {
     /// `lost` is the newest ring version on the disk of a node that may have lost records.
     pub(super) fn new(lost: Option<RingVersion>) -> Self {
         Self {
-            lost: lost.map_or(Lost::Nothing, Lost::Untold),
+            lost: lost.map_or(Lost::Nothing, Lost::Unreported),
             serves: false,
             covered: RingVersion(0),
             ask_at: None,
@@ -57,104 +58,107 @@ impl Recovery {
 
     /// Whether the shards' data and responses may be used.
     pub(super) fn may_serve(&self) -> bool {
-        !matches!(self.lost, Lost::Untold(_))
+        !matches!(self.lost, Lost::Unreported(_))
     }
 
     pub(super) fn deadline(&self) -> Option<Mono> {
         self.ask_at
     }
-}
 
-impl Cluster {
     /// Tells the shards to serve as soon as that is allowed, and only once.
-    pub(super) fn let_shards_serve(&mut self) {
-        if self.is_serving() && self.recovery.may_serve() && !self.recovery.serves {
-            self.recovery.serves = true;
-            self.out.push_back(ClusterOutput::Serve);
+    pub(super) fn start_shards(&mut self, cx: &mut Context) {
+        if cx.is_serving() && self.may_serve() && !self.serves {
+            self.serves = true;
+            cx.fx.output(ClusterOutput::Serve);
         }
     }
 
     /// Updates the recovery state after a config is durably applied.
-    pub(super) fn recovery_applied(&mut self, config: &Config) {
-        let recovers = config.recovers(self.node);
-        match self.recovery.lost {
-            Lost::Untold(above) if recovers && config.ring_version > above => {
-                self.recovery.lost = Lost::Told;
+    pub(super) fn on_applied(&mut self, cx: &mut Context, config: &Config) {
+        let recovers = config.recovers(cx.node);
+        match self.lost {
+            Lost::Unreported(above) if recovers && config.ring_version > above => {
+                self.lost = Lost::Reported;
                 let ring = config.ring_version;
-                self.event(ClusterEvent::Recovering { ring });
+                cx.fx.event(ClusterEvent::Recovering { ring });
             }
-            Lost::Told if !recovers => {
-                self.recovery.lost = Lost::Nothing;
-                self.out.push_back(ClusterOutput::Recovered);
+            Lost::Reported if !recovers => {
+                self.lost = Lost::Nothing;
+                cx.fx.output(ClusterOutput::Recovered);
             }
-            Lost::Nothing | Lost::Untold(_) | Lost::Told => {}
+            Lost::Nothing | Lost::Unreported(_) | Lost::Reported => {}
         }
     }
 
     /// Records that this node's shards have completed their transfers under `ring`.
-    pub(super) fn recovery_covered(&mut self, ring: RingVersion) {
-        self.recovery.covered = self.recovery.covered.max(ring);
+    pub(super) fn on_covered(&mut self, ring: RingVersion) {
+        self.covered = self.covered.max(ring);
     }
 
     /// Returns the request that changes this node's recovery status in the config, if one is
     /// needed.
-    fn wish_of_recovery(&self) -> Option<ClusterMessage> {
-        let latest = self.configs.latest().filter(|_| self.is_serving())?;
-        let (ring, recovers) = (latest.ring_version, latest.recovers(self.node));
-        latest.member(self.node)?;
-        match self.recovery.lost {
-            Lost::Untold(above) => {
-                let told = recovers && ring > above;
-                (!told).then_some(ClusterMessage::Lost { above })
+    fn pending_request(&self, cx: &Context) -> Option<ClusterMessage> {
+        let latest = cx.configs.latest().filter(|_| cx.is_serving())?;
+        let (ring, recovers) = (latest.ring_version, latest.recovers(cx.node));
+        latest.member(cx.node)?;
+        match self.lost {
+            Lost::Unreported(above) => {
+                let reported = recovers && ring > above;
+                (!reported).then_some(ClusterMessage::Lost { above })
             }
-            Lost::Nothing | Lost::Told => {
-                let covered = recovers && self.recovery.covered == ring;
+            Lost::Nothing | Lost::Reported => {
+                let covered = recovers && self.covered == ring;
                 covered.then_some(ClusterMessage::Recovered { ring })
             }
         }
     }
 
-    pub(super) fn tick_recovery(&mut self, now: Now) {
-        let Some(wish) = self.wish_of_recovery() else {
-            self.recovery.ask_at = None;
+    pub(super) fn tick(&mut self, cx: &mut Context) {
+        let Some(proposed) = self.pending_request(cx) else {
+            self.ask_at = None;
             return;
         };
-        if self.recovery.ask_at.is_some_and(|at| at > now.mono) {
+        if self.ask_at.is_some_and(|at| at > cx.now.mono) {
             return;
         }
-        self.recovery.ask_at = Some(self.jitter(now, ASK_AGAIN.0, ASK_AGAIN.1));
+        self.ask_at = Some(cx.jitter(ASK_AGAIN.0, ASK_AGAIN.1));
         // Alternate between this node, if it can propose, and a random member.
-        let asked = self.recovery.asked;
-        self.recovery.asked += 1;
-        let members: Vec<NodeId> = self
+        let asked = self.asked;
+        self.asked += 1;
+        let members: Vec<NodeId> = cx
             .configs
             .latest()
             .map(|latest| latest.current.iter().map(|member| member.id).collect())
             .unwrap_or_default();
-        let to = if asked.is_multiple_of(2) && members.contains(&self.node) {
-            self.node
+        let to = if asked.is_multiple_of(2) && members.contains(&cx.node) {
+            cx.node
         } else {
-            members[self.rng.between(0, members.len() as u64) as usize]
+            members[cx.fx.rng.between(0, members.len() as u64) as usize]
         };
-        self.send(to, wish);
+        cx.fx.send(to, proposed);
     }
 
     /// Proposes to list `from` as recovering: it may have lost records up to ring version `above`.
-    pub(super) fn on_lost(&mut self, from: NodeId, above: RingVersion, now: Now) {
-        let told = |latest: &Config| latest.recovers(from) && latest.ring_version > above;
-        if let Some(latest) = self.acting().filter(|latest| !told(latest))
+    pub(super) fn on_lost(cx: &mut Context, votes: &mut Votes, from: NodeId, above: RingVersion) {
+        let reported = |latest: &Config| latest.recovers(from) && latest.ring_version > above;
+        if let Some(latest) = cx.acting().filter(|latest| !reported(latest))
             && let Some(next) = latest.with_recovering(from)
         {
-            self.propose(Arc::new(next), now);
+            votes.propose(cx, Arc::new(next));
         }
     }
 
     /// Proposes to unlist `from`, which has merged from the other replicas under `ring`.
-    pub(super) fn on_recovered(&mut self, from: NodeId, ring: RingVersion, now: Now) {
-        if let Some(latest) = self.acting().filter(|latest| latest.ring_version == ring)
+    pub(super) fn on_recovered(
+        cx: &mut Context,
+        votes: &mut Votes,
+        from: NodeId,
+        ring: RingVersion,
+    ) {
+        if let Some(latest) = cx.acting().filter(|latest| latest.ring_version == ring)
             && let Some(next) = latest.recovered(from)
         {
-            self.propose(Arc::new(next), now);
+            votes.propose(cx, Arc::new(next));
         }
     }
 }
@@ -162,8 +166,9 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::Cluster;
 
-    use crate::fixture::{START, config};
+    use crate::fixture::config;
 
     #[test]
     fn recovery_needs_a_newer_ring_version() {
@@ -172,21 +177,21 @@ mod tests {
         let mut cluster = Cluster::serving(&lost);
         let mut after = |state: Lost, config: &Config| {
             cluster.recovery.lost = state;
-            cluster.recovery_applied(config);
+            cluster.recovery.on_applied(&mut cluster.cx, config);
             cluster.recovery.lost
         };
-        assert_eq!(after(Lost::Untold(before), &lost), Lost::Told);
+        assert_eq!(after(Lost::Unreported(before), &lost), Lost::Reported);
         assert_eq!(
-            after(Lost::Untold(ring), &lost),
-            Lost::Untold(ring),
+            after(Lost::Unreported(ring), &lost),
+            Lost::Unreported(ring),
             "an earlier loss"
         );
         assert_eq!(
-            after(Lost::Untold(before), &config(3)),
-            Lost::Untold(before)
+            after(Lost::Unreported(before), &config(3)),
+            Lost::Unreported(before)
         );
-        assert_eq!(after(Lost::Told, &lost), Lost::Told);
-        assert_eq!(after(Lost::Told, &config(3)), Lost::Nothing);
+        assert_eq!(after(Lost::Reported, &lost), Lost::Reported);
+        assert_eq!(after(Lost::Reported, &config(3)), Lost::Nothing);
     }
 
     #[test]
@@ -194,31 +199,32 @@ mod tests {
         let lost = config(3).with_recovering(NodeId(1)).expect("a member");
         let ring = lost.ring_version;
         let mut cluster = Cluster::serving(&lost);
-        let mut wish = |state: Lost, covered: RingVersion| {
+        let mut proposed = |state: Lost, covered: RingVersion| {
             (cluster.recovery.lost, cluster.recovery.covered) = (state, covered);
-            cluster.wish_of_recovery()
+            cluster.recovery.pending_request(&cluster.cx)
         };
         let none = RingVersion(0);
         assert_eq!(
-            wish(Lost::Untold(RingVersion(ring.0 - 1)), none),
+            proposed(Lost::Unreported(RingVersion(ring.0 - 1)), none),
             None,
             "already listed as recovering"
         );
         let again = Some(ClusterMessage::Lost { above: ring });
-        assert_eq!(wish(Lost::Untold(ring), none), again);
-        assert_eq!(wish(Lost::Told, none), None);
+        assert_eq!(proposed(Lost::Unreported(ring), none), again);
+        assert_eq!(proposed(Lost::Reported, none), None);
         assert_eq!(
-            wish(Lost::Told, ring),
+            proposed(Lost::Reported, ring),
             Some(ClusterMessage::Recovered { ring })
         );
         // The request is retried only after a delay.
-        cluster.recovery.lost = Lost::Untold(ring);
-        cluster.tick_recovery(START);
+        cluster.recovery.lost = Lost::Unreported(ring);
+        cluster.recovery.tick(&mut cluster.cx);
         let at = cluster.recovery.deadline().expect("it will ask again");
         assert_eq!(cluster.recovery.asked, 1);
-        cluster.tick_recovery(START);
+        cluster.recovery.tick(&mut cluster.cx);
         assert_eq!(cluster.recovery.asked, 1);
-        cluster.tick_recovery(Now { mono: at, ..START });
+        cluster.cx.now.mono = at;
+        cluster.recovery.tick(&mut cluster.cx);
         assert_eq!(cluster.recovery.asked, 2);
     }
 }

@@ -6,19 +6,21 @@ use std::collections::BTreeSet;
 
 use torc_ring::{ClusterId, NodeId};
 
-use super::admin::ALIVE;
-use super::{Cluster, Phase};
+use super::context::{ALIVE, Context, Phase};
 use crate::io::cluster::{ClusterEvent, ClusterOutput};
 use crate::types::hlc::Hlc;
-use crate::types::time::{MS, Mono, Now, SECOND};
+use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::cluster::ClusterMessage;
 
 /// Minimum wait unless all members have responded, in microseconds.
 const WAIT: u64 = 3 * SECOND;
 /// Maximum wait for a member that was heard from but has not confirmed, in microseconds.
 const WAIT_HEARD: u64 = 10 * SECOND;
+/// Maximum wait of a joiner for members in other regions, in microseconds. The `local` quorums of its region may
+/// already need it, so this is well below a request's default deadline.
+const WAIT_REMOTE: u64 = 900 * MS;
 const ASK_EVERY: u64 = 300 * MS;
-const TELL_EVERY: u64 = 5 * SECOND;
+const NOTIFY_EVERY: u64 = 5 * SECOND;
 
 /// How far a node can rely on its config.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,13 +35,15 @@ pub enum Freshness {
     Current,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct StartCheck {
     /// The clock bound that was on disk.
     bound: Hlc,
+    /// The node was not a current member when the check began.
+    is_joiner: bool,
     since: Mono,
     ask_at: Mono,
-    tell_at: Mono,
+    notify_at: Mono,
     confirmed: BTreeSet<NodeId>,
     passed: bool,
 }
@@ -48,142 +52,153 @@ impl StartCheck {
     pub(super) fn next_try(&self) -> Mono {
         self.ask_at
     }
-}
 
-impl Cluster {
-    /// Returns how far this node can rely on its config.
-    #[must_use]
-    pub fn freshness(&self, now: Now) -> Freshness {
-        match &self.phase {
-            Phase::Checking(check) if now.mono.since(check.since) < WAIT || self.is_behind(now) => {
+    pub(super) fn freshness(&self, cx: &Context, at: Mono) -> Freshness {
+        match cx.phase {
+            Phase::Checking if at.since(self.since) < WAIT || Self::is_behind(cx, at) => {
                 Freshness::CatchingUp
             }
-            Phase::Checking(_) => Freshness::Unconfirmed,
+            Phase::Checking => Freshness::Unconfirmed,
             // Its disk was rolled back.
             Phase::Halted => Freshness::CatchingUp,
             _ => Freshness::Current,
         }
     }
 
-    /// Whether this node or a live member knows a config that this node has not applied. A dead member does
-    /// not count: the others may need this node's vote to learn what it knew.
-    fn is_behind(&self, now: Now) -> bool {
-        let applied = self.configs.applied();
-        let is_ahead = |&id: &NodeId| {
-            self.peers.decided(id) > applied && self.peers.heard_within(id, ALIVE, now.mono)
-        };
-        applied < self.configs.latest_version() || self.others().iter().any(is_ahead)
+    /// Whether the check has passed and the node has caught up, so that it may begin to serve.
+    pub(super) fn is_ready(&self, cx: &Context) -> bool {
+        cx.phase == Phase::Checking && self.passed && !Self::is_behind(cx, cx.now.mono)
     }
 
-    pub(super) fn begin_start_check(&mut self, now: Now) {
-        let check = StartCheck {
-            bound: self.clock.bound(),
-            since: now.mono,
-            ask_at: now.mono,
-            tell_at: now.mono.plus(TELL_EVERY),
+    /// Whether this node or a live member knows a config that this node has not applied. A dead member does
+    /// not count: the others may need this node's vote to learn what it knew.
+    fn is_behind(cx: &Context, at: Mono) -> bool {
+        let applied = cx.configs.applied();
+        let is_ahead =
+            |&id: &NodeId| cx.peers.decided(id) > applied && cx.peers.heard_within(id, ALIVE, at);
+        applied < cx.configs.latest_version() || Self::others(cx).iter().any(is_ahead)
+    }
+
+    pub(super) fn begin(&mut self, cx: &mut Context) {
+        *self = Self {
+            bound: cx.fx.hlc.bound(),
+            is_joiner: cx.latest().is_some_and(|it| !it.is_current(cx.node)),
+            since: cx.now.mono,
+            ask_at: cx.now.mono,
+            notify_at: cx.now.mono.plus(NOTIFY_EVERY),
             confirmed: BTreeSet::new(),
             passed: false,
         };
-        self.phase = Phase::Checking(check);
+        cx.phase = Phase::Checking;
     }
 
-    pub(super) fn on_start_check(&mut self, from: NodeId, bound: Hlc, cluster: ClusterId) {
-        if !self.is_foreign(from, Some(cluster)) {
-            let remembered = self.peers.remembered(from);
-            self.send(from, ClusterMessage::StartChecked { bound, remembered });
+    pub(super) fn on_start_check(cx: &mut Context, from: NodeId, bound: Hlc, cluster: ClusterId) {
+        if !cx.rejects_foreign(from, Some(cluster)) {
+            let remembered = cx.peers.remembered(from);
+            cx.fx
+                .send(from, ClusterMessage::StartChecked { bound, remembered });
         }
     }
 
-    pub(super) fn on_start_checked(&mut self, from: NodeId, bound: Hlc, remembered: Hlc, now: Now) {
+    /// Returns whether the response counts as a confirmation.
+    pub(super) fn on_start_checked(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        bound: Hlc,
+        remembered: Hlc,
+    ) -> bool {
         // Valid only before this run has raised its bound. Afterwards, a member could respond to a
         // late duplicate request with the raised bound.
-        let Phase::Checking(check) = &mut self.phase else {
-            return;
-        };
-        if bound != check.bound {
-            return;
+        if cx.phase != Phase::Checking || bound != self.bound {
+            return false;
         }
         if remembered > bound {
-            self.out.push_back(ClusterOutput::Amnesia {
+            cx.fx.output(ClusterOutput::Amnesia {
                 peer: from,
                 remembered,
                 own: bound,
             });
-            self.phase = Phase::Halted;
-            return;
+            cx.phase = Phase::Halted;
+            return false;
         }
-        check.confirmed.insert(from);
-        if !self.peers.knows_clock(from, now) && !self.peers.awaits_pong(from, ASK_EVERY, now.mono)
+        self.confirmed.insert(from);
+        if !cx.peers.knows_clock(from, cx.now)
+            && !cx
+                .peers
+                .awaits_pong(from, Self::pong_wait(cx, from), cx.now.mono)
         {
-            self.ping(from, now);
+            cx.ping(from);
         }
-        self.judge_start(now);
+        self.evaluate(cx);
+        true
     }
 
-    fn others(&self) -> Vec<NodeId> {
-        let members = self
+    /// Returns how long a ping may be unanswered before another replaces it, in microseconds. The round trip to another
+    /// region is not known yet.
+    fn pong_wait(cx: &Context, peer: NodeId) -> u64 {
+        if Self::is_remote(cx, peer) {
+            SECOND
+        } else {
+            ASK_EVERY
+        }
+    }
+
+    fn is_remote(cx: &Context, peer: NodeId) -> bool {
+        cx.latest()
+            .is_some_and(|config| config.region_of(peer) != config.region_of(cx.node))
+    }
+
+    fn others(cx: &Context) -> Vec<NodeId> {
+        let members = cx
             .configs
             .latest()
             .into_iter()
             .flat_map(|config| config.all_members());
         members
             .map(|member| member.id)
-            .filter(|id| *id != self.node && !self.is_excluded(*id))
+            .filter(|id| *id != cx.node && !cx.fx.is_excluded(*id))
             .collect()
     }
 
-    pub(super) fn judge_start(&mut self, now: Now) {
-        let others = self.others();
+    pub(super) fn evaluate(&mut self, cx: &Context) {
+        let others = Self::others(cx);
         // Do not wait for joiners, which may never have been reachable.
-        let latest = self.configs.latest();
-        let alone = latest.is_some_and(|c| c.current.iter().all(|m| m.id == self.node));
-        let Phase::Checking(check) = &mut self.phase else {
-            return;
-        };
-        let silent: Vec<NodeId> = others
-            .iter()
-            .filter(|id| !check.confirmed.contains(id) || !self.peers.knows_clock(**id, now))
-            .copied()
-            .collect();
-        let waited = now.mono.since(check.since);
-        let nobody_is_late = || silent.iter().all(|id| !self.peers.was_heard(*id));
-        let anybody = alone || silent.len() < others.len();
-        check.passed |= silent.is_empty()
+        let latest = cx.configs.latest();
+        let alone = latest.is_some_and(|c| c.current.iter().all(|m| m.id == cx.node));
+        let (mut silent, responded): (Vec<NodeId>, Vec<NodeId>) = others
+            .into_iter()
+            .partition(|id| !self.confirmed.contains(id) || !cx.peers.knows_clock(*id, cx.now));
+        let waited = cx.now.mono.since(self.since);
+        let is_current = |id: &NodeId| latest.is_some_and(|config| config.is_current(*id));
+        if self.is_joiner && waited >= WAIT_REMOTE && responded.iter().any(is_current) {
+            silent.retain(|&id| !Self::is_remote(cx, id));
+        }
+        let nobody_is_late = || silent.iter().all(|id| !cx.peers.was_heard(*id));
+        let anybody = alone || !responded.is_empty();
+        self.passed |= silent.is_empty()
             || (anybody && waited >= WAIT && nobody_is_late())
             || (anybody && waited >= WAIT_HEARD);
-        self.serve_if_ready(now);
     }
 
-    pub(super) fn serve_if_ready(&mut self, now: Now) {
-        let passed = matches!(&self.phase, Phase::Checking(check) if check.passed);
-        if passed && !self.is_behind(now) {
-            self.judge_clock(now);
-            self.phase = Phase::Serving;
-            self.let_shards_serve();
-            self.drive_later(now);
+    /// Asks the members that have not confirmed, if that is due. Returns whether it was.
+    pub(super) fn tick(&mut self, cx: &mut Context) -> bool {
+        if cx.phase != Phase::Checking || self.ask_at > cx.now.mono {
+            return false;
         }
-    }
-
-    pub(super) fn tick_start(&mut self, now: Now) {
-        if !matches!(&self.phase, Phase::Checking(check) if check.ask_at <= now.mono) {
-            return;
-        }
-        let others = self.others();
-        let Some(cluster) = self.configs.latest().map(|config| config.cluster) else {
-            return;
+        let others = Self::others(cx);
+        let Some(cluster) = cx.configs.latest().map(|config| config.cluster) else {
+            return false;
         };
-        let Phase::Checking(check) = &mut self.phase else {
-            return;
-        };
-        check.ask_at = now.mono.plus(ASK_EVERY);
-        let bound = check.bound;
+        self.ask_at = cx.now.mono.plus(ASK_EVERY);
+        let bound = self.bound;
         let silent: Vec<NodeId> = others
             .iter()
-            .filter(|id| !check.confirmed.contains(id))
+            .filter(|id| !self.confirmed.contains(id))
             .copied()
             .collect();
-        let waits = (check.tell_at <= now.mono).then(|| {
-            check.tell_at = now.mono.plus(TELL_EVERY);
+        let waits = (self.notify_at <= cx.now.mono).then(|| {
+            self.notify_at = cx.now.mono.plus(NOTIFY_EVERY);
             let confirmed = others.len() - silent.len();
             ClusterEvent::StartWaits {
                 confirmed,
@@ -191,11 +206,13 @@ impl Cluster {
             }
         });
         if let Some(event) = waits {
-            self.event(event);
+            cx.fx.event(event);
         }
         for member in silent {
-            self.send(member, ClusterMessage::StartCheck { bound, cluster });
+            cx.fx
+                .send(member, ClusterMessage::StartCheck { bound, cluster });
         }
-        self.judge_start(now);
+        self.evaluate(cx);
+        true
     }
 }

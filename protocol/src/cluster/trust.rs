@@ -1,17 +1,22 @@
-//! Decides how far this node's wall clock is trusted.
+//! Decides how far this node's wall clock is trusted, renews its durable bound, and raises the clock offset.
 //!
 //! Invariant: a clock is confirmed only while a majority of all voters agrees with it, or while it has kept
 //! pace with the monotonic clock since it was last confirmed. Agreement within a minority confirms nothing.
 
-use super::Cluster;
+use torc_ring::Feature;
+
+use super::context::Context;
+use super::effects::{After, put_number};
+use super::vote::Votes;
 use crate::cluster::clocks::{ClockVerdict, VoterClocks};
-use crate::io::cluster::{ClusterEvent, ClusterOutput};
+use crate::io::cluster::{CLUSTER_BOUND, ClusterEvent, ClusterOutput};
+use crate::io::store::StateKey;
 use crate::mutant::Mutant;
 use crate::types::hlc::{Hlc, Pace};
-use crate::types::time::{Mono, Now, Wall};
+use crate::types::time::{JumpGuard, Mono, Now, Wall};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Trust {
+enum Trust {
     Confirmed,
     /// The node started without a majority, and its clock is well past its durable bound. A long downtime
     /// and a wrong clock look the same, so the clock may order writes but must not expire anything.
@@ -21,7 +26,7 @@ pub(super) enum Trust {
 
 /// The last time that is known to be right. The clock is compared with it while no majority is reachable.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Anchor {
+struct Anchor {
     reading: Now,
     /// The clock offset at that time.
     offset: u64,
@@ -39,7 +44,7 @@ enum Source {
 
 impl Anchor {
     /// Derives the time at which the previous run ended from its durable bound.
-    pub(super) fn from_bound(bound: Hlc, offset: u64, started: Mono) -> Self {
+    fn from_bound(bound: Hlc, offset: u64, started: Mono) -> Self {
         let ordering = bound.micros().saturating_sub(Pace::BALLOTS.ahead);
         Self {
             reading: Now {
@@ -51,7 +56,7 @@ impl Anchor {
         }
     }
 
-    pub(super) fn confirmed(reading: Now, offset: u64) -> Self {
+    fn confirmed(reading: Now, offset: u64) -> Self {
         Self {
             reading,
             offset,
@@ -60,7 +65,7 @@ impl Anchor {
     }
 
     /// Estimates the physical time, erring on the early side.
-    pub(super) fn time(&self, now: Now) -> Now {
+    fn time(&self, now: Now) -> Now {
         let wall = self.reading.wall_at(now.mono);
         let wall = match self.source {
             Source::Confirmation => wall,
@@ -72,93 +77,97 @@ impl Anchor {
 
 #[derive(Debug)]
 pub(super) struct ClockTrust {
-    pub(super) level: Trust,
-    pub(super) anchor: Anchor,
+    level: Trust,
+    anchor: Anchor,
     warned: bool,
+    jump: JumpGuard,
+    /// The highest timestamp that the shards have reported as far ahead.
+    issued_ahead: Hlc,
 }
 
 impl ClockTrust {
-    pub(super) fn new(anchor: Anchor) -> Self {
+    pub(super) fn new(cx: &Context, own_bound: Hlc) -> Self {
         Self {
             level: Trust::Confirmed,
-            anchor,
+            anchor: Anchor::from_bound(own_bound, cx.clock_offset(), cx.now.mono),
             warned: false,
+            jump: JumpGuard::new(cx.now, cx.settings.drift_max),
+            issued_ahead: Hlc(0),
         }
     }
-}
 
-impl Cluster {
-    pub(super) fn clock_trusted(&self) -> bool {
-        self.trust.level != Trust::Distrusted
+    #[cfg(test)]
+    pub(super) fn assume_confirmed(&mut self, cx: &Context) {
+        self.anchor = Anchor::confirmed(cx.now, cx.clock_offset());
     }
 
     /// Judges the clock at once when it jumps.
-    pub(super) fn watch_clock(&mut self, now: Now) {
+    pub(super) fn watch_clock(&mut self, cx: &mut Context) {
         let was_steady = self.jump.is_steady();
-        if self.jump.look(now) != was_steady {
-            self.judge_clock(now);
+        if self.jump.look(cx.now) != was_steady {
+            self.evaluate(cx);
         }
     }
 
-    fn voter_clocks(&self, now: Now) -> Option<VoterClocks> {
-        let voters = self.latest()?.voters().map(|member| member.id);
-        Some(self.peers.clocks().of_voters(voters, self.node, now))
+    fn voter_clocks(cx: &Context) -> Option<VoterClocks> {
+        let voters = cx.latest()?.voters().map(|member| member.id);
+        Some(cx.peers.clocks().of_voters(voters, cx.node, cx.now))
     }
 
     /// Returns the majority's time, if a majority of the voters agrees with this node's clock.
-    pub(super) fn majority_time(&self, now: Now) -> Option<Now> {
-        let voters = self.voter_clocks(now)?;
-        let agrees = voters.confirm(self.settings.drift_max);
-        voters.time(now).filter(|_| agrees)
+    fn majority_time(cx: &Context) -> Option<Now> {
+        let voters = Self::voter_clocks(cx)?;
+        let agrees = voters.confirm(cx.settings.drift_max);
+        voters.time(cx.now).filter(|_| agrees)
     }
 
-    pub(super) fn judge_clock(&mut self, now: Now) {
-        let Some(voters) = self.voter_clocks(now) else {
+    pub(super) fn evaluate(&mut self, cx: &mut Context) {
+        let Some(voters) = Self::voter_clocks(cx) else {
             return;
         };
-        let clocks = self.peers.clocks();
-        let reachable = clocks.known(now).map(|(peer, _)| peer);
-        let ClockVerdict::Drift(drift_us) = clocks.judge(reachable, now) else {
+        let clocks = cx.peers.clocks();
+        let reachable = clocks.known(cx.now).map(|(peer, _)| peer);
+        let ClockVerdict::Drift(drift_us) = clocks.judge(reachable, cx.now) else {
             return;
         };
-        let is_compared = voters.time(now).is_some() || clocks.known(now).next().is_some();
-        if !is_compared && !self.is_serving() {
+        let is_compared = voters.time(cx.now).is_some() || clocks.known(cx.now).next().is_some();
+        if !is_compared && !cx.is_serving() {
             return;
         }
-        let level = if !self.has_usable_time(now) {
+        let level = if !Self::has_usable_time(cx) {
             Trust::Distrusted
-        } else if self.has(Mutant::MinorityConfirmsClock)
+        } else if cx.fx.has(Mutant::MinorityConfirmsClock)
             && is_compared
-            && drift_us.unsigned_abs() <= self.settings.drift_max
+            && drift_us.unsigned_abs() <= cx.settings.drift_max
         {
             Trust::Confirmed
         } else {
-            self.trust_level(&voters, now)
+            self.trust_level(cx, &voters)
         };
-        self.set_trust(level);
+        self.set_trust(cx, level);
         if level != Trust::Confirmed || !self.jump.is_steady() {
-            let time = voters.time(now).unwrap_or(self.trust.anchor.time(now));
-            self.out.push_back(ClusterOutput::MajorityTime(time));
+            let time = voters.time(cx.now).unwrap_or(self.anchor.time(cx.now));
+            cx.fx.output(ClusterOutput::MajorityTime(time));
         }
-        let warn = drift_us.unsigned_abs() > self.settings.drift_warn;
-        if is_compared && warn != self.trust.warned {
-            self.trust.warned = warn;
-            self.event(ClusterEvent::ClockDrift { drift_us, warn });
+        let warn = drift_us.unsigned_abs() > cx.settings.drift_warn;
+        if is_compared && warn != self.warned {
+            self.warned = warn;
+            cx.fx.event(ClusterEvent::ClockDrift { drift_us, warn });
         }
     }
 
     /// Returns what the voters' clocks and the anchor say of the clock, and updates the anchor.
-    fn trust_level(&mut self, voters: &VoterClocks, now: Now) -> Trust {
-        let (drift_max, offset) = (self.settings.drift_max, self.clock_offset());
-        let (anchor, is_steady) = (&mut self.trust.anchor, self.jump.is_steady());
+    fn trust_level(&mut self, cx: &Context, voters: &VoterClocks) -> Trust {
+        let (drift_max, offset) = (cx.settings.drift_max, cx.clock_offset());
+        let (anchor, is_steady) = (&mut self.anchor, self.jump.is_steady());
         if voters.confirm(drift_max) {
             if is_steady {
-                *anchor = Anchor::confirmed(now, offset);
+                *anchor = Anchor::confirmed(cx.now, offset);
             }
             return Trust::Confirmed;
         }
-        let expected = anchor.reading.wall_at(now.mono);
-        let kept_pace = now.wall.0.abs_diff(expected.0) <= drift_max;
+        let expected = anchor.reading.wall_at(cx.now.mono);
+        let kept_pace = cx.now.wall.0.abs_diff(expected.0) <= drift_max;
         let against = 2 * voters.against(drift_max);
         let is_outvoted = against > voters.count() && (kept_pace || anchor.source == Source::Bound);
         // A new offset means that clocks were wrong. If this one still is, its writes would raise the offset
@@ -170,15 +179,15 @@ impl Cluster {
             _ if against >= voters.count() => Trust::Distrusted,
             Source::Confirmation if kept_pace => Trust::Confirmed,
             Source::Bound if kept_pace => {
-                *anchor = Anchor::confirmed(now, offset);
+                *anchor = Anchor::confirmed(cx.now, offset);
                 Trust::Confirmed
             }
-            Source::Bound if now.wall > expected => {
-                let mut known = self.peers.clocks().known(now).peekable();
+            Source::Bound if cx.now.wall > expected => {
+                let mut known = cx.peers.clocks().known(cx.now).peekable();
                 let agrees = if known.peek().is_some() {
                     known.all(|(_, offset)| offset.unsigned_abs() <= drift_max)
                 } else {
-                    is_steady && self.trust.level == Trust::Unconfirmed
+                    is_steady && self.level == Trust::Unconfirmed
                 };
                 if agrees {
                     Trust::Unconfirmed
@@ -191,20 +200,74 @@ impl Cluster {
     }
 
     /// Tells the shards. Restrictions go first, so that they never trust the clock more than either level does.
-    fn set_trust(&mut self, level: Trust) {
-        let before = std::mem::replace(&mut self.trust.level, level);
+    fn set_trust(&mut self, cx: &mut Context, level: Trust) {
+        let before = std::mem::replace(&mut self.level, level);
         if level == before {
             return;
         }
-        self.out.extend(match level {
-            Trust::Unconfirmed => Some(ClusterOutput::ClockConfirmed(false)),
-            Trust::Distrusted => Some(ClusterOutput::ClockTrusted(false)),
-            Trust::Confirmed => None,
-        });
-        self.out.extend(match before {
-            Trust::Unconfirmed => Some(ClusterOutput::ClockConfirmed(true)),
-            Trust::Distrusted => Some(ClusterOutput::ClockTrusted(true)),
-            Trust::Confirmed => None,
-        });
+        cx.clock_trusted = level != Trust::Distrusted;
+        for (level, allowed) in [(level, false), (before, true)] {
+            match level {
+                Trust::Unconfirmed => cx.fx.output(ClusterOutput::ClockConfirmed(allowed)),
+                Trust::Distrusted => cx.fx.output(ClusterOutput::ClockTrusted(allowed)),
+                Trust::Confirmed => {}
+            }
+        }
+    }
+
+    fn has_usable_time(cx: &Context) -> bool {
+        torc_ring::clock::is_usable_time(cx.now.wall.0, cx.ordering_time(cx.now).0)
+    }
+
+    /// Renews the clock's durable bound. Waits for the start check, because raising the bound would
+    /// hide a disk rollback from the members. Also waits while the clock is wrong, because a bound
+    /// far in the future would remain after the clock is fixed.
+    pub(super) fn renew_bound(&mut self, cx: &mut Context) {
+        if !cx.is_serving() || !self.jump.is_steady() || !Self::has_usable_time(cx) {
+            return;
+        }
+        let time = match self.level {
+            Trust::Confirmed => cx.now,
+            // The next start must not take the bound for a confirmation of this clock.
+            Trust::Unconfirmed => self.anchor.time(cx.now),
+            Trust::Distrusted => return,
+        };
+        if let Some(bound) = cx.fx.hlc.renewal(cx.ordering_time(time)) {
+            let put = put_number(StateKey::HlcBound(CLUSTER_BOUND), bound.0);
+            cx.fx.commit(vec![put], After::Bound);
+        }
+    }
+
+    pub(super) fn on_issued_ahead(&mut self, hlc: Hlc) {
+        self.issued_ahead = self.issued_ahead.max(hlc);
+    }
+
+    /// Raises the clock offset if this node has issued or stored timestamps far ahead of the ordering time.
+    pub(super) fn raise_offset(&mut self, cx: &mut Context, votes: &mut Votes) {
+        // Quick restarts alone can carry the bound of ballots a few seconds further.
+        let by_ballots = cx
+            .fx
+            .hlc
+            .bound()
+            .micros()
+            .saturating_sub(2 * Pace::BALLOTS.ahead);
+        let issued = self.issued_ahead.micros().max(by_ballots);
+        let needed = Wall(issued.saturating_sub(cx.settings.drift_max));
+        if needed <= cx.ordering_time(cx.now) || !self.jump.is_steady() || votes.is_proposing() {
+            return;
+        }
+        if let Some(latest) = cx.acting()
+            && !cx.fx.has(Mutant::OffsetNotRaised)
+            && latest.supports(Feature::ClockOffset)
+            && let Some(majority) = Self::majority_time(cx)
+            && needed > cx.ordering_time(majority)
+        {
+            // The others' clocks may have stayed ahead for longer than this one.
+            let ordering = issued.max(cx.highest_bound().micros());
+            votes.propose(
+                cx,
+                latest.with_ordering_time(ordering, majority.wall.0).into(),
+            );
+        }
     }
 }

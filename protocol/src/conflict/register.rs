@@ -16,9 +16,17 @@ use crate::types::version::{Digest, Version};
 mod state;
 #[cfg(test)]
 mod tests;
+mod transaction;
 mod update;
 
-pub use self::state::{IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW, RoundContext, State};
+pub use self::state::{
+    ArchiveRequest, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW, KeyedReceipt, RoundContext, State,
+};
+pub(crate) use self::transaction::fingerprint;
+pub use self::transaction::{
+    Attempt, Decide, Decision, FailureCause, IndexedAction, TXN_READ_BYTES_MAX, TxnAction,
+    TxnFailure, TxnReply, TxnRequest, TxnResult,
+};
 pub use self::update::{Action, Condition, Expiry, Outcome, Tags, Update, UpdateId};
 
 /// Low bits of a ballot's node field that count the rounds after one prepare phase.

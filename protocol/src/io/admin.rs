@@ -11,7 +11,8 @@ use torc_ring::auth::{AccessError, Credential};
 use torc_ring::change::StageError;
 use torc_ring::{
     Bucket, ClusterVersion, Config, ConfigError, ConfigVersion, ConflictMode, Extensions,
-    LastChange, Member, NodeId, NotFinalized, Quorum, ReadRepair, RingChange, RingVersion,
+    LastChange, Member, NodeId, NotFinalized, Quorum, ReadRepair, Replicas, RingChange,
+    RingVersion,
 };
 
 pub use crate::wire::cluster::Progress;
@@ -142,6 +143,14 @@ pub struct BucketSettings {
     pub ordered: Option<bool>,
     /// See [`torc_ring::layout::KeyLayout::colocate`]. `None` keeps the present value, or takes 0.
     pub colocate: Option<u8>,
+    /// Whether the bucket refuses writes. `None` keeps the present state.
+    pub read_only: Option<bool>,
+    /// The change log's size on each node in bytes, or 0 for no log. `None` keeps the present size, or takes 0.
+    /// [`Config::change_log_bytes`] returns it.
+    pub changes: Option<u64>,
+    /// Replicas by region. If any are listed, they determine `n`, unless `n` is all that changes. A change moves
+    /// data, and may come with new values of `r` and `w` only.
+    pub replicas: Replicas,
 }
 
 impl BucketSettings {
@@ -158,6 +167,9 @@ impl BucketSettings {
             sloppy: bucket.sloppy,
             ordered: None,
             colocate: None,
+            read_only: None,
+            changes: None,
+            replicas: bucket.replicas.clone(),
         }
     }
 
@@ -166,6 +178,7 @@ impl BucketSettings {
         (bucket.n, bucket.r, bucket.w) = (self.n, self.r, self.w);
         (bucket.conflict, bucket.ttl_ms) = (self.conflict, self.ttl_ms);
         (bucket.read_repair, bucket.sloppy) = (self.read_repair, self.sloppy);
+        bucket.replicas.clone_from(&self.replicas);
     }
 }
 
@@ -244,6 +257,8 @@ pub struct NodeStatus {
     pub version: ConfigVersion,
     /// Its reported progress in the running change; `None` if there is no change or no report yet.
     pub progress: Option<Progress>,
+    /// The smoothed round trip to it in microseconds; `None` for this node, or if none was measured.
+    pub round_trip_us: Option<u64>,
 }
 
 /// A member's role in a ring change.
@@ -342,6 +357,14 @@ pub enum AdminError {
         "changing n of bucket `{name}` moves data: change n alone, and other settings before or after"
     )]
     ReplicasAlone {
+        /// The bucket.
+        name: String,
+    },
+    /// Changing the replicas by region moves data, so it must be a separate change.
+    #[error(
+        "changing the replicas of bucket `{name}` moves data: change only replicas, r and w, and other settings before or after"
+    )]
+    RegionsAlone {
         /// The bucket.
         name: String,
     },

@@ -97,7 +97,8 @@ pub fn duty(
     let partition = change.key.token.partition(view.config.partition_bits);
     let mut before = view
         .ring
-        .owners(bucket.n, partition)
+        .owners_of(bucket, partition)
+        .current
         .iter()
         .take_while(|&&owner| owner != node);
     if before.any(|owner| dead.contains(owner)) {
@@ -110,7 +111,7 @@ pub fn duty(
 fn place(view: &View, node: NodeId, key: &RecordKey) -> Option<usize> {
     let bucket = view.bucket(key.bucket)?;
     let partition = key.token.partition(view.config.partition_bits);
-    let owners = view.ring.owners(bucket.n, partition);
+    let owners = view.ring.owners_of(bucket, partition).current;
     owners.iter().position(|&owner| owner == node)
 }
 

@@ -1,17 +1,20 @@
 //! Client requests to the core, and their responses.
 
 use bytes::Bytes;
-use torc_ring::{BucketId, NodeId, NotFinalized, PartitionId, Quorum};
+use torc_ring::{BucketId, NodeId, NotFinalized, PartitionId, Quorum, RingVersion};
 
 use crate::conflict::Summary;
 use crate::conflict::register::{Action, Expiry, Outcome, Update};
+use crate::io::changes::Change;
+use crate::io::stream::{ChangePage, ChangesOp};
+use crate::io::transaction::{InvalidTransaction, Transaction, TxnOutcome};
 use crate::types::hlc::Hlc;
 use crate::types::key_range::KeyRange;
 use crate::types::record::{Parts, Record};
 use crate::types::siblings::Causal;
 use crate::types::time::Mono;
 use crate::types::version::{Digest, Version};
-use crate::wire::message::{Cursor, Refusal};
+use crate::wire::message::{Cursor, OpId, Refusal};
 
 /// Identifies a client request for the front end that submitted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -111,6 +114,8 @@ pub enum ClientOp {
         /// The update.
         update: Box<Update>,
     },
+    /// Run a transaction on a `linearizable` bucket; answered by [`ClientReply::Transacted`]. Any shard serves it.
+    Transact(Box<Transaction>),
     /// Replace the values that the client has seen in a `siblings` bucket.
     Replace {
         /// 1..=1024 bytes.
@@ -130,6 +135,88 @@ pub enum ClientOp {
     Scan(Box<ScanOp>),
     /// Wait for a write in a key range; answered by [`ClientReply::Changed`], at the deadline at the latest.
     WatchRange(Box<RangeWatchOp>),
+    /// An operation that runs other operations as its steps. Any shard serves it.
+    MultiStep(Box<MultiStepOp>),
+    /// Wait until a change of the bucket's `read_only` setting has taken effect on the members. Answered by
+    /// [`ClientReply::Quiesced`], at the deadline at the latest. Any shard serves it.
+    Quiesce {
+        /// The ring version of the config that has the change, or a later one.
+        ring: RingVersion,
+    },
+    /// Read the change stream; answered by [`ClientReply::Changes`]. Any shard serves it.
+    Changes(Box<ChangesOp>),
+}
+
+/// An operation that consists of other client operations, each emitted as [`crate::io::shard::Output::Step`].
+///
+/// It writes nothing itself, so the shell applies write backpressure and cache invalidation to its steps only.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MultiStepOp {
+    /// [`ClientOp::List`] for any conflict mode; answered by [`ClientReply::Listed`]. In `linearizable` and
+    /// `siblings` buckets the replicas only name candidates, so each is read, and kept if it has a live value.
+    ListLive {
+        /// Partition.
+        partition: PartitionId,
+        /// Only keys after this one.
+        after: Option<Cursor>,
+        /// Only keys with this prefix.
+        prefix: Bytes,
+        /// At most this many, 1..=10,000.
+        limit: usize,
+        /// Replicas to wait for; the bucket's default otherwise.
+        r: Option<Quorum>,
+    },
+    /// Delete a key of a `siblings` bucket without a context: read its set, then replace the values that the
+    /// read returned. Answered like [`ClientOp::Replace`].
+    DeleteSiblings {
+        /// 1..=1024 bytes.
+        key: Bytes,
+        /// Replicas to wait for, in the read too; the bucket's defaults otherwise.
+        w: Option<Quorum>,
+        /// Whether fallback replicas count; the bucket's default otherwise.
+        sloppy: Option<bool>,
+        /// Fsync on each replica before it counts.
+        fsync: bool,
+    },
+    /// Delete the keys of one page of a scan, in any conflict mode; answered by [`ClientReply::Deleted`]. It stops
+    /// early, with a position, at a failure or near the deadline. It fails only if no delete was acknowledged,
+    /// and the error tells whether any may have taken effect. The caller reserves memory for the page.
+    DeleteRange {
+        /// The page.
+        scan: ScanOp,
+        /// Replicas to wait for in each delete; the bucket's default otherwise.
+        w: Option<Quorum>,
+    },
+    /// Turn a replica's change feed entry into the event to publish; answered by [`ClientReply::Resolved`]. A
+    /// stored register may never have been chosen, so the event describes the chosen state. For siblings it
+    /// describes the merged set, because a delete may have left concurrent values. Other entries stay as they are.
+    ResolveChange(Change),
+}
+
+impl MultiStepOp {
+    /// Returns the name in metrics and logs.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::ListLive { .. } => "list_live",
+            Self::DeleteSiblings { .. } => "delete_siblings",
+            Self::DeleteRange { .. } => "delete_range",
+            Self::ResolveChange(_) => "resolve_change",
+        }
+    }
+}
+
+impl From<MultiStepOp> for ClientOp {
+    fn from(op: MultiStepOp) -> Self {
+        Self::MultiStep(Box::new(op))
+    }
+}
+
+/// Identifies a step of a [`MultiStepOp`] for the shard that emitted it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StepId {
+    pub(crate) op: OpId,
+    pub(crate) number: u64,
 }
 
 /// The parameters of [`ClientOp::Scan`].
@@ -187,6 +274,31 @@ pub struct RangeWatchOp {
 }
 
 impl ClientOp {
+    /// Returns whether the operation writes, or is a promise to write.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        match self {
+            Self::Put { .. }
+            | Self::Prepare { .. }
+            | Self::Store { .. }
+            | Self::Update { .. }
+            | Self::Replace { .. } => true,
+            Self::Transact(transaction) => !transaction.is_read_only(),
+            Self::MultiStep(op) => matches!(
+                **op,
+                MultiStepOp::DeleteSiblings { .. } | MultiStepOp::DeleteRange { .. }
+            ),
+            Self::Get { .. }
+            | Self::Watch { .. }
+            | Self::Verify { .. }
+            | Self::List { .. }
+            | Self::Scan(_)
+            | Self::WatchRange(_)
+            | Self::Changes(_)
+            | Self::Quiesce { .. } => false,
+        }
+    }
+
     /// Turns a `Put` into a `Replace` of the values in `seen`. Returns other operations unchanged.
     #[must_use]
     pub fn replacing(self, seen: Causal) -> Self {
@@ -322,6 +434,8 @@ pub enum ClientReply {
     Failed(ClientError),
     /// The outcome of an increment, or of an update that changed nothing.
     Updated(Outcome),
+    /// The outcome of a transaction.
+    Transacted(TxnOutcome),
     /// A page of a scan. It may be short, or empty, although more keys follow.
     Scanned {
         /// In scan order.
@@ -331,6 +445,24 @@ pub enum ClientReply {
     },
     /// A watched range may have changed.
     Changed,
+    /// The result of [`MultiStepOp::DeleteRange`].
+    Deleted {
+        /// The number of acknowledged deletes.
+        count: u64,
+        /// The position for [`KeyRange::advance`]; `None` at the end of the range.
+        next: Option<Bytes>,
+    },
+    /// The result of [`MultiStepOp::ResolveChange`].
+    Resolved(Box<Change>),
+    /// The result of [`ClientOp::Quiesce`].
+    Quiesced {
+        /// The setting, which another operator may have changed meanwhile.
+        read_only: bool,
+        /// The members whose confirmation is still needed; empty if the setting has taken effect.
+        pending: Vec<NodeId>,
+    },
+    /// A page of the change stream.
+    Changes(Box<ChangePage>),
 }
 
 /// One replica's state of a key.
@@ -466,6 +598,27 @@ pub enum ClientError {
     /// The request needs a newer cluster version; nothing was sent.
     #[error(transparent)]
     NotFinalized(#[from] NotFinalized),
+    /// The bucket has the setting `read_only`; nothing was written.
+    #[error("the bucket is read-only")]
+    ReadOnly,
+    /// The transaction exceeds a limit; nothing was sent.
+    #[error(transparent)]
+    InvalidTransaction(#[from] InvalidTransaction),
+    /// Other transactions held a key until the deadline.
+    #[error("other transactions kept a key locked until the deadline")]
+    Contended {
+        /// A write may still take effect.
+        maybe_applied: bool,
+    },
+    /// The bucket does not have the setting `changes`.
+    #[error("the bucket has no change log")]
+    NoChangeLog,
+    /// The cursor was issued for another bucket or cluster, or for a deleted bucket of the same name.
+    #[error("the cursor belongs to another bucket")]
+    ForeignCursor,
+    /// Changes since the cursor may be missing from the logs. The consumer must start again without a cursor.
+    #[error("the changes since this cursor are no longer complete")]
+    CursorGap,
 }
 
 impl ClientError {
@@ -475,6 +628,7 @@ impl ClientError {
         match self {
             Self::Quorum { maybe_applied, .. }
             | Self::Refused { maybe_applied, .. }
+            | Self::Contended { maybe_applied }
             | Self::DiskFull { maybe_applied, .. } => maybe_applied,
             _ => false,
         }

@@ -180,6 +180,7 @@ impl Persisted {
                 | StateKey::Change(..)
                 | StateKey::Tree(..)
                 | StateKey::Index
+                | StateKey::Unsettled(..)
                 | StateKey::Floor(..) => {}
                 StateKey::PeerBound(peer) => {
                     found.peer_bounds.push((peer, Hlc(number(key, &value)?)));
@@ -319,6 +320,8 @@ pub enum ClusterOutput {
     ClockConfirmed(bool),
     /// For the shards: the majority's time, or an early estimate of it. Repeated while this node's clock is in doubt.
     MajorityTime(crate::types::time::Now),
+    /// For the shards: see [`crate::io::shard::Input::RoundTrips`]. Only in a cluster with several regions.
+    RoundTrips(Vec<(NodeId, u64)>),
     /// The join was refused. If [`JoinRefusal::is_final`], the node should report it and exit;
     /// otherwise it retries.
     JoinRefused(JoinRefusal),

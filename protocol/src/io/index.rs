@@ -121,6 +121,8 @@ fn entry(
 ) -> Result<Option<ScanEntry>, StoreError> {
     let live = record.summary(now_micros);
     let is_vote = match (record.kind(), live) {
+        // Only the transaction's primary knows whether the staged record is the value.
+        (Kind::Register, _) if record.has_staged() => false,
         // A register's value stays until a Paxos round has deleted it.
         (Kind::Register, None) if !record.is_deletion() => false,
         // The promise is read after the register, and the acceptor reads the register after it has stored a

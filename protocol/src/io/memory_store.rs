@@ -9,6 +9,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use torc_ring::{BucketId, Token};
 
+use crate::io::change_log::MemoryLog;
 use crate::io::index::{self, IndexReader};
 use crate::io::store::{Found, Hint, HintKey, Query, StateKey, StoreError, Write};
 use crate::types::key_range::KeyRange;
@@ -58,6 +59,8 @@ pub struct Tables {
     pub states: BTreeMap<StateKey, Bytes>,
     /// The ordered index.
     pub index: BTreeMap<(BucketId, Bytes), Token>,
+    /// Change logs.
+    pub logs: BTreeMap<BucketId, MemoryLog>,
     /// Keys that received records of incompatible kinds. Reading them fails.
     corrupt: BTreeSet<RecordKey>,
 }
@@ -107,6 +110,16 @@ impl Tables {
                 self.index.remove(&(key.bucket, key.key));
             }
             Write::IndexDrop { bucket } => self.index.retain(|(of, _), _| *of != bucket),
+            Write::LogAppend(append) => self.logs.entry(append.bucket).or_default().append(&append),
+            Write::LogTrim {
+                bucket,
+                bytes_max: 0,
+            } => drop(self.logs.remove(&bucket)),
+            Write::LogTrim { bucket, bytes_max } => {
+                if let Some(log) = self.logs.get_mut(&bucket) {
+                    log.trim(bytes_max);
+                }
+            }
         }
     }
 
@@ -179,6 +192,11 @@ impl Tables {
                 Ok(Found::IndexKeys(keys))
             }
             Query::State(key) => Ok(Found::State(self.states.get(key).cloned())),
+            Query::Log(request) => {
+                let empty = MemoryLog::default();
+                let log = self.logs.get(&request.bucket).unwrap_or(&empty);
+                Ok(Found::Log(log.page(request, limits.digests)))
+            }
         }
     }
 

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use torc_ring::placement::Ring;
 use torc_ring::{Bucket, BucketId, Config, NodeId, PartitionId, ReadRepair};
 
-use crate::io::client::{ClientReply, ClientRequest, RequestId};
+use crate::io::client::{ClientReply, ClientRequest, RequestId, StepId};
 use crate::io::gc::FloorStatus;
 use crate::io::store::{Batch, CommitId, Found, Query, ReadId, StoreError};
+use crate::io::transaction::{IntentStatus, TxnEvent};
 use crate::wire::message::{PeerMessage, RecordKey, WritePurpose};
-use crate::wire::register::PROMISE_KEY;
+use crate::wire::register::is_internal_name;
 
 /// A config and its ring, computed once and shared by all shards of a node.
 #[derive(Debug)]
@@ -52,11 +53,16 @@ impl View {
         bucket.is_some_and(|bucket| self.ring.owners_of(bucket, partition).contains(node))
     }
 
-    /// Returns whether a record under this key has an index entry. Paxos promises have none.
+    /// Returns whether a record under this key has an index entry. Internal records have none.
     #[must_use]
     pub fn is_indexed(&self, key: &RecordKey) -> bool {
-        self.config.is_ordered(key.bucket)
-            && (key.key != PROMISE_KEY || key.token == self.ring.token(key.bucket, PROMISE_KEY))
+        self.config.is_ordered(key.bucket) && !self.is_internal(key)
+    }
+
+    /// Returns whether this is the address of a Paxos promise or an archived receipt, which no client can name.
+    #[must_use]
+    pub fn is_internal(&self, key: &RecordKey) -> bool {
+        is_internal_name(&key.key) && key.token != self.ring.token(key.bucket, &key.key)
     }
 
     /// Whether `node` may act as a fallback replica. A leaving node may not, because it would have
@@ -73,6 +79,8 @@ impl View {
 pub enum Input {
     /// A client request. Exactly one [`Output::Reply`] with the same id follows, by its deadline.
     Client(RequestId, ClientRequest),
+    /// The response to [`Output::Step`].
+    StepDone(StepId, ClientReply),
     /// A peer's request or reply. `from` is authenticated.
     Peer(NodeId, PeerMessage),
     /// The answer to [`Output::Read`].
@@ -88,6 +96,8 @@ pub enum Input {
     ClockConfirmed(bool),
     /// The majority's time, for judging expiry while this node's clock is in doubt.
     MajorityTime(crate::types::time::Now),
+    /// The round trips to the members in other regions, in microseconds, replacing the previous list. Timers add them.
+    RoundTrips(Vec<(NodeId, u64)>),
     /// A config was agreed on and is applied now. The shard answers [`Output::Drained`] when every write
     /// that it accepted under an older one is committed or refused.
     Config(Arc<View>),
@@ -104,7 +114,7 @@ pub enum Input {
     Save,
     /// The node may serve now: its start check has passed.
     Serve,
-    /// The client of this request has gone away: a watch ends without a reply.
+    /// The client of this request has gone away: a watch or a multi-step operation ends without a reply.
     Cancel(RequestId),
     /// The node is shutting down: persist in-memory state. [`crate::shard::Shard::is_idle`] reports
     /// completion.
@@ -118,6 +128,10 @@ pub enum Input {
 pub enum Output {
     /// Answer a client.
     Reply(RequestId, ClientReply),
+    /// Execute a step of a multi-step operation like a client request to this node: on the key's shard, with
+    /// write backpressure and cache invalidation, but without authorization or rate limits, and never from the
+    /// cache. Answered by [`Input::StepDone`]. If that is lost, the step fails shortly after its deadline.
+    Step(StepId, Box<ClientRequest>),
     /// Send to a peer (never to this node itself). May be lost.
     Send(NodeId, PeerMessage),
     /// Deliver to another shard of this node, as [`Input::Peer`] from the node itself. May be lost.
@@ -159,7 +173,9 @@ pub enum Event {
     StoredAhead(crate::types::hlc::Hlc),
     /// A replica refused its part of a request that is still unanswered.
     ReplicaRefused(RequestId, crate::wire::message::Refusal),
-    /// A coordinated operation ended. Pairs with each [`Input::Client`].
+    /// A request's timer fired, to hedge, resend or fail it, and these replicas had not responded.
+    Overdue(RequestId, Vec<NodeId>),
+    /// A coordinated operation ended. Pairs with each [`Input::Client`], and directly precedes its [`Output::Reply`].
     Coordinated {
         /// `put`, `delete`, `prepare`, `store`, `get`, `watch`, `list`.
         op: &'static str,
@@ -223,7 +239,7 @@ pub enum Event {
         /// How many.
         count: u64,
         /// `bytes`, `age`, `full`, `left` (no replica remains to take it), `corrupt` (unreadable),
-        /// `closed` (older than its target accepts from clients).
+        /// `closed` (older than its target accepts from clients), `residency` (this region does not hold the bucket).
         reason: &'static str,
         /// The partition. For a corrupt hint, one of those that it may have belonged to.
         partition: PartitionId,
@@ -325,6 +341,13 @@ pub enum Event {
         /// `fast_read`, `slow_read`, `prepare`, `accept`, `confirm`, `conflict`, `failover`.
         step: &'static str,
     },
+    /// A transaction's progress.
+    Transaction(TxnEvent),
+    /// This shard's unfinished transactions. Emitted about once a second while there are any, and once afterwards.
+    Intents(IntentStatus),
+    /// For each region, the age in microseconds of the oldest write that this shard knows a replica there to lack;
+    /// 0 if there is none. Emitted about once a second in a cluster with several regions.
+    RegionLag(Vec<(String, u64)>),
     /// This replica applied writes to a sibling set.
     SiblingsWritten {
         /// The key's bucket.

@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
 
+use crate::io::change_log::LogAppend;
 use crate::io::changes::Lane;
 use crate::types::hlc::Hlc;
 use crate::types::record::{Outline, Record};
 use crate::types::version::Digest;
+use crate::wire::change_log::{LogPage, LogRequest};
 use crate::wire::message::RecordKey;
 use crate::wire::scan::{ScanPage, ScanRequest};
 
@@ -116,6 +118,15 @@ pub enum Write {
     IndexDrop {
         /// The bucket.
         bucket: BucketId,
+    },
+    /// Append an entry to a change log, in the batch of its record.
+    LogAppend(LogAppend),
+    /// Trim a change log to a size.
+    LogTrim {
+        /// The bucket.
+        bucket: BucketId,
+        /// The size in bytes; 0 removes the log.
+        bytes_max: u64,
     },
 }
 
@@ -259,6 +270,8 @@ pub enum StateKey {
     Floor(BucketId, PartitionId),
     /// The progress of index builds and sweeps, see [`crate::io::index_state::IndexState`].
     Index,
+    /// A register with this token may hold an intent or a commit record. The value is empty.
+    Unsettled(BucketId, Token),
 }
 
 /// A storage query.
@@ -340,6 +353,8 @@ pub enum Query {
     },
     /// A piece of node state.
     State(StateKey),
+    /// The next entries of a change log. A log that does not exist is empty.
+    Log(Box<LogRequest>),
 }
 
 /// The result of a [`Query`].
@@ -383,6 +398,8 @@ pub enum Found {
     IndexKeys(Vec<RecordKey>),
     /// Result of [`Query::State`].
     State(Option<Bytes>),
+    /// Result of [`Query::Log`].
+    Log(LogPage),
 }
 
 impl Found {

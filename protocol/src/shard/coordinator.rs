@@ -1,36 +1,45 @@
 //! Coordinates client operations across the replicas of a key, and tracks those in flight.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use torc_ring::{NodeId, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
 use crate::io::shard::Event;
+use crate::shard::coordinator::multi_step::MultiStep;
 use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::effects::{Effects, Notice, Step};
 use crate::shard::topology::Topology;
 use crate::types::time::{Mono, Now};
 use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
-mod caller;
+mod changes;
 mod deletions;
 mod forward;
 mod get;
+mod header;
 mod latency;
 mod list;
+mod multi_step;
 mod op;
+mod overdue;
 mod plan;
 mod proposer;
 mod put;
+mod quiesce;
 mod range_watch;
 mod register;
+mod relay;
+mod resend;
 mod scan;
 mod start;
+mod transaction;
 mod verify;
 mod watch;
 
-pub(crate) use self::caller::Caller;
+pub(crate) use self::header::{Caller, OpHeader};
 pub(crate) use self::latency::Latencies;
 pub(crate) use self::proposer::Proposer;
 
@@ -59,14 +68,19 @@ pub(crate) struct Coordinator {
     lingering_max: usize,
     parked: VecDeque<Parked>,
     open_updates: register::OpenUpdates,
-    /// Unanswered requests other than watches.
+    /// Unanswered requests other than watches, multi-step operations and pages of the change stream.
     open: usize,
+    /// Multi-step operations in progress.
+    multi_steps: usize,
+    transactions: transaction::Transactions,
     /// Unanswered watches.
     watches: usize,
     /// The watch operations of each key.
     watched: BTreeMap<RecordKey, Vec<OpId>>,
     /// The range watch of each watcher.
     range_watches: BTreeMap<u64, OpId>,
+    /// The unanswered pages of the change stream.
+    streams: BTreeSet<OpId>,
     quorums: scan::QuorumCache,
 }
 
@@ -79,7 +93,28 @@ impl Coordinator {
     }
 
     pub(crate) fn open_requests(&self) -> usize {
-        self.open + self.watches + self.range_watches.len() + self.parked.len()
+        self.open
+            + self.multi_steps
+            + self.watches
+            + self.range_watches.len()
+            + self.streams.len()
+            + self.parked.len()
+    }
+
+    /// Returns the replicas that have not acknowledged a write that has its response, each with the write's start.
+    pub(crate) fn unreplicated(&self) -> impl Iterator<Item = (NodeId, Mono)> {
+        let puts = self
+            .lingering
+            .iter()
+            .filter_map(|id| match self.ops.get(id) {
+                Some(Op::Put(put)) => Some(put),
+                _ => None,
+            });
+        puts.flat_map(|put| {
+            put.missed()
+                .into_iter()
+                .map(|node| (node, put.header.caller.started))
+        })
     }
 
     pub(crate) fn op_ids(&self) -> Vec<OpId> {
@@ -122,12 +157,12 @@ impl Coordinator {
             return;
         };
         // Ignore responses from another ring version.
-        if op.ring() != reply.ring {
+        if op.header().request.ring != reply.ring {
             return;
         }
-        let before = op.waiting_client();
+        let before = op.header().has_client();
         if let ReplyKind::Refused(refusal) = reply.kind
-            && let Some(request) = op.caller().and_then(|(_, caller)| caller.request)
+            && let Some(request) = op.header().caller.request
         {
             cx.fx.event(Event::ReplicaRefused(request, refusal));
         }
@@ -139,22 +174,28 @@ impl Coordinator {
                     scan.on_reply(cx, from, reply.kind);
                 });
             }
+            Op::Changes(_) => {
+                return self.update_changes(cx, reply.op, |changes, cx| {
+                    changes.on_reply(cx, from, reply.kind);
+                });
+            }
             Op::RangeWatch(_) if reply.kind == ReplyKind::Changed => {
                 return self.end_range_watch(cx, reply.op, ClientReply::Changed);
             }
-            Op::RangeWatch(_) => return,
+            Op::RangeWatch(_) | Op::MultiStep(_) | Op::Task(_) => return,
             Op::Put(put) => put.on_reply(cx, from, &reply.kind),
             Op::Get(get) => {
                 let (step, result) = get.on_reply(cx, from, reply.floor, reply.kind);
                 outcome = result.map(|result| (get.destination, result));
                 step
             }
-            Op::Register(op) => {
-                let (step, result) = op.on_reply(cx, from, reply.kind);
-                outcome = result.map(|result| (op.destination, result));
-                step
+            Op::Register(_) => {
+                return self.update_register(cx, reply.op, |op, cx| {
+                    op.on_reply(cx, from, reply.floor, reply.kind)
+                });
             }
             Op::List(list) => list.on_reply(cx, from, reply.floor, reply.kind),
+            Op::Quiesce(op) => op.on_reply(cx, from, &reply.kind),
             Op::Verify(verify) => verify.on_reply(cx, from, reply.floor, reply.kind),
             Op::Watch(_) => {
                 return self.update_watch(cx, reply.op, |watch, cx| {
@@ -169,27 +210,30 @@ impl Coordinator {
     }
 
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+        self.report_overdue(cx, id);
         let Some(op) = self.ops.get_mut(&id) else {
             return;
         };
-        let before = op.waiting_client();
+        let before = op.header().has_client();
         let mut outcome = None;
         let step = match op {
             Op::Forward(_) => return self.on_forward_timer(cx, id),
             Op::Scan(_) => return self.update_scan(cx, id, |scan, cx, _| scan.on_timer(cx)),
             Op::RangeWatch(_) => return self.end_range_watch(cx, id, ClientReply::Changed),
+            Op::Changes(_) => {
+                return self.update_changes(cx, id, |changes, _| changes.header.wake = None);
+            }
+            Op::MultiStep(_) => return self.update_multi_step(cx, id, MultiStep::on_timer),
             Op::Put(put) => put.on_timer(cx),
             Op::Get(get) => {
                 let (step, result) = get.on_timer(cx);
                 outcome = result.map(|result| (get.destination, result));
                 step
             }
-            Op::Register(op) => {
-                let (step, result) = op.on_timer(cx);
-                outcome = result.map(|result| (op.destination, result));
-                step
-            }
+            Op::Register(_) => return self.update_register(cx, id, RegisterOp::on_timer),
+            Op::Task(_) => return self.on_task_timer(cx, id),
             Op::List(list) => list.on_timer(cx),
+            Op::Quiesce(op) => op.on_timer(cx),
             Op::Verify(verify) => verify.on_timer(cx),
             Op::Watch(_) => return self.update_watch(cx, id, |_, _| {}),
         };
@@ -201,7 +245,11 @@ impl Coordinator {
 
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, id: OpId, ring: RingVersion) {
         let Some(op) = self.ops.get(&id) else { return };
-        let bucket_id = op.bucket();
+        // Its steps restart or fail on their own, and only they know whether a write took effect.
+        if matches!(op, Op::MultiStep(_)) {
+            return;
+        }
+        let bucket_id = op.header().bucket;
         let bucket = cx
             .topo
             .view
@@ -222,13 +270,13 @@ impl Coordinator {
                 }
             }
             Some(Op::Get(get)) => {
-                let plan = cx.get_plan(&bucket, &get.key, get.r);
+                let plan = cx.get_plan(&bucket, &get.key, get.r, get.destination);
                 if let Some(Op::Get(get)) = self.ops.get_mut(&id) {
                     get.restart(cx, ring, plan);
                 }
             }
             Some(Op::List(list)) => {
-                let (order, need) = cx.list_plan(&bucket, list.what.partition, list.what.r);
+                let (order, need) = cx.list_plan(&bucket, list.params.partition, list.params.r);
                 if let Some(Op::List(list)) = self.ops.get_mut(&id) {
                     list.restart(cx, ring, order, need);
                 }
@@ -237,6 +285,11 @@ impl Coordinator {
                 let owners = cx.all_owners(&bucket, &verify.key);
                 if let Some(Op::Verify(verify)) = self.ops.get_mut(&id) {
                     verify.restart(cx, ring, owners);
+                }
+            }
+            Some(Op::Quiesce(_)) => {
+                if let Some(Op::Quiesce(op)) = self.ops.get_mut(&id) {
+                    op.restart(cx);
                 }
             }
             Some(Op::Register(_)) => {
@@ -249,19 +302,34 @@ impl Coordinator {
                 scan.restart(cx, quorums, &bucket);
             }),
             Some(Op::RangeWatch(_)) => self.end_range_watch(cx, id, ClientReply::Changed),
+            Some(Op::Changes(_)) => {
+                self.update_changes(cx, id, |changes, cx| changes.restart(cx, &bucket));
+            }
             // A forwarded write keeps waiting for the replica that it was sent to.
-            Some(Op::Forward(_)) | None => {}
+            Some(Op::Forward(_) | Op::MultiStep(_) | Op::Task(_)) | None => {}
         }
     }
 
-    /// Cancels a request that its client has abandoned. Only watches are removed; other operations end soon anyway.
+    /// Cancels a request that its client has abandoned. A watch or a page of changes ends, and a multi-step operation
+    /// starts no further step. Other operations end soon anyway.
     pub(crate) fn cancel(&mut self, cx: &mut OpCx<'_>, request: RequestId) {
-        let watch = self.ops.iter().find_map(|(&id, op)| match op {
-            Op::Watch(watch) if watch.serves(request) => Some(id),
-            _ => None,
+        let found = self.ops.iter().find(|(_, op)| match op {
+            Op::Watch(watch) => watch.serves(request),
+            Op::MultiStep(op) => op.header.caller.request == Some(request),
+            Op::Changes(op) => op.header.caller.request == Some(request),
+            _ => false,
         });
-        if let Some(id) = watch {
-            self.update_watch(cx, id, |watch, _| watch.cancel(request));
+        match found {
+            Some((&id, Op::MultiStep(_))) => {
+                self.multi_steps -= 1;
+                self.remove(cx, id);
+            }
+            Some((&id, Op::Changes(_))) => {
+                self.streams.remove(&id);
+                self.remove(cx, id);
+            }
+            Some((&id, _)) => self.update_watch(cx, id, |watch, _| watch.cancel(request)),
+            None => {}
         }
     }
 
@@ -275,6 +343,9 @@ impl Coordinator {
         for id in std::mem::take(&mut self.range_watches).into_values() {
             self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NotReady));
         }
+        for id in self.streams.clone() {
+            self.update_changes(cx, id, |changes, _| changes.stop_waiting());
+        }
         // Writes acknowledged from now on do not wait for slow replicas either.
         self.lingering_max = 0;
         self.bound_lingering(cx);
@@ -283,7 +354,7 @@ impl Coordinator {
     /// Updates the counters and queues after an operation has handled an event.
     fn after(&mut self, cx: &mut OpCx<'_>, id: OpId, waited: bool, step: Step) {
         let Some(op) = self.ops.get(&id) else { return };
-        if waited && !op.waiting_client() {
+        if waited && !op.header().has_client() {
             self.open = self.open.saturating_sub(1);
             if step == Step::Wait {
                 self.lingering.push_back(id);
@@ -297,15 +368,15 @@ impl Coordinator {
 
     /// Fails a read whose value does not fit into the memory budget. Returns false for other operations.
     fn shed_read(&mut self, cx: &mut OpCx<'_>, id: OpId) -> bool {
-        let (destination, ask, caller) = match self.ops.get_mut(&id) {
-            Some(Op::Get(get)) => (get.destination, &get.ask, &mut get.caller),
-            Some(Op::Register(op)) if op.caller.op == "get" => {
-                (op.destination, &op.ask, &mut op.caller)
+        let (destination, header) = match self.ops.get_mut(&id) {
+            Some(Op::Get(get)) => (get.destination, &mut get.header),
+            Some(Op::Register(op)) if op.header.caller.op == "get" => {
+                (op.destination, &mut op.header)
             }
             _ => return false,
         };
-        let waited = caller.request.is_some();
-        caller.answer(cx, ask, 0, ClientReply::Failed(ClientError::Overloaded));
+        let waited = header.has_client();
+        header.answer(cx, 0, ClientReply::Failed(ClientError::Overloaded));
         cx.fx.event(Event::Shed { reason: "bodies" });
         self.after(cx, id, waited, Step::Done);
         self.on_read_outcome(cx, id, destination, Err(ClientError::Overloaded));
@@ -317,11 +388,15 @@ impl Coordinator {
         let Some(mut op) = self.ops.remove(&id) else {
             return;
         };
-        op.disarm(cx);
+        op.header_mut().disarm(cx);
         if let Op::Register(op) = &op {
             self.open_updates.close(op);
         }
+        if let Op::Task(task) = &op {
+            self.transactions.remove(task);
+        }
         if let Op::Put(put) = op {
+            put.blame_relays(cx);
             let missed = put.missed();
             for target in missed {
                 cx.fx.notify(Notice::MissedWrite(
@@ -349,28 +424,31 @@ impl Coordinator {
     fn abandon(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         self.update_watch(cx, id, |watch, cx| watch.fail(cx, ClientError::NoBucket));
         self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NoBucket));
-        if self.ops.get(&id).is_some_and(Op::waiting_client) {
+        self.update_changes(cx, id, |changes, cx| {
+            changes.fail(cx, ClientError::NoBucket);
+        });
+        if self.ops.get(&id).is_some_and(|op| op.header().has_client()) {
             self.open = self.open.saturating_sub(1);
         }
         let Some(mut op) = self.ops.remove(&id) else {
             return;
         };
-        op.disarm(cx);
-        if let Op::Register(op) = &mut op {
-            self.open_updates.close(op);
-            op.fail(cx);
-            return;
-        }
-        if let Op::Forward(forward) = &mut op {
-            forward.fail(cx);
-            return;
-        }
-        if let Op::Put(put) = &mut op {
-            put.abandon(cx);
-            return;
-        }
-        if let Some((ask, caller)) = op.caller() {
-            caller.answer(cx, ask, 0, ClientReply::Failed(ClientError::NoBucket));
+        op.header_mut().disarm(cx);
+        match op {
+            Op::Register(mut op) => {
+                self.open_updates.close(&op);
+                op.fail(cx);
+            }
+            Op::Forward(mut forward) => forward.fail(cx),
+            Op::Put(mut put) => put.abandon(cx),
+            Op::Task(mut task) => {
+                self.transactions.remove(&task);
+                task.header
+                    .answer(cx, 0, ClientReply::Failed(ClientError::NoBucket));
+            }
+            mut op => op
+                .header_mut()
+                .answer(cx, 0, ClientReply::Failed(ClientError::NoBucket)),
         }
     }
 
@@ -379,9 +457,19 @@ impl Coordinator {
         match op {
             Op::Watch(watch) => self.add_watch(cx, watch),
             Op::RangeWatch(watch) => self.add_range_watch(cx, watch),
+            Op::Task(task) => self.add_task(cx, task),
+            Op::MultiStep(_) => {
+                self.multi_steps += 1;
+                self.ops.insert(id, op);
+            }
+            Op::Changes(_) => {
+                self.streams.insert(id);
+                self.ops.insert(id, op);
+                self.update_changes(cx, id, |_, _| {});
+            }
             op => {
                 let is_scan = matches!(op, Op::Scan(_));
-                self.open += usize::from(op.waiting_client());
+                self.open += usize::from(op.header().has_client());
                 self.ops.insert(id, op);
                 if is_scan {
                     self.update_scan(cx, id, |_, _, _| {});

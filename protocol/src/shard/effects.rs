@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use torc_ring::{NodeId, PartitionId, RingVersion};
 
+use crate::conflict::register::{Attempt, UpdateId};
 use crate::io::client::{ClientReply, RequestId};
 use crate::io::shard::{Event, Output};
 use crate::io::store::{Batch, CommitId, Query, ReadId, Sync, Write};
@@ -37,6 +38,8 @@ pub(crate) enum Owner {
     Minter,
     Scanner,
     Indexer,
+    Sweeper,
+    ChangeLog,
 }
 
 impl Owner {
@@ -53,6 +56,8 @@ impl Owner {
         Self::Minter,
         Self::Scanner,
         Self::Indexer,
+        Self::Sweeper,
+        Self::ChangeLog,
     ];
 
     /// Returns the owner of a read or commit id.
@@ -91,6 +96,15 @@ pub(crate) enum Notice {
     DeletionsMerged(CommitId, Vec<RecordKey>),
     /// This commit copies a register, which can be read before it is durable.
     UnsyncedCopy(CommitId),
+    /// A stored register has held this for too long.
+    Leftover(RecordKey, Leftover),
+}
+
+/// What an unfinished transaction has left in a register.
+#[derive(Debug)]
+pub(crate) enum Leftover {
+    Intent(Attempt),
+    CommitRecord(UpdateId),
 }
 
 /// Whether an operation continues.
@@ -109,6 +123,20 @@ pub(crate) struct RequestHeader {
     pub(crate) ring: RingVersion,
     pub(crate) deadline: Mono,
     pub(crate) trace: Bytes,
+}
+
+impl RequestHeader {
+    /// Builds a request with the time remaining until the deadline.
+    pub(crate) fn request(&self, now: Now, kind: RequestKind) -> Request {
+        let remaining = self.deadline.since(now.mono).min(u64::from(u32::MAX));
+        Request {
+            op: self.op,
+            ring: self.ring,
+            remaining_us: remaining as u32,
+            trace: Blob(self.trace.clone()),
+            kind,
+        }
+    }
 }
 
 /// Borrowed for one call by a component that does not touch stored records.
@@ -172,17 +200,15 @@ impl Effects {
         }
     }
 
-    /// Sends a request to a replica, with the time remaining until the deadline.
-    pub(crate) fn request(&mut self, now: Now, to: NodeId, ask: &RequestHeader, kind: RequestKind) {
-        let remaining = ask.deadline.since(now.mono).min(u64::from(u32::MAX));
-        let request = Request {
-            op: ask.op,
-            ring: ask.ring,
-            remaining_us: remaining as u32,
-            trace: Blob(ask.trace.clone()),
-            kind,
-        };
-        self.send(to, PeerBody::Request(request));
+    /// Sends a request to a replica.
+    pub(crate) fn request(
+        &mut self,
+        now: Now,
+        to: NodeId,
+        header: &RequestHeader,
+        kind: RequestKind,
+    ) {
+        self.send(to, PeerBody::Request(header.request(now, kind)));
     }
 
     pub(crate) fn answer(&mut self, to: NodeId, op: OpId, ring: RingVersion, kind: ReplyKind) {

@@ -10,13 +10,13 @@
 
 mod collect;
 mod inherit;
-mod keeper;
 mod owner;
 mod raise;
 mod rebuild;
+mod state;
 mod status;
 
-pub(crate) use self::keeper::TombstoneGc;
+pub(crate) use self::state::TombstoneGc;
 pub use crate::io::gc::{FloorHeld, FloorStatus, HELD_MAX};
 pub use crate::shard::local::floors::Mark;
 

@@ -16,6 +16,7 @@ use crate::io::store::{
 use crate::mutant::Mutant;
 use crate::shard::effects::{Cx, Notice, Owner};
 use crate::shard::settings::ShardSettings;
+use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind};
@@ -27,6 +28,12 @@ pub(crate) use self::stand_in::{StandIn, stand_in_refusal};
 
 /// Maximum number of hints in flight per target.
 const WINDOW: usize = 64;
+/// The same for a target in another region. Its batches span slots, because each costs a round trip.
+const REMOTE_WINDOW: usize = 512;
+/// A batch for another region ends with the hint that reaches this many bytes.
+const REMOTE_BYTES: u64 = 1 << 20;
+/// The extra time for such a batch, which shares a slow link with those of other shards and targets, in microseconds.
+const REMOTE_DEADLINE: u64 = 10 * SECOND;
 /// Timeout after which a delivery is retried, in microseconds.
 const DELIVERY_DEADLINE: u64 = 5 * SECOND;
 /// Backoff after a failed delivery, in microseconds.
@@ -37,8 +44,8 @@ const BACKOFF: u64 = SECOND;
 pub(crate) struct Hints {
     targets: BTreeMap<NodeId, Target>,
     commits: BTreeMap<CommitId, Pending>,
-    reads: BTreeMap<ReadId, Question>,
-    flights: BTreeMap<OpId, Flight>,
+    reads: BTreeMap<ReadId, BatchRead>,
+    flights: BTreeMap<OpId, SentHint>,
     last_seq: u64,
     /// Hints on disk or being written that counted towards a write quorum.
     counted: u64,
@@ -52,6 +59,11 @@ struct Target {
     counted: u64,
     /// Hints on disk by slot, those being removed included.
     slots: BTreeMap<u8, u64>,
+    /// For each of `slots`, the time of its oldest hint in microseconds. After a restart it is that of the newest one,
+    /// until the slot is read.
+    since: BTreeMap<u8, u64>,
+    /// The hints that were read for the next batch.
+    gathered: Vec<(HintKey, Option<Hint>)>,
     delivery: Delivery,
     /// The next slot in round-robin order, so that undeliverable hints in one slot do not block the others.
     turn: u8,
@@ -84,7 +96,7 @@ enum Pending {
     Delete {
         at: HintKey,
         size: Size,
-        why: Why,
+        why: RemovalReason,
     },
 }
 
@@ -107,7 +119,7 @@ impl Size {
 
 /// The reason for removing a hint. It is reported only after the commit, so that each hint is counted once.
 #[derive(Clone, Copy, Debug)]
-enum Why {
+enum RemovalReason {
     Delivered,
     Dropped {
         reason: &'static str,
@@ -117,7 +129,7 @@ enum Why {
 
 /// A disk read for a batch of hints.
 #[derive(Debug)]
-struct Question {
+struct BatchRead {
     target: NodeId,
     slot: u8,
     /// The slot's hint count when the read was issued, if no commit for the target was in flight.
@@ -125,7 +137,7 @@ struct Question {
 }
 
 #[derive(Debug)]
-struct Flight {
+struct SentHint {
     at: HintKey,
     /// The ring version at send time. Acks count only while it is current, because replicas may change.
     ring: RingVersion,
@@ -152,6 +164,9 @@ impl Hints {
             target.counted += total.counted;
             hints.counted += total.counted;
             *target.slots.entry(total.slot).or_default() += total.count;
+            target
+                .since
+                .insert(total.slot, Hlc(total.last_seq).micros());
             hints.last_seq = hints.last_seq.max(total.last_seq);
         }
         hints
@@ -168,6 +183,15 @@ impl Hints {
         stand_in: Option<StandIn>,
     ) {
         let partition = cx.topo.partition(&key);
+        if stand_in.is_none() && cx.topo.is_kept_out(key.bucket) {
+            return cx.fx.event(Event::HintsDropped {
+                target,
+                count: 1,
+                reason: "residency",
+                partition,
+            });
+        }
+        let written = record.version().hlc.micros();
         let hint = Hint {
             key,
             record,
@@ -219,12 +243,27 @@ impl Hints {
         self.counted += u64::from(size.counted);
         entry.waiting += 1;
         entry.bytes += weight;
-        *entry.slots.entry(slot).or_default() += 1;
+        let in_slot = entry.slots.entry(slot).or_default();
+        if *in_slot == 0 {
+            entry.since.insert(slot, written);
+        }
+        *in_slot += 1;
         self.report(cx, target);
     }
 
     pub(crate) fn counted(&self) -> u64 {
         self.counted
+    }
+
+    /// Returns each target that has hints, with the time of the oldest in microseconds.
+    pub(crate) fn oldest(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.targets.iter().filter_map(|(&node, target)| {
+            let times = target
+                .slots
+                .keys()
+                .filter_map(|slot| target.since.get(slot));
+            Some((node, *times.min()?))
+        })
     }
 
     /// Returns the targets that may have hints in `slot`.
@@ -284,8 +323,8 @@ impl Hints {
             (Pending::Delete { at, size, why }, Ok(())) => {
                 let target = at.target;
                 cx.fx.event(match why {
-                    Why::Delivered => Event::HintDelivered { target },
-                    Why::Dropped { reason, partition } => Event::HintsDropped {
+                    RemovalReason::Delivered => Event::HintDelivered { target },
+                    RemovalReason::Dropped { reason, partition } => Event::HintsDropped {
                         target,
                         count: 1,
                         reason,
@@ -383,11 +422,15 @@ impl Hints {
             matches!(delivery, Some(Delivery::Reading)),
             "a target waits for its batch"
         );
+        let has_gathered = self
+            .targets
+            .get(&question.target)
+            .is_some_and(|it| !it.gathered.is_empty());
         match (result, question.settled) {
-            (Ok(Found::Hints(found)), Some(count)) if found.is_empty() => {
+            (Ok(Found::Hints(found)), Some(count)) if found.is_empty() && !has_gathered => {
                 self.recount(cx, &question, count);
             }
-            (Ok(Found::Hints(found)), _) => self.send(cx, question.target, found),
+            (Ok(Found::Hints(found)), _) => self.gather(cx, &question, found),
             (Ok(_) | Err(_), _) => self.back_off(cx, question.target),
         }
         true
@@ -395,7 +438,7 @@ impl Hints {
 
     /// Corrects the totals after a slot that should hold `count` hints was read as empty. Hints stored
     /// since the read was issued are not part of `count`.
-    fn recount(&mut self, cx: &mut Cx<'_>, question: &Question, count: u64) {
+    fn recount(&mut self, cx: &mut Cx<'_>, question: &BatchRead, count: u64) {
         let Some(target) = self.targets.get_mut(&question.target) else {
             return;
         };
@@ -421,7 +464,12 @@ impl Hints {
 
     fn drop_hint(&mut self, cx: &mut Cx<'_>, at: HintKey, hint: &Hint, reason: &'static str) {
         let partition = cx.topo.partition(&hint.key);
-        self.delete(cx, at, Size::of(hint), Why::Dropped { reason, partition });
+        self.delete(
+            cx,
+            at,
+            Size::of(hint),
+            RemovalReason::Dropped { reason, partition },
+        );
     }
 
     /// Drops an unreadable hint, which would otherwise block later ones forever. Only its slot is known, so
@@ -441,10 +489,10 @@ impl Hints {
         let (reason, partition) = ("corrupt", PartitionId(u16::from(at.slot)));
         let (weight, counted) = (0, false);
         let size = Size { weight, counted };
-        self.delete(cx, at, size, Why::Dropped { reason, partition });
+        self.delete(cx, at, size, RemovalReason::Dropped { reason, partition });
     }
 
-    fn delete(&mut self, cx: &mut Cx<'_>, at: HintKey, size: Size, why: Why) {
+    fn delete(&mut self, cx: &mut Cx<'_>, at: HintKey, size: Size, why: RemovalReason) {
         let id = cx
             .fx
             .commit(Owner::Handoff, Write::HintDelete { at }, Sync::Policy);
@@ -458,6 +506,7 @@ impl Hints {
 
     fn back_off(&mut self, cx: &Cx<'_>, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
+            target.gathered.clear();
             target.delivery = Delivery::Backoff(cx.now.mono.plus(BACKOFF));
         }
     }

@@ -7,20 +7,24 @@ use bytes::Bytes;
 
 use crate::io::shard::Output;
 use crate::io::store::{Batch, CommitId, StateKey, Sync, Write};
+use crate::mutant::Mutant;
 use crate::shard::effects::{Effects, Notice, Owner};
 use crate::shard::local::floors::Floors;
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
+use crate::shard::local::unsettled::Unsettled;
 use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
 use crate::types::record::Kind;
 use crate::types::time::Now;
 
+mod change_log;
 mod feed;
 pub(crate) mod floors;
 mod index;
 pub(crate) mod newest;
 pub(crate) mod trees;
+pub(crate) mod unsettled;
 
 /// Borrowed for one call by a component that reads or writes stored records.
 pub(crate) struct LocalCx<'a> {
@@ -30,14 +34,35 @@ pub(crate) struct LocalCx<'a> {
     pub(crate) newest: &'a mut Newest,
     pub(crate) trees: &'a mut Trees,
     pub(crate) floors: &'a mut Floors,
+    pub(crate) unsettled: &'a mut Unsettled,
     /// Undelivered hints in this shard that counted towards a write quorum.
     pub(crate) counted_hints: u64,
 }
 
 impl LocalCx<'_> {
-    /// Commits a batch. All records go through here, which keeps version bounds, index and change feed complete.
-    pub(crate) fn commit(&mut self, owner: Owner, mut writes: Vec<Write>, sync: Sync) -> CommitId {
+    /// Commits a batch. All records go through here, which keeps version bounds, index, change feed and
+    /// change logs complete.
+    pub(crate) fn commit(&mut self, owner: Owner, writes: Vec<Write>, sync: Sync) -> CommitId {
+        self.commit_copies(owner, writes, sync, Hlc(0))
+    }
+
+    /// Commits records that may be copies. Those up to `floor`, which a replica has reached, get no change log entry.
+    pub(crate) fn commit_copies(
+        &mut self,
+        owner: Owner,
+        mut writes: Vec<Write>,
+        sync: Sync,
+        floor: Hlc,
+    ) -> CommitId {
         feed::append_entries(self.topo, self.topo.physical, &mut writes);
+        let first_entry = writes.len();
+        change_log::append_entries(self.topo, floor, &mut writes);
+        if self.topo.has(Mutant::EntryInLaterBatch) && writes.len() > first_entry {
+            let entries = writes.split_off(first_entry);
+            let id = self.commit_without_feed(owner, writes, sync);
+            self.commit_without_feed(Owner::ChangeLog, entries, sync);
+            return id;
+        }
         self.commit_without_feed(owner, writes, sync)
     }
 
@@ -67,6 +92,10 @@ impl LocalCx<'_> {
         let maybe_deleted = index::append_entries(self.topo, owner, &mut writes);
         if !maybe_deleted.is_empty() {
             self.fx.notify(Notice::DeletionsMerged(id, maybe_deleted));
+        }
+        if has_register {
+            self.unsettled
+                .append_markers(id, self.now.mono, &mut writes);
         }
         if has_register && owner != Owner::Acceptor && !self.topo.settings.always_fsyncs {
             self.fx.notify(Notice::UnsyncedCopy(id));

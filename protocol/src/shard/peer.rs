@@ -1,6 +1,7 @@
 //! Dispatches peer messages: requests to this replica, and responses to this shard's operations.
 
-use torc_ring::NodeId;
+use torc_ring::config::REPLICAS_MAX;
+use torc_ring::{BucketId, NodeId};
 
 use super::Shard;
 use crate::io::shard::Output;
@@ -11,7 +12,7 @@ use crate::shard::handoff::StandIn;
 use crate::shard::replica::{self};
 use crate::types::record::KEY_LEN_MAX;
 use crate::wire::message::{
-    PeerBody, PeerMessage, Refusal, Reply, ReplyKind, Request, RequestKind,
+    PeerBody, PeerMessage, Refusal, Relay, Reply, ReplyKind, Request, RequestKind, Route,
 };
 
 impl Shard {
@@ -20,6 +21,7 @@ impl Shard {
         match message.body {
             PeerBody::Request(request) => self.on_request(from, request),
             PeerBody::Reply(reply) => self.on_reply(from, reply),
+            PeerBody::Relay(relay) => self.on_relay(from, *relay),
             PeerBody::Cluster(_) => {}
             PeerBody::Sync(message) => {
                 self.repair.on_message(local!(self), from, message);
@@ -27,6 +29,29 @@ impl Shard {
             PeerBody::Floor(message) => self.gc.on_message(local!(self), from, message),
         }
         self.route_notices();
+    }
+
+    /// Serves a relayed request for its coordinator, after passing it on to the other replicas of this region.
+    fn on_relay(&mut self, from: NodeId, Relay { route, request }: Relay) {
+        let own = self.topo.node();
+        match route {
+            Route::From(coordinator) if coordinator == own => {}
+            Route::From(coordinator) => self.on_request(coordinator, request),
+            Route::Onward(mut nodes) => {
+                let config = self.topo.view.as_ref().map(|view| &view.config);
+                let is_member = |node| config.is_some_and(|config| config.member(node).is_some());
+                nodes.truncate(2 * usize::from(REPLICAS_MAX));
+                nodes.retain(|&node| node != own && is_member(node) && !self.topo.is_remote(node));
+                for node in nodes {
+                    let relay = Relay {
+                        route: Route::From(from),
+                        request: request.clone(),
+                    };
+                    self.fx.send(node, PeerBody::Relay(Box::new(relay)));
+                }
+                self.on_request(from, request);
+            }
+        }
     }
 
     /// Handles a message from this node. A scan reads keys of all shards, and only a key's own shard may serve it.
@@ -37,6 +62,15 @@ impl Shard {
                 request
                     .shards(self.topo.partition_bits(), count.into())
                     .start as u8
+            }
+            PeerBody::Request(Request {
+                kind: RequestKind::Quiesce(_) | RequestKind::AwaitLog(_),
+                ..
+            }) => {
+                for other in (0..count).filter(|&other| other != own) {
+                    self.fx.emit(Output::ToShard(other, message.clone()));
+                }
+                own
             }
             PeerBody::Reply(reply) => reply.op.shard(),
             _ => own,
@@ -85,8 +119,27 @@ impl Shard {
             self.on_stand_in(from, request);
         } else if let RequestKind::Proposer { .. } = request.kind {
             self.proposer.on_request(op!(self), from, request);
+        } else if let RequestKind::Quiesce(bucket) = request.kind {
+            self.on_quiesce(from, &request, bucket);
         } else {
             self.replica.on_request(local!(self), from, request);
+        }
+    }
+
+    /// Confirms a bucket's `read_only` setting if it has taken effect here. Otherwise the sender asks again.
+    fn on_quiesce(&mut self, from: NodeId, request: &Request, bucket: BucketId) {
+        if request.ring != self.topo.ring_version() {
+            let cx = local!(self);
+            let refusal = replica::stale(cx);
+            return replica::refuse_request(cx, from, request, refusal);
+        }
+        let is_busy = self.topo.is_read_only(bucket)
+            && (self.coordinator.has_writes(bucket) || self.unsettled.has_bucket(bucket))
+            && !self.topo.has(Mutant::QuiesceIgnoresWrites);
+        if self.topo.serving && self.topo.is_settled() && !is_busy {
+            let (shard, shards) = (self.topo.settings.index, self.topo.settings.count);
+            let reply = ReplyKind::Quiesced { shard, shards };
+            self.fx.answer(from, request.op, request.ring, reply);
         }
     }
 
@@ -94,8 +147,13 @@ impl Shard {
         if self.topo.has(Mutant::ServesAcrossRings) {
             return Some(request);
         }
-        let place = (self.topo.ring_version(), self.topo.serving);
-        self.early.keep(place, self.now.mono, (from, request))
+        self.early.keep(
+            self.topo.ring_version(),
+            self.topo.serving,
+            self.now.mono,
+            from,
+            request,
+        )
     }
 
     /// Handles the deferred requests once a config has arrived or this node has started serving.

@@ -13,17 +13,18 @@ use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use self::budgets::Budgets;
 use self::receive::is_key;
-use self::serve::{Question, Waiter};
+use self::serve::{SyncRequest, Waiter};
 use self::session::Session;
+use self::window::Window;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Found, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::effects::Timer;
 use crate::shard::local::LocalCx;
-use crate::shard::local::floors::{Over, Wanted};
+use crate::shard::local::floors::{GcSessionRequest, GcSessionResult};
 use crate::shard::local::trees::{self, Refresher};
 use crate::shard::repair::antientropy::Schedule;
-use crate::shard::repair::transfer::{Coverage, Young};
+use crate::shard::repair::transfer::{Coverage, EmptyGains};
 use crate::shard::replica::Replica;
 use crate::shard::settings::ShardSettings;
 use crate::types::hlc::Hlc;
@@ -44,13 +45,14 @@ mod save;
 mod serve;
 mod session;
 mod transfer;
+mod window;
 
 pub(crate) use self::session::Purpose;
-pub(crate) use self::session::{FULL, Flow, HIGHER_FLOOR};
+pub(crate) use self::session::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE};
 
-/// Maximum number of concurrent anti-entropy sessions.
+/// Maximum number of concurrent anti-entropy sessions, within one region.
 const COMPARES_MAX: usize = 4;
-/// Maximum number of concurrent transfer sessions.
+/// Maximum number of concurrent transfer sessions, within one region.
 const COVERS_MAX: usize = 8;
 /// Maximum number of concurrent GC sessions.
 const FLOORS_MAX: usize = 4;
@@ -63,7 +65,7 @@ pub(crate) struct Repair {
     waiters: Vec<Waiter>,
     schedule: Schedule,
     coverage: Option<Coverage>,
-    young: Young,
+    young: EmptyGains,
     /// Ring version for which the schedule and coverage were computed.
     ring: RingVersion,
     pumping: Option<Mono>,
@@ -76,7 +78,7 @@ enum Saving {
     #[default]
     No,
     /// Waits until no write is in flight.
-    Wanted,
+    GcSessionRequest,
     Writing(BTreeSet<CommitId>),
     Done,
 }
@@ -88,6 +90,7 @@ pub(crate) struct Shared {
     reads: BTreeMap<ReadId, Reader>,
     commits: BTreeMap<CommitId, Storing>,
     budgets: Budgets,
+    window: Window,
 }
 
 /// The consumer of a disk read.
@@ -98,14 +101,14 @@ enum Reader {
     /// A session that needs records to push.
     Push(OpId),
     /// A peer's request.
-    Answer(Asker),
+    Answer(Requester),
     /// Sibling sets that are compared with the local ones before they are stored.
     Reconcile(Box<reconcile::Reconcile>),
 }
 
 /// The sender of a sync request, and the fields needed to respond.
 #[derive(Clone, Debug)]
-struct Asker {
+struct Requester {
     node: NodeId,
     session: OpId,
     number: u32,
@@ -128,13 +131,13 @@ struct Storing {
     keys: Vec<(RecordKey, Digest)>,
     bytes: u64,
     transfer: bool,
-    then: Then,
+    then: Continuation,
 }
 
 /// The continuation of a commit of received records.
 #[derive(Debug)]
-enum Then {
-    Answer(Asker),
+enum Continuation {
+    Answer(Requester),
     Session(OpId),
     /// Like `Session`, for a bulk transfer in which no record arrives twice.
     Filling(OpId),
@@ -167,12 +170,13 @@ impl Repair {
                 reads: BTreeMap::new(),
                 commits: BTreeMap::new(),
                 budgets: Budgets::new(settings.repair_rate, settings.transfer_rate),
+                window: Window::new(settings.count),
             },
             sessions: BTreeMap::new(),
             waiters: Vec::new(),
             schedule: Schedule::new(settings, now),
             coverage: None,
-            young: Young::default(),
+            young: EmptyGains::default(),
             ring: RingVersion(0),
             pumping: None,
             saving: Saving::No,
@@ -203,10 +207,10 @@ impl Repair {
                     SyncAsk::Verified { age_us } if ring == cx.topo.ring_version() => {
                         self.schedule.verified(cx, (partition, from), age_us);
                     }
-                    SyncAsk::Doubt { node } => self.schedule.doubt(cx.now, (partition, node)),
+                    SyncAsk::Doubt { node } => self.schedule.missed(cx.now, (partition, node)),
                     _ => {}
                 }
-                let question = Question {
+                let question = SyncRequest {
                     from,
                     session,
                     number,
@@ -303,7 +307,7 @@ impl Repair {
             return;
         };
         for (key, digest) in &storing.keys {
-            if matches!(storing.then, Then::Filling(_)) && result.is_ok() {
+            if matches!(storing.then, Continuation::Filling(_)) && result.is_ok() {
                 trees::filled(cx, key, digest);
             } else {
                 trees::wrote(cx, key);
@@ -334,16 +338,21 @@ impl Repair {
         self.go_on(cx);
     }
 
-    fn report_stored(&mut self, cx: &mut LocalCx<'_>, then: Then, result: Result<(), StoreError>) {
+    fn report_stored(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        then: Continuation,
+        result: Result<(), StoreError>,
+    ) {
         match then {
-            Then::Answer(asker) => {
+            Continuation::Answer(asker) => {
                 let answer = match result {
                     Ok(()) => SyncAnswer::Stored,
                     Err(_) => SyncAnswer::Refused(SyncRefusal::Failed),
                 };
                 asker.answer(cx, answer);
             }
-            Then::Session(session) | Then::Filling(session) => {
+            Continuation::Session(session) | Continuation::Filling(session) => {
                 self.drive(cx, session, |session, cx| session.on_stored(cx, result));
             }
         }
@@ -379,6 +388,7 @@ impl Repair {
         self.waiters.retain(|waiter| waiter.ring() == ring);
         if ring > self.ring {
             self.coverage = None;
+            self.shared.window.reset();
         } else if let Some(coverage) = &mut self.coverage {
             coverage.forget_buckets(cx);
         }
@@ -411,6 +421,11 @@ impl Repair {
 
     pub(crate) fn on_hint_dropped(&mut self, partition: PartitionId, target: NodeId) {
         self.schedule.dropped_hints.insert((partition, target));
+    }
+
+    /// Returns the replicas whose dropped hints anti-entropy has yet to replace, each with the time since when.
+    pub(crate) fn unrepaired(&self) -> impl Iterator<Item = (NodeId, Mono)> {
+        self.schedule.unrepaired()
     }
 
     pub(crate) fn on_client_latency(&mut self, now: Mono, micros: u64) {
@@ -463,7 +478,7 @@ impl Repair {
         }
         let writes = others_write || replica.has_writes() || self.has_writes();
         let rests = !writes || cx.topo.has(Mutant::TreesSavedEarly);
-        if matches!(self.saving, Saving::Wanted) && rests {
+        if matches!(self.saving, Saving::GcSessionRequest) && rests {
             self.write_trees(cx);
         }
     }
@@ -488,7 +503,7 @@ impl Repair {
             .reads
             .retain(|_, reader| reader.session() != Some(id));
         let pair = (session.partition, session.peer);
-        let ok = flow == Flow::Over;
+        let ok = flow == Flow::GcSessionResult;
         if let Some(bucket) = session.fills().filter(|_| !ok) {
             cx.trees.stop_counting((bucket, session.partition));
         }
@@ -501,13 +516,13 @@ impl Repair {
             Purpose::Compare => self.schedule.ended(cx, pair, ok.then_some(session.started)),
             Purpose::Floor(why) => {
                 if let Some(&bucket) = session.buckets.first() {
-                    let wanted = Wanted {
+                    let wanted = GcSessionRequest {
                         why,
                         tree: (bucket, session.partition),
                         peer: session.peer,
                     };
                     let found = ok.then_some(session.doom);
-                    cx.floors.over.push_back(Over { wanted, found });
+                    cx.floors.over.push_back(GcSessionResult { wanted, found });
                 }
             }
             Purpose::Cover => {
@@ -518,7 +533,9 @@ impl Repair {
                 }
             }
         }
-        if let Flow::Failed(reason) = flow {
+        if let Flow::Failed(reason) = flow
+            && reason != INCOMPLETE
+        {
             cx.fx.event(Event::SyncFailed {
                 peer: session.peer,
                 partition: session.partition,
@@ -572,7 +589,9 @@ impl Repair {
                     .filter(move |session| session.purpose == purpose)
             };
             let cover = match &self.coverage {
-                Some(coverage) if running(Purpose::Cover).count() < COVERS_MAX => {
+                Some(coverage)
+                    if running(Purpose::Cover).count() < self.shared.window.scale(COVERS_MAX) =>
+                {
                     let busy: BTreeSet<PartitionId> = running(Purpose::Cover)
                         .map(|session| session.partition)
                         .collect();
@@ -589,13 +608,13 @@ impl Repair {
                 .values()
                 .filter(|session| matches!(session.purpose, Purpose::Floor(_)));
             if floors.count() < FLOORS_MAX
-                && let Some(Wanted { why, tree, peer }) = cx.floors.wanted.pop_front()
+                && let Some(GcSessionRequest { why, tree, peer }) = cx.floors.wanted.pop_front()
             {
                 let pair = (tree.1, peer);
                 self.begin(cx, Purpose::Floor(why), pair, vec![tree.0]);
                 continue;
             }
-            if running(Purpose::Compare).count() >= COMPARES_MAX {
+            if running(Purpose::Compare).count() >= self.shared.window.scale(COMPARES_MAX) {
                 return;
             }
             let Some((pair, buckets)) = self.schedule.next(cx) else {
@@ -618,7 +637,10 @@ impl Repair {
         if purpose == Purpose::Cover {
             let trees = buckets.iter().map(|&bucket| (bucket, partition));
             cx.floors.covering.extend(trees);
-        } else {
+        }
+        // A copy from another new replica begins with the roots, which show whether that one is complete.
+        let is_seed = |&bucket: &BucketId| transfer::is_seed(cx.topo, (bucket, partition), peer);
+        if purpose != Purpose::Cover || buckets.iter().any(is_seed) {
             young.clear();
         }
         let session = Session::new(cx!(self, cx), purpose, peer, partition, buckets, &young);
@@ -635,8 +657,8 @@ impl Reader {
             Self::Ours(id) | Self::Push(id) => Some(*id),
             Self::Answer(_) => None,
             Self::Reconcile(page) => match page.then {
-                Then::Session(id) | Then::Filling(id) => Some(id),
-                Then::Answer(_) => None,
+                Continuation::Session(id) | Continuation::Filling(id) => Some(id),
+                Continuation::Answer(_) => None,
             },
         }
     }
@@ -659,14 +681,14 @@ mod tests {
             keys: Vec::new(),
             bytes: 0,
             transfer: false,
-            then: Then::Session(OpId::new(0, 1)),
+            then: Continuation::Session(OpId::new(0, 1)),
         };
         repair.shared.commits.insert(CommitId(1), storing);
         assert!(repair.has_writes());
         let below = [2, 3, 4].map(|ring| repair.has_commits_below(RingVersion(ring)));
         assert_eq!(below, [false, false, true]);
         assert!(!repair.is_saving());
-        repair.saving = Saving::Wanted;
+        repair.saving = Saving::GcSessionRequest;
         assert!(repair.is_saving());
     }
 }

@@ -16,6 +16,7 @@ use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{self};
+use crate::shard::settings::ShardSettings;
 use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::record::{Outline, Record};
@@ -28,7 +29,9 @@ use crate::wire::message::{
 };
 
 mod acceptor;
+mod archive;
 pub(crate) mod early;
+mod log_server;
 mod minter;
 mod mutants;
 mod scanner;
@@ -52,13 +55,14 @@ pub(crate) struct Replica {
     pub(super) acceptor: acceptor::Acceptor,
     pub(super) minter: minter::Minter,
     pub(super) scanner: scanner::Scanner,
+    pub(super) logs: log_server::LogServer,
     /// Records that a mutant serves before they are committed.
     mutant: mutants::Uncommitted,
 }
 
 /// The sender of a request, and the fields needed to respond.
 #[derive(Clone, Debug)]
-struct From {
+struct Requester {
     node: NodeId,
     op: OpId,
     ring: RingVersion,
@@ -68,8 +72,8 @@ struct From {
 
 #[derive(Debug)]
 struct Read {
-    from: From,
-    why: Why,
+    from: Requester,
+    why: ReadPurpose,
     /// The bucket and partition being read.
     tree: TreeId,
     /// The query, and the partition's floor when it was issued.
@@ -78,7 +82,7 @@ struct Read {
 }
 
 #[derive(Debug)]
-enum Why {
+enum ReadPurpose {
     /// Respond with the record or its digest.
     Read {
         digest_only: bool,
@@ -101,7 +105,7 @@ enum Why {
 
 #[derive(Debug)]
 struct Commit {
-    from: From,
+    from: Requester,
     key: RecordKey,
     digest: Digest,
     stored: Version,
@@ -110,12 +114,12 @@ struct Commit {
 
 #[derive(Debug)]
 struct Watch {
-    from: From,
+    from: Requester,
     known: Option<Digest>,
 }
 
 impl Replica {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(settings: &ShardSettings) -> Self {
         Self {
             reads: BTreeMap::new(),
             commits: BTreeMap::new(),
@@ -125,6 +129,7 @@ impl Replica {
             acceptor: acceptor::Acceptor::default(),
             minter: minter::Minter::default(),
             scanner: scanner::Scanner::default(),
+            logs: log_server::LogServer::new(settings),
             mutant: mutants::Uncommitted::default(),
         }
     }
@@ -139,7 +144,7 @@ impl Replica {
             kind,
         } = request;
         let deadline = cx.now.mono.plus(u64::from(remaining_us));
-        let from = From {
+        let from = Requester {
             node,
             op,
             ring,
@@ -166,7 +171,7 @@ impl Replica {
                 fsync,
                 floor,
             } => {
-                let why = Why::BeforeWrite {
+                let why = ReadPurpose::BeforeWrite {
                     key,
                     record,
                     purpose,
@@ -183,7 +188,7 @@ impl Replica {
                 self.look(
                     cx,
                     from,
-                    Why::Read { digest_only },
+                    ReadPurpose::Read { digest_only },
                     tree,
                     Query::Record(key),
                 );
@@ -209,7 +214,7 @@ impl Replica {
                     prefix: prefix.0,
                     limit: limit.clamp(1, LIST_MAX) as usize,
                 };
-                self.look(cx, from, Why::List, (bucket, partition), query);
+                self.look(cx, from, ReadPurpose::List, (bucket, partition), query);
             }
             RequestKind::Mint { key, write } => self.minter.on_request(cx, from, key, write),
             RequestKind::Acceptor { key, request } => {
@@ -221,14 +226,25 @@ impl Replica {
                 range,
                 watcher,
             } => self.scanner.watch(cx, &from, bucket, *range, watcher),
-            // The shard routes these to the hint store and the proposer, so they never arrive here.
-            RequestKind::StandIn { .. } | RequestKind::Proposer { .. } => {
+            RequestKind::ReadLog(request) => self.logs.read(cx, from, request),
+            RequestKind::AwaitLog(request) => self.logs.wait(cx, &from, request),
+            // The shard routes these to other components, so they never arrive here.
+            RequestKind::StandIn { .. }
+            | RequestKind::Proposer { .. }
+            | RequestKind::Quiesce(_) => {
                 refuse(cx, &from, name, Refusal::NotOwner);
             }
         }
     }
 
-    fn look(&mut self, cx: &mut LocalCx<'_>, from: From, why: Why, tree: TreeId, query: Query) {
+    fn look(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: Requester,
+        why: ReadPurpose,
+        tree: TreeId,
+        query: Query,
+    ) {
         let id = cx.fx.read(Owner::Replica, query.clone());
         let floor = cx.floors.floor(tree);
         self.reads.insert(
@@ -276,17 +292,17 @@ impl Replica {
         }
         match (result, why) {
             (Err(error), _) => refuse(cx, &from, name, refusal_of(error)),
-            (_, Why::Read { digest_only: false })
+            (_, ReadPurpose::Read { digest_only: false })
                 if cx.topo.over_budget && from.node != cx.topo.node() =>
             {
                 refuse(cx, &from, name, Refusal::Overloaded);
             }
-            (Ok(Found::Record(found)), why @ Why::BeforeWrite { .. })
+            (Ok(Found::Record(found)), why @ ReadPurpose::BeforeWrite { .. })
                 if cx.topo.has_siblings(tree.0) =>
             {
                 self.merge_siblings(cx, from, why, found.as_ref());
             }
-            (Ok(Found::Record(found)), Why::Read { digest_only }) => {
+            (Ok(Found::Record(found)), ReadPurpose::Read { digest_only }) => {
                 let found = cx.alive(tree, found);
                 let kind = if digest_only {
                     ReplyKind::Digest {
@@ -297,20 +313,21 @@ impl Replica {
                 };
                 accept_at(cx, &from, tree, name, kind);
             }
-            (Ok(Found::Record(found)), why @ Why::BeforeWrite { .. }) => {
+            (Ok(Found::Record(found)), why @ ReadPurpose::BeforeWrite { .. }) => {
                 self.write_over(cx, from, why, found.as_ref());
             }
-            (Ok(Found::Record(found)), Why::Watch { key, known }) => {
+            (Ok(Found::Record(found)), ReadPurpose::Watch { key, known }) => {
                 let found = cx.alive(tree, found);
                 let digest = found.as_ref().and_then(Record::client_digest);
                 if digest != known {
                     self.fire(cx, &key, digest);
                 }
             }
-            (Ok(Found::List { entries, reached }), Why::List) => {
+            (Ok(Found::List { entries, reached }), ReadPurpose::List) => {
                 let entries = entries
                     .into_iter()
                     .filter(|(_, outline)| !cx.floors.is_dead(tree, outline.dead_at))
+                    .filter(|(key, _)| !cx.topo.is_internal(key))
                     .map(|(key, outline)| list_entry(key, &outline))
                     .collect();
                 let reached = reached.map(|(token, key)| Cursor {
@@ -383,11 +400,11 @@ impl Replica {
             || self
                 .reads
                 .values()
-                .any(|read| matches!(read.why, Why::BeforeWrite { .. }))
+                .any(|read| matches!(read.why, ReadPurpose::BeforeWrite { .. }))
     }
 }
 
-impl Why {
+impl ReadPurpose {
     fn name(&self) -> &'static str {
         match self {
             Self::Read { digest_only: false } => "read",
@@ -419,14 +436,17 @@ fn name_of(kind: &RequestKind) -> &'static str {
         } => "digest",
         RequestKind::List { .. } => "list",
         RequestKind::Scan(_) => "scan",
-        RequestKind::Watch { .. } | RequestKind::WatchRange { .. } => "watch",
+        RequestKind::Watch { .. } | RequestKind::WatchRange { .. } | RequestKind::Quiesce(_) => {
+            "watch"
+        }
+        RequestKind::ReadLog(_) | RequestKind::AwaitLog(_) => log_server::OP,
         RequestKind::Acceptor { request, .. } => acceptor::name_of(request),
         RequestKind::Mint { .. } | RequestKind::Proposer { .. } => "write",
     }
 }
 
 /// Checks that the request has this ring version, has not expired, and concerns a partition of this node.
-fn admit(cx: &mut LocalCx<'_>, from: &From, kind: &RequestKind) -> Result<(), Refusal> {
+fn admit(cx: &mut LocalCx<'_>, from: &Requester, kind: &RequestKind) -> Result<(), Refusal> {
     // A joining node has the ring before it serves. Have the coordinator retry, since no other node can replace it.
     let same = from.ring == cx.topo.ring_version() || cx.topo.has(Mutant::ServesAcrossRings);
     if !same || !cx.topo.serving {
@@ -451,7 +471,12 @@ fn admit(cx: &mut LocalCx<'_>, from: &From, kind: &RequestKind) -> Result<(), Re
             bucket, partition, ..
         } => (*bucket, *partition),
         RequestKind::Scan(request) if cx.topo.is_to_come(request.bucket) => return Err(stale(cx)),
-        RequestKind::StandIn { .. } | RequestKind::Scan(_) | RequestKind::WatchRange { .. } => {
+        RequestKind::StandIn { .. }
+        | RequestKind::Scan(_)
+        | RequestKind::WatchRange { .. }
+        | RequestKind::Quiesce(_)
+        | RequestKind::ReadLog(_)
+        | RequestKind::AwaitLog(_) => {
             return Ok(());
         }
     };
@@ -526,16 +551,22 @@ pub(crate) fn outcome_of(refusal: Refusal) -> &'static str {
 }
 
 /// Responds with a read's result and the partition's current floor.
-fn accept_at(cx: &mut LocalCx<'_>, from: &From, tree: TreeId, op: &'static str, kind: ReplyKind) {
+fn accept_at(
+    cx: &mut LocalCx<'_>,
+    from: &Requester,
+    tree: TreeId,
+    op: &'static str,
+    kind: ReplyKind,
+) {
     let floor = cx.floors.floor(tree);
     did(cx, from, floor, op, kind);
 }
 
-fn accept(cx: &mut LocalCx<'_>, from: &From, op: &'static str, kind: ReplyKind) {
+fn accept(cx: &mut LocalCx<'_>, from: &Requester, op: &'static str, kind: ReplyKind) {
     did(cx, from, Hlc(0), op, kind);
 }
 
-fn did(cx: &mut LocalCx<'_>, from: &From, floor: Hlc, op: &'static str, kind: ReplyKind) {
+fn did(cx: &mut LocalCx<'_>, from: &Requester, floor: Hlc, op: &'static str, kind: ReplyKind) {
     cx.fx.event(Event::Replica {
         op,
         outcome: "ok",
@@ -545,7 +576,7 @@ fn did(cx: &mut LocalCx<'_>, from: &From, floor: Hlc, op: &'static str, kind: Re
     cx.fx.answer_at(from.node, from.op, from.ring, floor, kind);
 }
 
-fn refuse(cx: &mut LocalCx<'_>, from: &From, op: &'static str, refusal: Refusal) {
+fn refuse(cx: &mut LocalCx<'_>, from: &Requester, op: &'static str, refusal: Refusal) {
     let outcome = outcome_of(refusal);
     cx.fx.event(Event::Replica {
         op,
@@ -565,7 +596,7 @@ pub(crate) fn refuse_request(
     refusal: Refusal,
 ) {
     let deadline = cx.now.mono.plus(SECOND);
-    let from = From {
+    let from = Requester {
         node,
         op: request.op,
         ring: request.ring,

@@ -1,6 +1,6 @@
 //! Settings of a shard.
 
-use torc_ring::NodeId;
+use torc_ring::{BucketId, NodeId};
 
 #[cfg(feature = "mutants")]
 use crate::mutant::Mutant;
@@ -63,8 +63,12 @@ pub struct ShardSettings {
     pub tree_bytes_max: usize,
     /// Adds a change feed entry to the batch of every record that this node stores as a current replica.
     pub change_feed: bool,
+    /// The buckets whose change logs are on disk at startup.
+    pub change_logs: Vec<BucketId>,
     /// The store fsyncs every record before it can be read (`durability = "fsync"`).
     pub always_fsyncs: bool,
+    /// A register with more receipts of idempotency keys than this moves them to records of their own; 1 to 1,000.
+    pub inline_receipts_max: usize,
     /// A deliberate bug.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
@@ -100,7 +104,9 @@ impl ShardSettings {
             floor_margin: 180 * SECOND,
             tree_bytes_max: 64 << 20,
             change_feed: false,
+            change_logs: Vec::new(),
             always_fsyncs: true,
+            inline_receipts_max: 128,
             #[cfg(feature = "mutants")]
             mutant: None,
         }

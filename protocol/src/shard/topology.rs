@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use torc_ring::layout::IndexOrigin;
-use torc_ring::{Bucket, BucketId, Config, ConfigVersion, NodeId, PartitionId, RingVersion};
+use torc_ring::{
+    Bucket, BucketId, Config, ConfigVersion, NodeId, PartitionId, Quorum, RingVersion,
+};
 
 use crate::conflict;
 use crate::conflict::register::IDEMPOTENCY_WINDOW;
@@ -18,8 +20,9 @@ use crate::wire::message::RecordKey;
 
 mod mutants;
 mod placement;
+mod regions;
 
-pub(crate) use self::placement::{Placement, placement_groups, shard_partitions};
+pub(crate) use self::placement::{Placement, placement_groups, placement_key, shard_partitions};
 
 /// Maximum lead of an upper bound over the stored versions, in microseconds.
 pub(crate) const FUTURE_MARGIN: u64 = 6 * SECOND;
@@ -34,6 +37,8 @@ pub(crate) struct Topology {
     pub(crate) view: Option<Arc<View>>,
     /// The view before `view`.
     previous: Option<Arc<View>>,
+    /// This node's region, which a config no longer says once the node has left.
+    region: Option<String>,
     /// This shard's trees under `view`.
     pub(crate) own: Placement,
     /// Peers believed to be down.
@@ -69,6 +74,7 @@ impl Topology {
             settings,
             view: None,
             previous: None,
+            region: None,
             own: Placement::default(),
             dead: BTreeSet::new(),
             clock_fit: true,
@@ -183,6 +189,12 @@ impl Topology {
         key.token.partition(self.partition_bits())
     }
 
+    /// Returns all of a partition's replicas, and the quorum of a write.
+    pub(crate) fn need_to_write(&self, bucket: &Bucket, partition: PartitionId, w: Quorum) -> Need {
+        self.regional_need(bucket, partition, w)
+            .unwrap_or_else(|| self.need(bucket, partition, |n| w.required(n)))
+    }
+
     /// Returns a partition's replicas, and how many must respond in each ring.
     pub(crate) fn need(
         &self,
@@ -200,13 +212,10 @@ impl Topology {
 
     /// Returns the quorum for a read. Recovering replicas do not count, however few others remain. They do
     /// count for writes, since they keep everything stored since the loss.
-    pub(crate) fn need_to_read(
-        &self,
-        bucket: &Bucket,
-        partition: PartitionId,
-        required: impl Fn(usize) -> usize,
-    ) -> Need {
-        let need = self.need_to_repair(bucket, partition, required);
+    pub(crate) fn need_to_read(&self, bucket: &Bucket, partition: PartitionId, r: Quorum) -> Need {
+        let need = self
+            .regional_read_need(bucket, partition, r)
+            .unwrap_or_else(|| self.counted_read_need(bucket, partition, |n| r.required(n)));
         match self.view.as_ref() {
             Some(view)
                 if !view.config.recovering.is_empty() && !self.has(Mutant::RecoveringCounts) =>
@@ -217,8 +226,26 @@ impl Topology {
         }
     }
 
-    /// Returns the quorum for a read repair's write-back.
+    /// Returns the quorum for a read repair's write-back. Every later read with the same `r` meets it. A regional
+    /// read waits for no more regions than it has read from.
     pub(crate) fn need_to_repair(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        (r, w): (Quorum, Quorum),
+    ) -> Need {
+        let is_widened = r == Quorum::LOCAL && self.has(Mutant::WriteBackAwaitsRemote);
+        let regional =
+            self.regional_read_need(bucket, partition, if is_widened { Quorum::EACH } else { r });
+        regional.unwrap_or_else(|| {
+            self.counted_read_need(bucket, partition, |n| {
+                let rest = (n + 1).saturating_sub(r.required(n));
+                w.required(n).max(rest).min(n)
+            })
+        })
+    }
+
+    fn counted_read_need(
         &self,
         bucket: &Bucket,
         partition: PartitionId,
@@ -239,8 +266,22 @@ impl Topology {
         has(&self.view) || (self.applied < self.ring_version() && has(&self.previous))
     }
 
+    pub(crate) fn is_read_only(&self, bucket: BucketId) -> bool {
+        let view = self.view.as_ref();
+        view.is_some_and(|view| view.config.is_read_only(bucket))
+    }
+
+    pub(crate) fn is_internal(&self, key: &RecordKey) -> bool {
+        self.view.as_ref().is_some_and(|view| view.is_internal(key))
+    }
+
     pub(crate) fn index_origin(&self, bucket: BucketId) -> Option<IndexOrigin> {
         self.view.as_ref()?.config.layout(bucket).index
+    }
+
+    pub(crate) fn has_change_log(&self, bucket: BucketId) -> bool {
+        let view = self.view.as_ref();
+        view.is_some_and(|view| view.config.change_log(bucket).is_some())
     }
 
     pub(crate) fn has_siblings(&self, bucket: BucketId) -> bool {
@@ -262,6 +303,9 @@ impl Topology {
     /// Installs a new config, and returns the previous one.
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Option<Arc<View>> {
         self.own = Placement::new(&self.settings, &view, self.view.as_deref());
+        if let Some(region) = view.config.region_of(self.node()) {
+            self.region = Some(region.to_owned());
+        }
         self.previous = self.view.replace(view);
         self.previous.clone()
     }

@@ -11,7 +11,8 @@
 //!           as URL-safe base64 without padding
 //! ```
 //!
-//! `w` is 0 for the bucket's default, 1..=16 for a number, 253 for one, 254 for quorum, 255 for
+//! `w` is 0 for the bucket's default, 1..=16 for a number, 251 for local, 252 for each,
+//! 253 for one, 254 for quorum, 255 for
 //! all. This module does not cover transport or the recording of failures.
 
 use base64::Engine;
@@ -42,6 +43,8 @@ pub const MESSAGE_LEN_MAX: usize = MESSAGE_HEAD
 const MESSAGE_PURPOSE: &str = "torc 2026 queued write";
 const ID_PURPOSE: &str = "torc 2026 id of a queued write";
 
+const W_LOCAL: u8 = 251;
+const W_EACH: u8 = 252;
 const W_ONE: u8 = 253;
 const W_QUORUM: u8 = 254;
 const W_ALL: u8 = 255;
@@ -130,6 +133,8 @@ impl QueueKey {
         out.put_u32(write.bucket.0);
         out.put_u8(match write.w {
             None => 0,
+            Some(Quorum::LOCAL) => W_LOCAL,
+            Some(Quorum::EACH) => W_EACH,
             Some(Quorum::Count(count)) => count,
             Some(Quorum::One) => W_ONE,
             Some(Quorum::Quorum) => W_QUORUM,
@@ -158,6 +163,8 @@ impl QueueKey {
         }
         let w = match head[5] {
             0 => None,
+            W_LOCAL => Some(Quorum::LOCAL),
+            W_EACH => Some(Quorum::EACH),
             W_ONE => Some(Quorum::One),
             W_QUORUM => Some(Quorum::Quorum),
             W_ALL => Some(Quorum::All),
@@ -342,6 +349,8 @@ mod tests {
             Just(Some(Quorum::One)),
             Just(Some(Quorum::Quorum)),
             Just(Some(Quorum::All)),
+            Just(Some(Quorum::LOCAL)),
+            Just(Some(Quorum::EACH)),
             (1..=REPLICAS_MAX).prop_map(|count| Some(Quorum::Count(count))),
         ]
     }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: each node counts once, even if its response is duplicated. In a joint config, current and
 //! target replicas are counted separately (Ongaro, "Consensus: Bridging Theory and Practice", section 4.3).
+//! A regional quorum counts parts of the rings instead.
 
 use std::sync::Arc;
 
@@ -38,6 +39,27 @@ impl Need {
         })
     }
 
+    /// Requires a majority of each of `parts`, which are subsets of the replicas. Other replicas do not count.
+    #[must_use]
+    pub fn majorities<'a>(owners: Owners<'_>, parts: impl Iterator<Item = &'a [NodeId]>) -> Self {
+        let Self(mut tally) = Self::new(owners, |_| 0);
+        let group = |part: &[NodeId]| Group {
+            members: part
+                .iter()
+                .filter_map(|&node| tally.bit(node))
+                .fold(0, |all, bit| all | bit),
+            required: part.len() as u32 / 2 + 1,
+        };
+        tally.parts = Some(parts.map(group).collect());
+        Self(tally)
+    }
+
+    /// Returns whether the replica's response counts towards the quorum.
+    #[must_use]
+    pub fn counts(&self, node: NodeId) -> bool {
+        self.0.helps(node)
+    }
+
     /// Returns an empty tally for this requirement.
     #[must_use]
     pub fn tally(&self) -> Tally {
@@ -53,29 +75,29 @@ impl Need {
             0,
             "a requirement holds no responses"
         );
-        let (mut nodes, mut members, mut target_members) = (Vec::new(), 0, 0);
-        for (at, &node) in all.nodes.iter().enumerate() {
-            if may(node) {
-                let bit = |group: Group| ((group.members >> at) & 1) << nodes.len();
-                members |= bit(all.current);
-                target_members |= all.target.map_or(0, bit);
-                nodes.push(node);
+        let kept: Vec<usize> = (0..all.nodes.len())
+            .filter(|&at| may(all.nodes[at]))
+            .collect();
+        let narrowed = |group: Group| {
+            let bits = kept
+                .iter()
+                .enumerate()
+                .map(|(to, from)| ((group.members >> from) & 1) << to);
+            Group {
+                members: bits.sum(),
+                ..group
             }
-        }
-        let current = Group {
-            members,
-            ..all.current
         };
-        let target = all.target.map(|group| Group {
-            members: target_members,
-            ..group
-        });
-        let nodes = nodes.into();
         Self(Tally {
-            nodes,
-            current,
-            target,
-            ..all
+            nodes: kept.iter().map(|&at| all.nodes[at]).collect(),
+            current: narrowed(all.current),
+            target: all.target.map(narrowed),
+            parts: all
+                .parts
+                .as_ref()
+                .map(|parts| parts.iter().copied().map(narrowed).collect()),
+            acked: 0,
+            failed: 0,
         })
     }
 
@@ -99,6 +121,12 @@ impl Need {
     #[must_use]
     pub fn is_joint(&self) -> bool {
         self.0.target.is_some()
+    }
+
+    /// Whether the quorum is one count over all of its replicas.
+    #[must_use]
+    pub fn is_single_count(&self) -> bool {
+        self.0.target.is_none() && self.0.parts.is_none()
     }
 
     /// Returns the required and available counts in the ring with the larger shortfall, or `None`
@@ -134,6 +162,8 @@ pub struct Tally {
     nodes: Arc<[NodeId]>,
     current: Group,
     target: Option<Group>,
+    /// The parts that a regional quorum counts.
+    parts: Option<Arc<[Group]>>,
     acked: u32,
     failed: u32,
 }
@@ -164,6 +194,7 @@ impl Tally {
                 required: required as u32,
             },
             target: None,
+            parts: None,
             acked: 0,
             failed: 0,
         }
@@ -199,6 +230,7 @@ impl Tally {
             nodes: nodes.into(),
             current,
             target: Some(target),
+            parts: None,
             acked: 0,
             failed: 0,
         }
@@ -239,9 +271,9 @@ impl Tally {
             0,
             "only replicas count"
         );
-        let groups = [Some(self.current), self.target];
+
         let mut verdict = Verdict::Met;
-        for group in groups.into_iter().flatten() {
+        for group in self.groups() {
             if (self.acked & group.members).count_ones() >= group.required {
                 continue;
             }
@@ -262,7 +294,7 @@ impl Tally {
         let lacks = |group: Group| {
             group.members & bit != 0 && (self.acked & group.members).count_ones() < group.required
         };
-        lacks(self.current) || self.target.is_some_and(lacks)
+        self.groups().any(lacks)
     }
 
     /// Acks required in the ring with the larger shortfall.
@@ -306,17 +338,26 @@ impl Tally {
         (self.acked | self.failed).count_ones() as usize != self.nodes.len()
     }
 
+    /// Returns the groups that need a quorum.
+    fn groups(&self) -> impl Iterator<Item = Group> + '_ {
+        let (first, second) = match &self.parts {
+            None => (std::slice::from_ref(&self.current), self.target.as_slice()),
+            Some(parts) => (&parts[..], &[][..]),
+        };
+        first.iter().chain(second).copied()
+    }
+
     fn tightest(&self) -> (u32, u32) {
         let count = |group: Group| (group.required, (self.acked & group.members).count_ones());
-        let current = count(self.current);
-        match self.target.map(count) {
-            Some(target)
-                if target.0.saturating_sub(target.1) > current.0.saturating_sub(current.1) =>
-            {
-                target
+        let shortfall = |(required, received): (u32, u32)| required.saturating_sub(received);
+        let tighter = |best, next| {
+            if shortfall(next) > shortfall(best) {
+                next
+            } else {
+                best
             }
-            _ => current,
-        }
+        };
+        self.groups().map(count).reduce(tighter).unwrap_or_default()
     }
 
     fn bit(&self, node: NodeId) -> Option<u32> {

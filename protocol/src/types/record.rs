@@ -24,7 +24,7 @@ use crate::types::version::{Digest, Version};
 
 mod register;
 
-pub(crate) use self::register::client_bytes;
+pub(crate) use self::register::{TransactionSection, client_bytes};
 
 /// Bytes before content type and value.
 pub const HEADER_LEN: usize = 36;

@@ -197,6 +197,24 @@ pub enum ClusterMessage {
         #[bincode(with_serde)]
         ring: RingVersion,
     },
+    /// [`ClusterMessage::Join`] from a node outside the default region. Needs [`torc_ring::Feature::Regions`].
+    JoinRegion {
+        /// [`CLUSTER_PROTOCOL`] of the joiner.
+        protocol: u32,
+        /// The configuration that it has fetched.
+        #[bincode(with_serde)]
+        version: ConfigVersion,
+        /// That configuration's cluster.
+        #[bincode(with_serde)]
+        cluster: ClusterId,
+        /// The joiner, whose encoding omits the region.
+        #[bincode(with_serde)]
+        member: Member,
+        /// The name or id of the member that it replaces.
+        replaces: Option<String>,
+        /// Its region.
+        region: String,
+    },
 }
 
 /// The sender's state, included in every ping and pong.
@@ -299,6 +317,29 @@ pub enum JoinRefusal {
         reached: u32,
         /// Members.
         members: u32,
+    },
+    /// The joiner names a region, but the cluster version is too old.
+    #[error(
+        "this cluster does not support regions yet: upgrade every node and run `torc upgrade finalize --yes`, or omit --region"
+    )]
+    RegionsNotFinalized,
+    /// The joiner names no region, but all members do.
+    #[error(
+        "every member of this cluster names its region: pass --region (the regions are: {regions})"
+    )]
+    RegionRequired {
+        /// The cluster's regions.
+        regions: String,
+    },
+    /// The member to be replaced is in another region.
+    #[error(
+        "member `{name}` is in region `{region}`: start its replacement with --region {region}"
+    )]
+    OtherRegion {
+        /// The member's name.
+        name: String,
+        /// Its region.
+        region: String,
     },
 }
 

@@ -12,6 +12,7 @@ use crate::types::record::Record;
 use crate::types::siblings::Dot;
 use crate::types::version::{Digest, Version};
 use crate::wire::Blob;
+use crate::wire::change_log::{LogPage, LogRequest};
 use crate::wire::cluster::ClusterMessage;
 use crate::wire::floor::FloorMessage;
 use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
@@ -92,6 +93,39 @@ pub enum PeerBody {
     Sync(SyncMessage),
     /// Between the members that raise the floor of a partition.
     Floor(FloorMessage),
+    /// A request that crosses to another region once for several replicas. Needs [`torc_ring::Feature::Regions`].
+    Relay(Box<Relay>),
+}
+
+impl PeerBody {
+    /// Returns the request that this carries, directly or through a relay.
+    #[must_use]
+    pub fn request(&self) -> Option<&Request> {
+        match self {
+            Self::Request(request) => Some(request),
+            Self::Relay(relay) => Some(&relay.request),
+            Self::Reply(_) | Self::Cluster(_) | Self::Sync(_) | Self::Floor(_) => None,
+        }
+    }
+}
+
+/// A write or register accept on its way through a relay. Each replica replies to the coordinator directly.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub struct Relay {
+    /// The part of the way.
+    pub route: Route,
+    /// The coordinator's request.
+    pub request: Request,
+}
+
+/// The two hops of a [`Relay`].
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub enum Route {
+    /// From the coordinator: serve the request, and pass it on to these replicas.
+    Onward(#[bincode(with_serde)] Vec<NodeId>),
+    /// From the relay: serve the request for this coordinator.
+    From(#[bincode(with_serde)] NodeId),
 }
 
 /// A coordinator's request to a replica.
@@ -212,6 +246,13 @@ pub enum RequestKind {
         /// Identifies the watcher on its node. A request replaces that watcher's previous one.
         watcher: u64,
     },
+    /// Send [`ReplyKind::Quiesced`] if this ring version is durably applied and, in a read-only bucket, no earlier
+    /// write is in flight and no intent is stored. Goes to every shard of the node, and needs [`torc_ring::Feature::ReadOnly`].
+    Quiesce(#[bincode(with_serde)] BucketId),
+    /// The next entries of the node's change log.
+    ReadLog(Box<LogRequest>),
+    /// Send [`ReplyKind::Changed`] once when the change log has such entries. Goes to every shard of the node.
+    AwaitLog(Box<LogRequest>),
 }
 
 impl RequestKind {
@@ -226,7 +267,12 @@ impl RequestKind {
             | Self::Acceptor { key, .. }
             | Self::Proposer { key, .. }
             | Self::Watch { key, .. } => Some(key),
-            Self::List { .. } | Self::Scan(_) | Self::WatchRange { .. } => None,
+            Self::List { .. }
+            | Self::Scan(_)
+            | Self::WatchRange { .. }
+            | Self::Quiesce(_)
+            | Self::ReadLog(_)
+            | Self::AwaitLog(_) => None,
         }
     }
 }
@@ -238,7 +284,10 @@ impl Request {
         let number = match (&self.kind, self.kind.key()) {
             (_, Some(key)) => key.token.partition(partition_bits).0,
             (RequestKind::List { partition, .. }, _) => partition.0,
-            (RequestKind::WatchRange { .. }, _) => return 0..shards,
+            (
+                RequestKind::WatchRange { .. } | RequestKind::Quiesce(_) | RequestKind::AwaitLog(_),
+                _,
+            ) => return 0..shards,
             _ => self.op.shard().into(),
         };
         let shard = usize::from(number) & (shards - 1);
@@ -320,6 +369,15 @@ pub enum ReplyKind {
         /// The part of the token space that is indexed.
         permille: u16,
     },
+    /// One shard's confirmation of [`RequestKind::Quiesce`].
+    Quiesced {
+        /// The shard's index.
+        shard: u8,
+        /// The number of shards of its node.
+        shards: u8,
+    },
+    /// Answers [`RequestKind::ReadLog`].
+    Log(Box<LogPage>),
 }
 
 /// One page of a replica's keys.

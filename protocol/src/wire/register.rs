@@ -1,12 +1,15 @@
-//! Messages about the consensus register of one key, and the address of its promise.
+//! Messages about the consensus register of one key, and the addresses of its promise and archived receipts.
 
 use bincode::de::{BorrowDecode, BorrowDecoder, Decode};
 use bincode::enc::{Encode, Encoder};
 use bincode::error::{DecodeError, EncodeError};
 use bytes::Bytes;
 use torc_ring::Token;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::conflict::register::{Outcome, Update, UpdateId};
+use crate::conflict::register::{
+    ArchiveRequest, KeyedReceipt, Outcome, TxnReply, TxnRequest, Update, UpdateId,
+};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
 use crate::types::version::{Digest, Version};
@@ -31,6 +34,30 @@ pub fn promise_key(key: &RecordKey) -> RecordKey {
 #[must_use]
 pub fn is_promise(key: &RecordKey, record: &Record) -> bool {
     key.key == PROMISE_KEY && record.kind() != Kind::Register && !record.is_visible(1)
+}
+
+/// The start of the keys of archived receipts. A hash of the register's key and the idempotency key follow.
+const RECEIPT_PREFIX: &[u8] = b"\xff\x00torc.receipt\x00\xff";
+const RECEIPT_KEY_LEN: usize = RECEIPT_PREFIX.len() + 16 + 8;
+
+/// Returns where a register's receipt is archived. As with a promise, the token is not the hash of the key.
+/// Receipts spread over the partition, so that no Merkle leaf grows with the rate of one register.
+#[must_use]
+pub fn receipt_key(register: &RecordKey, idempotency_key: u64, partition_bits: u8) -> RecordKey {
+    let name = idempotency_key.to_be_bytes();
+    let owner = xxh3_128(&register.key).to_be_bytes();
+    RecordKey {
+        bucket: register.bucket,
+        token: Token(register.token.0 ^ (xxh3_64(&name) >> partition_bits)),
+        key: [RECEIPT_PREFIX, &owner, &name].concat().into(),
+    }
+}
+
+/// Returns whether promises or archived receipts have keys of this form. A client's key may have it too;
+/// [`crate::io::shard::View::is_internal`] tells them apart.
+#[must_use]
+pub fn is_internal_name(key: &[u8]) -> bool {
+    key == PROMISE_KEY || (key.len() == RECEIPT_KEY_LEN && key.starts_with(RECEIPT_PREFIX))
 }
 
 /// A request to an acceptor.
@@ -63,6 +90,15 @@ pub enum AcceptorRequest {
     /// The tombstone or deleted register with this digest is chosen, so scans may pass over it. It has no
     /// reply, and needs [`torc_ring::Feature::ChosenDeletions`].
     Deleted(Digest),
+    /// Store and find archived receipts. Needs [`torc_ring::Feature::ReceiptArchive`].
+    Archive {
+        /// The round's ballot, and the version of the stored records.
+        ballot: Version,
+        /// The proposer's time.
+        clock: Hlc,
+        /// The receipts.
+        request: Box<ArchiveRequest>,
+    },
 }
 
 /// A request from a coordinator to the replica that proposes for it.
@@ -75,6 +111,8 @@ pub enum ProposerRequest {
     Update(UpdateId, Box<Update>),
     /// Report whether the request with the same operation id is in progress.
     Probe,
+    /// Apply a request of a transaction.
+    Transaction(Box<TxnRequest>),
 }
 
 /// A reply of an acceptor or a proposer.
@@ -109,6 +147,10 @@ pub enum RegisterReply {
         /// Some refused because their disks are full.
         disk_full: bool,
     },
+    /// Answers [`AcceptorRequest::Archive`] with the receipts that were found.
+    Archived(Vec<KeyedReceipt>),
+    /// Answers [`ProposerRequest::Transaction`], or a read or update that has met an intent.
+    Transaction(Box<TxnReply>),
 }
 
 impl AcceptorRequest {
@@ -117,17 +159,39 @@ impl AcceptorRequest {
     pub fn weight(&self) -> usize {
         match self {
             Self::Accept { record, .. } => record.len(),
+            Self::Archive { request, .. } => {
+                size_of_val(&request.store[..]) + size_of_val(&request.find[..])
+            }
             _ => 0,
         }
     }
 }
 
 impl ProposerRequest {
+    /// Returns whether the request asks for the register's value.
+    pub(crate) fn is_read(&self) -> bool {
+        match self {
+            Self::Read => true,
+            Self::Transaction(request) => **request == TxnRequest::ReadStored,
+            Self::Update(..) | Self::Probe => false,
+        }
+    }
+
+    /// Returns the priority with which the request competes for the key, if it does. The lower one wins.
+    pub(crate) fn priority(&self) -> Option<Hlc> {
+        match self {
+            Self::Update(id, _) => Some(id.version.hlc),
+            Self::Transaction(request) => request.priority(),
+            Self::Read | Self::Probe => None,
+        }
+    }
+
     /// Returns the size of the payload in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         match self {
             Self::Update(_, update) => update.value.len(),
+            Self::Transaction(request) => request.weight(),
             _ => 0,
         }
     }

@@ -21,6 +21,7 @@ fn member(id: u64) -> Member {
         weight: 100,
         peer: format!("n{id}:1"),
         http: format!("n{id}:2"),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     }
 }
 

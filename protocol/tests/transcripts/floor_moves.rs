@@ -168,7 +168,7 @@ fn new_fallback_replica_inherits_the_close() {
     let late = record(micros - SECOND, b"late");
     let (from, target) = (owners[0], owners[2]);
     let mut ask =
-        |record: &Record| cluster.ask_stand_in(stand_in, (from, target), b"k", record.clone());
+        |record: &Record| cluster.ask_stand_in(stand_in, from, target, b"k", record.clone());
     assert_eq!(ask(&late), Some(ReplyKind::Refused(Refusal::Inheriting)));
     assert_eq!(ask(&late), Some(ReplyKind::Refused(Refusal::Closed)));
     let later = record(micros + SECOND, b"later");

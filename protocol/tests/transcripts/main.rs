@@ -9,6 +9,7 @@
 )]
 
 mod antientropy;
+mod changes;
 mod clock_trust;
 mod configs;
 mod expiry;
@@ -17,14 +18,19 @@ mod floor_moves;
 mod formation;
 mod joint;
 mod many_buckets;
+mod multi_step;
 mod nodes;
 mod queued;
+mod read_only;
+mod receipts;
 mod recovery;
+mod regions;
 mod registers;
 mod ring_changes;
 mod scans;
 mod shard;
 mod siblings;
+mod transactions;
 mod transfer;
 mod verify;
 mod world;

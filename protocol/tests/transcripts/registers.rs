@@ -7,14 +7,18 @@ use torc_protocol::shard_io::{Event, Input, View};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{ClusterVersion, ConflictMode, NodeId, PartitionId};
 
-use crate::nodes::{Cluster, delete, get, put, stored};
+use crate::nodes::{Cluster, Tune, delete, get, put, stored};
 
 /// Returns a cluster with one partition, and its owners in order of preference.
 fn cluster() -> (Cluster, [NodeId; 3]) {
-    let mut cluster = Cluster::build(3, 0, |_, settings| {
+    cluster_with(|_, settings| {
         settings.floor_interval = 4 * SECOND;
         settings.floor_margin = 5 * SECOND;
-    });
+    })
+}
+
+pub(crate) fn cluster_with(tune: Tune) -> (Cluster, [NodeId; 3]) {
+    let mut cluster = Cluster::build(3, 0, tune);
     let mut config = cluster
         .view(NodeId(1))
         .config
@@ -47,19 +51,19 @@ fn incr() -> ClientOp {
     update("k", Action::Increment(1), |_| {})
 }
 
-fn run(cluster: &mut Cluster, node: NodeId, op: ClientOp) -> Option<ClientReply> {
+pub(crate) fn run(cluster: &mut Cluster, node: NodeId, op: ClientOp) -> Option<ClientReply> {
     let request = cluster.client(node, op);
     cluster.advance(250 * MS);
     cluster.reply(request)
 }
 
-fn read(cluster: &mut Cluster, node: NodeId) -> Option<Bytes> {
+pub(crate) fn read(cluster: &mut Cluster, node: NodeId) -> Option<Bytes> {
     let request = cluster.client(node, get(b"k"));
     cluster.advance(SECOND);
     cluster.found(request)
 }
 
-fn steps(cluster: &Cluster, node: NodeId, step: &'static str) -> usize {
+pub(crate) fn steps(cluster: &Cluster, node: NodeId, step: &'static str) -> usize {
     cluster
         .events(node)
         .iter()

@@ -3,9 +3,9 @@
 // `pub` is for the fuzz targets, which share these files.
 #![allow(unreachable_pub)]
 
-#[path = "../../../fuzz/src/edits.rs"]
+#[path = "../../../tests/fuzz/src/edits.rs"]
 mod edits;
-#[path = "../../../fuzz/src/protocol.rs"]
+#[path = "../../../tests/fuzz/src/protocol.rs"]
 mod targets;
 
 use bytes::Bytes;
@@ -117,5 +117,12 @@ mod aside {
         seeds.extend(tags.iter().map(|record| etag(record.digest()).into_bytes()));
         seeds.push(b"W/\"1-2-3\"".to_vec());
         edits::feed(&seeds, targets::context_header);
+    }
+
+    #[test]
+    fn any_cursor_is_valid_or_refused() {
+        // The format byte, and then other fields with 0 to 3 positions.
+        let seeds: Vec<Vec<u8>> = [51, 67, 83, 99].map(|len| (1..=len).collect()).into();
+        edits::feed(&seeds, targets::change_cursor);
     }
 }

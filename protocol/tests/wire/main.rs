@@ -7,9 +7,11 @@
 
 mod config;
 mod fuzz_short;
+mod regions;
 mod released;
 mod samples;
 mod size;
+mod transactions;
 
 use std::fmt::Write as _;
 

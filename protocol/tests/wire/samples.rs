@@ -16,6 +16,7 @@ use torc_protocol::sync_message::{
     Root, SyncAnswer, SyncAsk, SyncBody, SyncEntry, SyncMessage, SyncRefusal,
 };
 use torc_protocol::version::{Digest, Version};
+use torc_protocol::wire::change_log::{LogEntry, LogPage, LogRequest, PageEnd};
 use torc_protocol::wire::{self, Blob};
 use torc_ring::{
     BucketId, ClusterId, Config, ConfigVersion, Member, NodeId, PartitionId, RingVersion, Secret,
@@ -40,7 +41,7 @@ pub(crate) fn digest() -> Digest {
     }
 }
 
-fn key() -> RecordKey {
+pub(crate) fn key() -> RecordKey {
     RecordKey {
         bucket: BucketId(1),
         token: Token(0x10),
@@ -48,7 +49,7 @@ fn key() -> RecordKey {
     }
 }
 
-fn value() -> Record {
+pub(crate) fn value() -> Record {
     Record::value(Parts {
         version: version(),
         expiry: Some(9),
@@ -88,6 +89,7 @@ pub(crate) fn member() -> Member {
         weight: 100,
         peer: "h:1".into(),
         http: "h:2".into(),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     }
 }
 
@@ -634,6 +636,31 @@ fn scans() -> Vec<(&'static str, PeerBody)> {
     ]
 }
 
+fn change_logs() -> Vec<(&'static str, PeerBody)> {
+    let read = Box::new(LogRequest {
+        bucket: BucketId(1),
+        after: Some(7),
+        prefix: blob(b"a/"),
+        limit: 100,
+    });
+    let page = LogPage {
+        after: Some(7),
+        entries: vec![LogEntry {
+            position: 8,
+            version_micros: 9,
+            record_len: 40,
+            key: blob(b"a/k"),
+        }],
+        next: 10,
+        end: PageEnd::LogEnd,
+    };
+    vec![
+        ("read log", request(RequestKind::ReadLog(read.clone()))),
+        ("await log", request(RequestKind::AwaitLog(read))),
+        ("log", reply(ReplyKind::Log(Box::new(page)))),
+    ]
+}
+
 fn registers() -> Vec<(&'static str, PeerBody)> {
     use torc_protocol::register::{
         AcceptorRequest as A, Action, Outcome, ProposerRequest as P, RegisterReply as R,
@@ -747,6 +774,50 @@ fn expiry_updates() -> Vec<(&'static str, PeerBody)> {
     ]
 }
 
+fn receipt_archive() -> Vec<(&'static str, PeerBody)> {
+    use torc_protocol::register::{AcceptorRequest, ArchiveRequest, RegisterReply};
+
+    // The idempotency key 9, the fingerprint 8, the end of the window 7, and `Outcome::Overflow`.
+    let decoded = bincode::decode_from_slice(&[9, 8, 7, 4], bincode::config::standard());
+    let (receipt, _) = decoded.expect("a receipt");
+    let archive = AcceptorRequest::Archive {
+        ballot: version(),
+        clock: Hlc(1),
+        request: Box::new(ArchiveRequest {
+            store: vec![receipt],
+            find: vec![6],
+        }),
+    };
+    let archived = RegisterReply::Archived(vec![receipt]);
+    vec![
+        (
+            "acceptor archive",
+            request(RequestKind::Acceptor {
+                key: key(),
+                request: archive,
+            }),
+        ),
+        ("register archived", reply(ReplyKind::Register(archived))),
+    ]
+}
+
+fn read_only() -> Vec<(&'static str, PeerBody)> {
+    use torc_protocol::register::{Outcome, RegisterReply};
+
+    let refused = RegisterReply::Outcome(Some(Outcome::ReadOnly));
+    vec![
+        ("quiesce", request(RequestKind::Quiesce(key().bucket))),
+        (
+            "quiesced",
+            reply(ReplyKind::Quiesced {
+                shard: 1,
+                shards: 4,
+            }),
+        ),
+        ("register read only", reply(ReplyKind::Register(refused))),
+    ]
+}
+
 /// One of every kind of message.
 pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
     let cluster = cluster()
@@ -761,7 +832,12 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(registers())
         .chain(sibling_writes())
         .chain(scans())
-        .chain(expiry_updates());
+        .chain(expiry_updates())
+        .chain(receipt_archive())
+        .chain(read_only())
+        .chain(crate::transactions::samples())
+        .chain(change_logs())
+        .chain(crate::regions::samples(requests().remove(0).1, member()));
     bodies
         .map(|(name, body)| {
             (

@@ -18,6 +18,7 @@ fn members(host: impl Fn(usize) -> String) -> Vec<Member> {
         weight: 100,
         peer: format!("{}:7001", host(index)),
         http: format!("{}:8080", host(index)),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     };
     (0..MEMBERS_MAX).map(member).collect()
 }

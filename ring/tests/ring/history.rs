@@ -69,7 +69,7 @@ const EVEN: &[u32] = &[100];
 const UNEVEN: &[u32] = &[50, 100, 200, 400];
 
 /// Adds and removes single nodes at random, and checks the invariants after each change.
-fn come_and_go((nodes, zones, weights): (usize, usize, &[u32]), n: u8, steps: usize) -> Cost {
+fn come_and_go(nodes: usize, zones: usize, weights: &[u32], n: u8, steps: usize) -> Cost {
     let seed = nodes as u64 * 31 + zones as u64;
     let mut dice = Dice(seed);
     let mut named = 0;
@@ -117,13 +117,13 @@ fn single_change_moves_at_most_25_percent_extra() {
         (100, 3, UNEVEN, 60),
         (100, 5, UNEVEN, 60),
     ] {
-        let cost = come_and_go((nodes, zones, weights), 3, steps);
+        let cost = come_and_go(nodes, zones, weights, 3, steps);
         let what = format!("{nodes} nodes in {zones} zones, {} weights", weights.len());
         assert!(cost.worst <= 1.25, "{what}: worst {:.3}", cost.worst);
         assert!(cost.mean() <= 1.05, "{what}: mean {:.3}", cost.mean());
     }
     for (nodes, zones, n) in [(40, 1, 1), (40, 3, 5), (8, 2, 4)] {
-        let cost = come_and_go((nodes, zones, EVEN), n, 30);
+        let cost = come_and_go(nodes, zones, EVEN, n, 30);
         assert!(cost.worst <= 1.25, "n = {n}: worst {:.3}", cost.worst);
     }
 }

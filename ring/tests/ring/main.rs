@@ -2,5 +2,6 @@
 
 mod history;
 mod placement;
+mod regions;
 mod support;
 mod targets;

@@ -1,28 +1,36 @@
 //! Walks the ordered index for one scan: jumps over known gaps, and reports the ones that it finds.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 use rocksdb::perf::{PerfContext, PerfMetric};
 use rocksdb::{DBRawIterator, ReadOptions};
-use torc_protocol::io::index::IndexReader;
+use torc_protocol::io::index::{self, IndexReader};
+use torc_protocol::io::memory_store::QUERY_KEYS_MAX;
 use torc_protocol::key_range::KeyRange;
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::Record;
-use torc_protocol::store::StoreError;
+use torc_protocol::store::{Found, StoreError};
 use torc_protocol::time::MS;
 use torc_protocol::wire::scan::ScanRequest;
 use torc_ring::BucketId;
 
 use super::current_entry;
 use super::gaps::{Contents, Ticket};
-use crate::read::KEYS_PIECE;
+use crate::read::KEYS_CHUNK;
 use crate::rocks::Inner;
-use crate::schema::{self, Copies, INDEX};
+use crate::schema::{self, Arena, INDEX};
 
 /// A run becomes a gap once it has cost this many steps.
 const STEPS_MIN: u64 = 32;
 /// A key that expired less than this many microseconds ago joins no gap: a coordinator with a slightly
 /// slower clock could not use any part of that gap.
 const EXPIRY_MARGIN: u64 = 250 * MS;
+/// A short scan fails once it has read this many bytes. Each record counts as at least [`READ_BYTES_MIN`].
+const SHORT_BYTES_MAX: usize = 256 << 10;
+const READ_BYTES_MIN: usize = 1 << 10;
+/// It also fails at this many deletion markers and overwritten entries in a row.
+const SHORT_SKIPS_MAX: u64 = 64;
 
 pub(super) struct Reader<'a> {
     inner: &'a Inner,
@@ -38,7 +46,9 @@ pub(super) struct Reader<'a> {
     run: Run,
     /// RocksDB's counters of this thread.
     counters: PerfContext,
-    copies: Copies,
+    arena: Arena,
+    /// The bytes that a short scan may still read.
+    budget: Option<Cell<usize>>,
 }
 
 /// The keys since the last seek or live entry.
@@ -65,12 +75,27 @@ impl<'a> Reader<'a> {
             current: None,
             run: Run::default(),
             counters: PerfContext::default(),
-            copies: Copies::in_pieces_of(KEYS_PIECE),
+            arena: Arena::with_chunk_size(KEYS_CHUNK),
+            budget: None,
         }
     }
 
+    /// Returns a reader that fails instead of doing much work.
+    pub(super) fn short(inner: &'a Inner, request: &ScanRequest) -> Self {
+        Self {
+            budget: Some(Cell::new(SHORT_BYTES_MAX)),
+            ..Self::new(inner, request)
+        }
+    }
+
+    pub(super) fn scan(mut self, request: &ScanRequest) -> Result<Found, StoreError> {
+        let found = index::scan(&mut self, request, QUERY_KEYS_MAX)?;
+        self.finish();
+        Ok(found)
+    }
+
     /// Ends the run at the current entry, if the scan has not reached the end of its range.
-    pub(super) fn finish(&mut self) {
+    fn finish(&mut self) {
         if self.current.is_some() {
             self.end_run();
         }
@@ -116,6 +141,9 @@ impl<'a> Reader<'a> {
             let mut options = ReadOptions::default();
             options.set_iterate_lower_bound(schema::index_key(self.bucket, &rest.start));
             options.set_iterate_upper_bound(schema::index_key(self.bucket, &rest.end));
+            if self.budget.is_some() {
+                options.set_max_skippable_internal_keys(SHORT_SKIPS_MAX);
+            }
             let family = self.inner.family(INDEX);
             let mut entries = self.inner.db.raw_iterator_cf_opt(family, options);
             seek(&mut entries, self.bucket, &rest);
@@ -127,7 +155,7 @@ impl<'a> Reader<'a> {
     fn entry(&mut self) -> Result<Option<RecordKey>, StoreError> {
         self.current = None;
         while let Some((segment, entries)) = &self.segment {
-            if let Some(entry) = current_entry(self.inner, entries, &mut self.copies)? {
+            if let Some(entry) = current_entry(self.inner, entries, &mut self.arena)? {
                 self.current = Some((entry.key.clone(), false));
                 return Ok(Some(entry));
             }
@@ -190,7 +218,12 @@ impl IndexReader for Reader<'_> {
     }
 
     fn record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
-        self.inner.cached_record(key)
+        let record = self.inner.cached_record(key)?;
+        if let Some(budget) = &self.budget {
+            let cost = record.as_ref().map_or(0, Record::len).max(READ_BYTES_MIN);
+            budget.set(budget.get().checked_sub(cost).ok_or(StoreError::Failed)?);
+        }
+        Ok(record)
     }
 
     fn mark_dead(&mut self, since_micros: u64) {

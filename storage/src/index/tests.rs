@@ -71,6 +71,56 @@ fn cost_of_ten_keys(others: u64) -> u64 {
     reads(&store) - start
 }
 
+#[test]
+fn only_short_scans_run_inline() {
+    let (_directory, store, mut writer) = open();
+    let large = Record::value(Parts {
+        version: record(1).version(),
+        expiry: None,
+        content_type: b"",
+        value: &vec![0; 100 << 10],
+    });
+    let key = |name: String| RecordKey {
+        bucket: BucketId(1),
+        token: Token(0),
+        key: name.into(),
+    };
+    let mut writes = Vec::new();
+    for (folder, record) in [("large", large), ("small", record(1)), ("worn", record(1))] {
+        for key in (0..10).map(|number| key(format!("{folder}/{number}"))) {
+            writes.push(Write::merge(key.clone(), record.clone()));
+            writes.push(Write::IndexPut { key });
+        }
+    }
+    let deleted = (0..100).map(|number| key(format!("worn/5/{number}")));
+    writes.extend(deleted.map(|key| Write::IndexDelete { key }));
+    let many = (0..=SHORT_LIMIT).map(|number| key(format!("many/{number}")));
+    writes.extend(many.map(|key| Write::IndexPut { key }));
+    writer.commit(writes).unwrap();
+    let request = |prefix: &'static str, limit| ScanRequest {
+        bucket: BucketId(1),
+        range: KeyRange::prefixed(prefix.into()),
+        limit,
+        values: true,
+        now_micros: 0,
+    };
+    let scan = |prefix| {
+        let (inner, request) = (store.inner(), request(prefix, 20));
+        let short = Reader::short(inner, &request).scan(&request).ok();
+        let whole = inner.scan(&request).unwrap();
+        assert!(matches!(&whole, Found::Scan { page, .. } if page.entries.len() == 10));
+        short.map(|short| short == whole)
+    };
+    assert_eq!(scan("small/"), Some(true));
+    assert_eq!(scan("large/"), None);
+    assert_eq!(scan("worn/"), None);
+    assert_eq!(scan("worn/"), Some(true), "the long scan has found the gap");
+    let has_few = |prefix| store.inner().has_few_entries(&request(prefix, 1_000));
+    assert!(has_few("small/") && has_few("none/") && !has_few("many/"));
+    let long = Query::Scan(Box::new(request("many/", 1_000)));
+    assert_eq!(store.query_here(&long), None);
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum State {
     Live,

@@ -176,8 +176,8 @@ fn overwritten_blobs_are_collected() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(&directory, ClusterVersion::LATEST);
     let mut writer = Writer::new(&store);
-    // Each file keeps one live value, so none is freed without a rewrite. Four flushes start a compaction.
-    for round in 0..4 {
+    // Each file keeps one live value, so none is freed without a rewrite. Eight flushes start a compaction.
+    for round in 0..8 {
         let writes = (round..COUNT).map(|key| replace(key, round * COUNT + key));
         writer.commit(writes.collect()).unwrap();
         store.inner().flush_all().unwrap();
@@ -186,7 +186,7 @@ fn overwritten_blobs_are_collected() {
         store.properties().disk_bytes < 2 * (COUNT << 15)
     });
     for key in 0..COUNT {
-        let expected = large(key.min(3) * COUNT + key);
+        let expected = large(key.min(7) * COUNT + key);
         assert_eq!(
             store.query(&Query::Record(numbered(key))),
             Ok(Found::Record(Some(expected)))

@@ -11,6 +11,13 @@ data:
     http = "0.0.0.0:8081"
     admin = "0.0.0.0:9081"
     peer = "0.0.0.0:7081"
+    {{- if .Values.resp.enabled }}
+    resp = "0.0.0.0:6379"
+    resp_buckets = {{ toJson .Values.resp.buckets }}
+    {{- end }}
+    {{- with .Values.region }}
+    region = {{ quote . }}
+    {{- end }}
     pki = "/pki"
     durability = {{ .Values.durability | quote }}
     insecure = {{ not .Values.security.enabled }}

@@ -17,6 +17,10 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: torc
+        {{- range .Values.networkPolicy.peerCidrs }}
+        - ipBlock:
+            cidr: {{ quote . }}
+        {{- end }}
       ports:
         - port: peer
           protocol: UDP
@@ -31,6 +35,10 @@ spec:
       ports:
         - port: http
           protocol: TCP
+        {{- if .Values.resp.enabled }}
+        - port: resp
+          protocol: TCP
+        {{- end }}
     # Prometheus.
     - from:
         - namespaceSelector:
@@ -56,6 +64,10 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: torc
+        {{- range .Values.networkPolicy.peerCidrs }}
+        - ipBlock:
+            cidr: {{ quote . }}
+        {{- end }}
       ports:
         - port: 7081
           protocol: UDP

@@ -15,7 +15,13 @@ spec:
       port: 8081
       targetPort: http
       protocol: TCP
-      appProtocol: http
+      appProtocol: {{ include "torc.scheme" . }}
+    {{- if .Values.resp.enabled }}
+    - name: resp
+      port: 6379
+      targetPort: resp
+      protocol: TCP
+    {{- end }}
 ---
 # For the nodes: a name for each pod, which stays with it. Also before it is ready, because a node is
 # ready only when it has found the others.

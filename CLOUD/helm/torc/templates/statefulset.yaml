@@ -162,6 +162,11 @@ spec:
             - name: peer
               containerPort: 7081
               protocol: UDP
+            {{- if .Values.resp.enabled }}
+            - name: resp
+              containerPort: 6379
+              protocol: TCP
+            {{- end }}
           # Opening a store after a crash reads its log: the listeners come after that.
           startupProbe:
             httpGet: {path: /health/live, port: admin, scheme: {{ include "torc.scheme" . | upper }}}

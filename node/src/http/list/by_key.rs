@@ -1,7 +1,6 @@
 //! Lists an ordered bucket in byte order: as a JSON page that can be watched, or as a stream.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,45 +12,36 @@ use serde_json::json;
 use torc_client::api;
 use torc_protocol::client::{ListedKey, ScanItem};
 use torc_protocol::record::{Record, Summary};
-use torc_protocol::register::revision;
-use torc_ring::ConflictMode;
 
-use super::{LIMIT_USUAL, Listing, MEDIA, by_token, cursor_text, read_failure};
+use super::{LIMIT_DEFAULT, Listing, MEDIA, by_token, cursor_text};
 use crate::http::body::Body;
-use crate::http::problem::Problem;
+use crate::http::problem::{Problem, Refused};
 use crate::http::response::Reply;
-use crate::http::siblings::{self, Contexts};
 use crate::http::tags::Tags;
-use crate::http::{Call, batch};
-use crate::service::scan::{Page, ScanQuery};
-use crate::service::{Handle, views};
+use crate::http::{Call, Streamed, batch, siblings};
+use crate::service::keys::OpenBucket;
+use crate::service::keys::scan::{Page, ScanQuery};
+use crate::service::views;
 
 pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
-    let (handle, scan) = (call.handle(), listing.scan(call)?);
-    let renderer = Renderer {
-        has_revisions: listing.bucket.conflict == ConflictMode::Linearizable,
-        contexts: (listing.bucket.conflict == ConflictMode::Siblings).then(|| Contexts {
-            codec: call.facade.contexts(&listing.view).clone(),
-            bucket: scan.bucket,
-        }),
-    };
+    let (keys, bucket, scan) = (call.keys(), &listing.bucket, listing.scan()?);
     if listing.is_streamed {
-        return streamed(handle, listing, scan, renderer).await;
+        return streamed(call, listing, scan).await;
     }
+    let renderer = Renderer(bucket);
     let is_known = |etag: &str| Tags(call.parts.headers.get_all(IF_NONE_MATCH)).contain(etag);
     let page = match listing.options.wait {
         Some(_) if call.heads.if_none_match.is_none() => return Err(Problem::bad_wait()),
         Some(wait) => {
-            call.guard.watch()?;
-            let wait = listing.options.deadline.map_or(wait, |it| it.min(wait));
-            handle.watch_page(scan.clone(), is_known, wait).await
+            let request = call.request(listing.options.deadline.map_or(wait, |it| it.min(wait)));
+            keys.watch_page(request, &call.guard.slot, bucket, scan.clone(), is_known)
+                .await?
         }
-        None => {
-            let deadline = handle.now().mono.plus(listing.time.as_micros() as u64);
-            handle.scan(&scan, deadline).await.map(Arc::new)
-        }
+        None => Arc::new(
+            keys.scan(call.request(listing.timeout), bucket, &scan)
+                .await?,
+        ),
     };
-    let page = page.map_err(|error| read_failure(handle, error))?;
     let mut response = Response::builder().header(ETAG, &page.etag);
     let body = if is_known(&page.etag) {
         response = response.status(StatusCode::NOT_MODIFIED);
@@ -76,37 +66,40 @@ pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
 }
 
 /// Streams a line for each item. The last line has a cursor if more keys follow, and the error if a step failed.
-async fn streamed(
-    handle: &Handle,
-    listing: &Listing,
-    mut scan: ScanQuery,
-    renderer: Renderer,
-) -> Reply {
+async fn streamed(call: &Call<'_>, listing: &Listing, mut scan: ScanQuery) -> Reply {
     if listing.options.wait.is_some() {
         return Err(Problem::not_acceptable(MEDIA[0]));
     }
-    let (time, mut left) = (listing.time, listing.options.limit.unwrap_or(usize::MAX));
-    let until = listing.has_deadline.then(|| Instant::now() + time);
-    let handle = handle.clone();
+    let mut left = listing.options.limit.unwrap_or(usize::MAX);
+    let stream = Streamed::new(
+        call,
+        listing.bucket.clone(),
+        listing.timeout,
+        listing.has_deadline,
+    );
+    let reverse = scan.op.range.reverse;
     let mut step = async move || {
-        let time = until.map_or(time, |until| {
-            until.saturating_duration_since(Instant::now())
-        });
-        scan.op.limit = left.min(LIMIT_USUAL);
-        let page = handle
-            .scan(&scan, handle.now().mono.plus(time.as_micros() as u64))
-            .await;
+        let bucket = &stream.bucket;
+        scan.op.limit = left.min(LIMIT_DEFAULT);
+        let page = stream.keys.scan(stream.request(), bucket, &scan).await;
         let page = page.map_err(|error| {
-            let cursor = scan.op.range.position().map(|it| cursor_text(&scan, &it));
-            (read_failure(&handle, error), cursor)
+            let position = scan.op.range.position();
+            (
+                Refused::from(error),
+                position.map(|it| cursor_text(bucket, reverse, &it)),
+            )
         })?;
         left -= page.items.len();
-        let mut lines = renderer.lines(&page);
+        let mut lines = Renderer(bucket).lines(&page);
         if let Some(position) = &page.next {
             scan.op.range.advance(position);
             if left == 0 {
                 lines.extend(
-                    format!("{}\n", json!({ "cursor": cursor_text(&scan, position) })).bytes(),
+                    format!(
+                        "{}\n",
+                        json!({ "cursor": cursor_text(bucket, reverse, position) })
+                    )
+                    .bytes(),
                 );
             }
         }
@@ -136,19 +129,21 @@ async fn streamed(
 }
 
 /// Renders the items of one bucket.
-struct Renderer {
-    has_revisions: bool,
-    /// Only in a `siblings` bucket.
-    contexts: Option<Contexts>,
-}
+struct Renderer<'a>(&'a OpenBucket);
 
-impl Renderer {
+impl Renderer<'_> {
     fn page(&self, scan: &ScanQuery, page: &Page) -> Bytes {
         let (mut keys, mut folders) = (Vec::new(), Vec::new());
         for item in &page.items {
             match item {
                 ScanItem::Key(key, summary, record) => {
-                    keys.push(self.key(key, *summary, record.as_ref(), page));
+                    keys.push(entry(
+                        self.0,
+                        key,
+                        *summary,
+                        record.as_ref(),
+                        page.now_micros,
+                    ));
                 }
                 ScanItem::Folder(folder) => folders.push(folder),
             }
@@ -162,7 +157,7 @@ impl Renderer {
             cursor: page
                 .next
                 .as_ref()
-                .map(|position| cursor_text(scan, position)),
+                .map(|position| cursor_text(self.0, scan.op.range.reverse, position)),
         };
         serde_json::to_vec(&document)
             .expect("strings and numbers serialize")
@@ -174,7 +169,13 @@ impl Renderer {
         for item in &page.items {
             let line = match item {
                 ScanItem::Key(key, summary, record) => {
-                    json!(self.key(key, *summary, record.as_ref(), page))
+                    json!(entry(
+                        self.0,
+                        key,
+                        *summary,
+                        record.as_ref(),
+                        page.now_micros
+                    ))
                 }
                 ScanItem::Folder(folder) => match views::text(folder) {
                     (prefix, None) => json!({ "prefix": prefix }),
@@ -185,37 +186,37 @@ impl Renderer {
         }
         lines
     }
+}
 
-    fn key(
-        &self,
-        key: &Bytes,
-        summary: Summary,
-        record: Option<&Record>,
-        page: &Page,
-    ) -> api::ScanKey {
-        let mut entry = api::ScanKey::from(by_token::entry(&ListedKey::new(key.clone(), summary)));
-        entry.revision = self.has_revisions.then(|| revision(summary.digest));
-        let Some(mut value) = record.cloned() else {
+/// Renders a live key, with its value if `record` is given.
+pub(in crate::http) fn entry(
+    bucket: &OpenBucket,
+    key: &Bytes,
+    summary: Summary,
+    record: Option<&Record>,
+    now_micros: u64,
+) -> api::ScanKey {
+    let mut entry = api::ScanKey::from(by_token::entry(&ListedKey::new(key.clone(), summary)));
+    entry.revision = bucket.revision(summary.digest);
+    let Some(mut value) = record.cloned() else {
+        return entry;
+    };
+    if let Some(set) = bucket.siblings(key, &value, now_micros) {
+        entry.context = Some(set.context);
+        let [only] = &set.values[..] else {
+            entry.siblings = Some(siblings::json_values(&set.values));
             return entry;
         };
-        if let Some(contexts) = &self.contexts {
-            entry.context = Some(contexts.encode(key, &value));
-            let values = value.sibling_values(page.now_micros);
-            let [only] = &values[..] else {
-                entry.siblings = Some(siblings::json_values(&values));
-                return entry;
-            };
-            value = only.clone();
-        }
-        let bytes = value.value_bytes();
-        // As in a batch, key and value share one encoding.
-        let is_binary = !batch::are_text(key, &bytes);
-        entry.listed.key = encode(key, is_binary);
-        entry.listed.encoding = is_binary.then(|| "base64".to_owned());
-        entry.value = Some(encode(&bytes, is_binary));
-        entry.content_type = Some(String::from_utf8_lossy(value.content_type()).into_owned());
-        entry
+        value = only.clone();
     }
+    let bytes = value.value_bytes();
+    // As in a batch, key and value share one encoding.
+    let is_binary = !batch::are_text(key, &bytes);
+    entry.listed.key = encode(key, is_binary);
+    entry.listed.encoding = is_binary.then(|| "base64".to_owned());
+    entry.value = Some(encode(&bytes, is_binary));
+    entry.content_type = Some(String::from_utf8_lossy(value.content_type()).into_owned());
+    entry
 }
 
 fn encode(bytes: &[u8], is_binary: bool) -> String {

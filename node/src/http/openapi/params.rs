@@ -15,8 +15,10 @@ pub(in crate::http) struct Deadline {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct Read {
-    /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
-    #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
+    /// Replicas to wait for: `one`, `quorum`, `all`, `local`, `each` or a number. Defaults to the bucket's setting.
+    #[param(
+        pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|[Ll][Oo][Cc][Aa][Ll]|[Ee][Aa][Cc][Hh]|0*[1-9][0-9]?)$"
+    )]
     r: Option<String>,
     /// Wait this long, at most `5m`, for a version other than that in `If-None-Match`.
     #[param(pattern = "^0*[1-9][0-9]*(ms|s|m|h|d)$")]
@@ -37,8 +39,10 @@ pub(in crate::http) struct ReadHeaders {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct Write {
-    /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
-    #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
+    /// Replicas to wait for: `one`, `quorum`, `all`, `local`, `each` or a number. Defaults to the bucket's setting.
+    #[param(
+        pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|[Ll][Oo][Cc][Aa][Ll]|[Ee][Aa][Cc][Hh]|0*[1-9][0-9]?)$"
+    )]
     w: Option<String>,
     /// Whether other nodes may substitute for replicas that are down (sloppy quorum).
     sloppy: Option<bool>,
@@ -88,8 +92,10 @@ pub(in crate::http) struct List {
     limit: Option<u32>,
     /// The cursor of the previous page.
     cursor: Option<String>,
-    /// Replicas to read: `one`, `quorum`, `all` or a number.
-    #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
+    /// Replicas to read: `one`, `quorum`, `all`, `local`, `each` or a number.
+    #[param(
+        pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|[Ll][Oo][Cc][Aa][Ll]|[Ee][Aa][Cc][Hh]|0*[1-9][0-9]?)$"
+    )]
     r: Option<String>,
 }
 
@@ -114,6 +120,14 @@ pub(in crate::http) struct Conditions {
     #[param(rename = "If-None-Match", nullable = false)]
     if_none_match: Option<String>,
     /// In a `linearizable` bucket: a unique name of 1 to 255 ASCII characters, which makes the write safe to repeat for 60 s.
+    #[param(rename = "Idempotency-Key", nullable = false)]
+    idempotency_key: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(in crate::http) struct Idempotency {
+    /// A unique name of 1 to 255 ASCII characters, which makes the transaction safe to repeat for 60 s.
     #[param(rename = "Idempotency-Key", nullable = false)]
     idempotency_key: Option<String>,
 }
@@ -161,7 +175,9 @@ pub(in crate::http) struct PrefixDelete {
     limit: Option<u32>,
     /// The cursor of the previous step.
     cursor: Option<String>,
-    /// Replicas to wait for: `one`, `quorum`, `all` or a number. Defaults to the bucket's setting.
-    #[param(pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|0*[1-9][0-9]?)$")]
+    /// Replicas to wait for: `one`, `quorum`, `all`, `local`, `each` or a number. Defaults to the bucket's setting.
+    #[param(
+        pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|[Ll][Oo][Cc][Aa][Ll]|[Ee][Aa][Cc][Hh]|0*[1-9][0-9]?)$"
+    )]
     w: Option<String>,
 }

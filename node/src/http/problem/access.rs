@@ -9,48 +9,22 @@ use crate::service::tokens::TokenError;
 
 impl From<Denial> for Refused {
     fn from(denial: Denial) -> Self {
-        const INVALID: &str = r#"Bearer realm="torc", error="invalid_token""#;
-        let unauthorized = |challenge, detail: &'static str| {
-            Problem {
-                challenge: Some(challenge),
-                ..Problem::new(
-                    StatusCode::UNAUTHORIZED,
-                    "unauthorized",
-                    "Unauthorized",
-                    detail,
-                )
-            }
-            .boxed()
+        let unauthorized = |challenge, detail: std::borrow::Cow<'static, str>| {
+            let status = StatusCode::UNAUTHORIZED;
+            let mut problem = Problem::new(status, "unauthorized", "Unauthorized", detail);
+            problem.challenge = Some(challenge);
+            problem.boxed()
         };
-        let (role, detail) = match denial {
+        let detail = denial.message();
+        let role = match denial {
             Denial::NoToken => {
-                return unauthorized(
-                    r#"Bearer realm="torc""#,
-                    "a token is required: send `Authorization: Bearer TOKEN`",
-                );
+                let detail = "a token is required: send `Authorization: Bearer TOKEN`";
+                return unauthorized(r#"Bearer realm="torc""#, detail.into());
             }
-            Denial::UnknownToken => {
-                return unauthorized(INVALID, "the token is unknown or was revoked");
+            Denial::UnknownToken | Denial::Expired => {
+                return unauthorized(r#"Bearer realm="torc", error="invalid_token""#, detail);
             }
-            Denial::Expired => return unauthorized(INVALID, "the token has expired"),
-            Denial::Role(role) => (role, format!("the token lacks the `{role}` permission")),
-            Denial::Scope(role, grant) => {
-                let bucket = grant
-                    .token
-                    .bucket
-                    .iter()
-                    .map(|name| format!("bucket `{name}`"));
-                let prefix = grant
-                    .token
-                    .prefix
-                    .iter()
-                    .map(|text| format!("prefix `{text}`"));
-                let scope = bucket.chain(prefix).collect::<Vec<_>>().join(" and ");
-                (
-                    role,
-                    format!("the token lacks the `{role}` permission outside {scope}"),
-                )
-            }
+            Denial::Role(role) | Denial::Scope(role, _) => role,
         };
         Problem::new(StatusCode::FORBIDDEN, "forbidden", "Forbidden", detail)
             .with("permission", role.to_string())
@@ -81,7 +55,7 @@ impl From<TokenError> for Refused {
 impl Problem {
     /// Limits are at least one request per second, so a retry after one second can succeed.
     pub(in crate::http) fn rate_limited(setting: &str) -> Refused {
-        let detail = format!("the request rate exceeds `{setting}` on this node");
+        let detail = format!("the request rate exceeds `limits.{setting}` on this node");
         Self::new(
             StatusCode::TOO_MANY_REQUESTS,
             "rate-limited",

@@ -22,9 +22,20 @@ impl From<Failure> for Refused {
                 problem.detail = format!("{done}: {}; repeat the request", problem.detail).into();
                 problem.boxed()
             }
+            Failure::Unconfirmed(nodes) => {
+                let detail = format!(
+                    "`read_only` is stored, but these nodes have not confirmed it and may still be writing: {}; repeat the request, after starting or removing any that are down",
+                    nodes.join(", ")
+                );
+                let status = StatusCode::SERVICE_UNAVAILABLE;
+                Problem::new(status, "read-only-pending", "Change not complete", detail)
+                    .with("nodes", nodes)
+                    .with("outcome", "unknown")
+                    .boxed()
+            }
             Failure::Invalid(detail) => Problem::bad_json(detail),
             Failure::UnknownNode(name) => Problem::no_node(&name),
-            Failure::Internal => Problem::operator_unanswered(),
+            Failure::Internal => Problem::admin_timeout(),
         }
     }
 }
@@ -92,15 +103,16 @@ impl Problem {
                 text,
             )
             .retry(1),
-            AdminError::Stage(_) | AdminError::Config(_) | AdminError::ReplicasAlone { .. } => {
-                Self::bad("change", "Invalid change", text)
-            }
+            AdminError::Stage(_)
+            | AdminError::Config(_)
+            | AdminError::ReplicasAlone { .. }
+            | AdminError::RegionsAlone { .. } => Self::bad("change", "Invalid change", text),
         };
         problem.boxed()
     }
 
     /// The cluster state machine did not respond in time.
-    pub(in crate::http) fn operator_unanswered() -> Refused {
+    pub(in crate::http) fn admin_timeout() -> Refused {
         let detail = "the request timed out on this node and may still take effect; check GET \
             /ring/change, then retry";
         Self::new(

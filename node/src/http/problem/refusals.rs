@@ -6,10 +6,10 @@ use std::time::Duration;
 use http::StatusCode;
 use torc_protocol::context::{CONTEXT_TEXT_MAX, ContextError};
 use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX};
-use torc_ring::{ConflictMode, Quorum};
+use torc_ring::Quorum;
 
 use super::{Problem, Refused, TARGET_MAX, shorten};
-use crate::side::queue::PublishError;
+use crate::service::keys::PublishError;
 use crate::status::NotReady;
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
@@ -42,7 +42,7 @@ impl Problem {
         Self::bad(
             "key",
             "Empty key",
-            "the path ends after the bucket name; a key must be 1-1024 bytes",
+            "the key is empty; a key must be 1-1024 bytes",
         )
         .boxed()
     }
@@ -157,12 +157,7 @@ impl Problem {
         .boxed()
     }
 
-    pub(in crate::http) fn condition_refused(header: &str, mode: ConflictMode) -> Refused {
-        let mode = match mode {
-            ConflictMode::Lww => "lww",
-            ConflictMode::Siblings => "siblings",
-            ConflictMode::Linearizable => "linearizable",
-        };
+    pub(in crate::http) fn condition_refused(header: &str, mode: &str) -> Refused {
         let detail = format!(
             "`{header}` is not supported on writes to a bucket with conflict mode `{mode}`: nodes \
              accept writes independently, so two writes could pass the same condition; use \
@@ -272,7 +267,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn write_too_old(lifetime_ms: u64) -> Refused {
-        let limit = super::super::writes::age(lifetime_ms);
+        let limit = crate::config::format_duration(Duration::from_millis(lifetime_ms));
         let detail = format!(
             "the write was accepted more than {limit} ago (queue.lifetime) and can no longer be applied"
         );
@@ -517,7 +512,7 @@ impl Problem {
         .boxed()
     }
 
-    pub(in crate::http) fn batch_over() -> Refused {
+    pub(in crate::http) fn batch_deadline_passed() -> Refused {
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "deadline",
@@ -529,7 +524,7 @@ impl Problem {
         .boxed()
     }
 
-    pub(in crate::http) fn no_room_for_body() -> Refused {
+    pub(in crate::http) fn buffers_full() -> Refused {
         let detail = "this node's request and response buffers are full (`limits.bodies`); retry, \
             or use another node";
         Self::new(

@@ -7,13 +7,6 @@ use super::{Problem, Refused};
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 impl Problem {
-    pub(in crate::http) fn needs_linearizable(what: &str) -> Refused {
-        let detail = format!(
-            "{what} needs a bucket with conflict mode `linearizable`, because only consensus lets a write depend on the key's current state; create one with `torc bucket create NAME --conflict linearizable`"
-        );
-        Self::bad("conflict-mode", "Conflict mode not supported", detail).boxed()
-    }
-
     pub(in crate::http) fn not_linearizable(option: &str, reason: &str) -> Refused {
         let detail = format!("{option} is not allowed in a `linearizable` bucket: {reason}");
         Self::bad(
@@ -24,16 +17,15 @@ impl Problem {
         .boxed()
     }
 
-    pub(in crate::http) fn misplaced_keep_ttl() -> Refused {
-        Self::bad_json("\"keep_ttl\" is only allowed for put and incr, and not with \"expires_ms\"")
-    }
-
     /// Describes an outcome that changed nothing.
     pub(in crate::http) fn not_applied(outcome: Outcome) -> Refused {
         let problem = match outcome {
-            Outcome::Written(_) | Outcome::Counted(..) => return Self::internal(),
+            Outcome::Written(_) | Outcome::Counted(..) | Outcome::Transaction(_) => {
+                return Self::internal();
+            }
             Outcome::ConditionFailed(_) => *Self::precondition_failed(),
             Outcome::Absent => *Self::no_key(),
+            Outcome::ReadOnly => Self::read_only(StatusCode::LOCKED),
             Outcome::NotANumber => Self::new(
                 StatusCode::CONFLICT,
                 "not-a-number",
@@ -56,7 +48,7 @@ impl Problem {
                 StatusCode::TOO_MANY_REQUESTS,
                 "idempotency-keys-full",
                 "Too many idempotency keys",
-                "this key cannot record more idempotency keys until older ones expire",
+                "this key cannot record more idempotency keys until older ones expire; finalizing the upgrade removes this limit",
             )
             .with("limit", IDEMPOTENCY_KEYS_MAX)
             .retry(5),

@@ -24,7 +24,7 @@ fn edit(facade: &Facade, change: impl FnOnce(&mut Auth)) {
 }
 
 /// Turns authentication on, with tokens whose secrets are their names.
-fn secure(facade: Facade) -> Facade {
+pub(super) fn secure(facade: Facade) -> Facade {
     edit(&facade, |auth| {
         for (name, role, bucket, prefix) in [
             ("admin", Role::Admin, None, None),
@@ -89,6 +89,9 @@ async fn call(facade: &Facade, side: Side, route: &Route, method: &str, token: &
         ("/kv", _) => ("?key=app/k", ""),
         ("/kv/{bucket}", _) => ("?prefix=app/", ""),
         ("/kv/{bucket}/_batch", _) => ("", r#"{"op":"get","key":"app/k"}"#),
+        ("/kv/{bucket}/_fetch", _) => ("", r#"{"key":"app/k","etag":"1-1-1"}"#),
+        ("/kv/{bucket}/_txn", _) => ("", r#"{"ops":[{"op":"get","key":"app/k"}]}"#),
+        ("/kv/{bucket}/_changes", _) => ("", r#"{"prefix":"app/"}"#),
         _ => ("", ""),
     };
     let target = route
@@ -98,7 +101,12 @@ async fn call(facade: &Facade, side: Side, route: &Route, method: &str, token: &
         .replace(['{', '}'], "")
         + query;
     let bearer = format!("Bearer {token}");
-    let mut headers = vec![("content-type", "application/x-ndjson")];
+    let media = if target.ends_with("_txn") {
+        "application/json"
+    } else {
+        "application/x-ndjson"
+    };
+    let mut headers = vec![("content-type", media)];
     headers.extend((token != "none").then_some(("authorization", bearer.as_str())));
     let mut client = match side {
         Side::Data => facade.client().await,
@@ -181,7 +189,12 @@ fn route_permissions_follow_the_policy() {
             Permission::Write(_) | Permission::Administer
         );
         assert!(
-            route.method == "GET" || may_change || path.ends_with("/_batch"),
+            route.method == "GET"
+                || may_change
+                || path.ends_with("/_batch")
+                || path.ends_with("/_fetch")
+                || path.ends_with("/_txn")
+                || path.ends_with("/_changes"),
             "{path}"
         );
     }
@@ -333,7 +346,7 @@ async fn non_loopback_needs_tokens_unless_insecure() {
         settings.http.set_ip([0, 0, 0, 0].into());
         settings.insecure = insecure;
         let handle = super::Backend::start(settings.into()).handle;
-        let enforced = |side| crate::http::access::identify(&handle, side, None).enforced;
+        let enforced = |side| crate::http::access::identify(handle.keys(), side, None).enforced;
         assert_eq!(
             (enforced(Side::Data), enforced(Side::Admin)),
             (!insecure, false)
@@ -389,8 +402,7 @@ async fn revocation_ends_a_running_batch() {
 #[tokio::test]
 async fn starting_node_never_uses_stale_tokens() {
     let facade = secure(Facade::start().await);
-    let handle = &facade.backend.handle;
-    let set_freshness = |freshness| handle.set_tokens(&handle.view().unwrap().config, freshness);
+    let set_freshness = |freshness| facade.backend.set_freshness(freshness);
 
     set_freshness(Freshness::CatchingUp);
     assert_eq!(get(&facade, "none", "/health/live").await.status, 200);

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::client::{Answer, Client};
 use super::{Facade, PATIENCE};
-use crate::http::route::RouteTable;
+use crate::http::console::ASSETS;
+use crate::http::route::{Permission, RouteTable};
 use crate::http::routes::ROUTES;
 use crate::http::{Side, openapi};
 use crate::status::Condition;
@@ -162,6 +163,8 @@ async fn responses_have_required_openapi_fields() {
         (Side::Admin, "/ring/verify?key=k", "/owners/0", "Copy"),
         (Side::Admin, "/buckets/default", "", "Bucket"),
         (Side::Admin, "/repair", "", "Agreement"),
+        (Side::Admin, "/metrics/history", "", "MetricsHistory"),
+        (Side::Admin, "/top", "", "Top"),
     ];
     for &(side, target, pointer, shape) in cases {
         let answer = get(&facade, side, target).await.json();
@@ -204,19 +207,14 @@ async fn pages_load_nothing_from_other_hosts() {
         }
         assert!(seen.contains("/docs/swagger-ui-bundle.js") && seen.contains("/assets/console.js"));
     }
-    for script in [
-        "/assets/console.js",
-        "/assets/admin.js",
-        "/assets/browse.js",
-        "/assets/charts.js",
-        "/assets/cluster.js",
-        "/assets/common.js",
-        "/assets/editor.js",
-        "/assets/key.js",
-        "/assets/docs.js",
-        "/assets/console.css",
-    ] {
-        let text = facade.get(script).await.text();
+    for (script, _) in ASSETS {
+        let text = facade.get(&format!("/assets/{script}")).await.text();
+        for import in text.split(" from \"./").skip(1) {
+            let name = import.split('"').next().expect("a name");
+            let is_served = ASSETS.iter().any(|(known, _)| *known == name);
+            assert!(is_served, "{script} imports {name}");
+        }
+        assert!(!text.contains("innerHTML"), "{script}");
         let others: Vec<&str> = text
             .lines()
             .filter(|line| line.contains("http://") || line.contains("https://"))
@@ -232,6 +230,23 @@ async fn pages_load_nothing_from_other_hosts() {
         "/docs/swagger-initializer.js",
     ] {
         assert_eq!(facade.get(absent).await.problem(), "not-found", "{absent}");
+    }
+}
+
+#[tokio::test]
+async fn admin_listener_serves_keys_and_data_listener_administers_nothing() {
+    let facade = Facade::start().await;
+    let mut admin = facade.admin().await;
+    let stored = admin.ask("PUT", "/kv/default/k", &[], b"v").await;
+    assert_eq!(stored.status, 204);
+    let read = admin.ask("GET", "/kv/default/k", &[], b"").await;
+    assert_eq!(read.text(), "v");
+    assert!(read.must("content-security-policy").starts_with("sandbox;"));
+    let refused = admin.ask("PUT", "/kv/default/k?ttl=x", &[], b"v").await;
+    assert_eq!(refused.json()["outcome"], "not-written");
+    for route in ROUTES.iter().filter(|route| route.is_on(Side::Data)) {
+        let path = &route.template;
+        assert_ne!(route.permission, Permission::Administer, "{path}");
     }
 }
 

@@ -1,10 +1,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use torc_protocol::client::ClientOp;
+use torc_protocol::context::parse_etag;
 use torc_protocol::record::CONTENT_TYPE_MAX;
 use torc_ring::Quorum;
 
+use super::backend::Received;
 use super::{Facade, until};
 
 #[tokio::test]
@@ -77,7 +78,7 @@ async fn empty_values_and_binary_keys_round_trip() {
             .await;
         assert_eq!(facade.get(&format!("/kv/default/{key}")).await.text(), key);
     }
-    let ClientOp::Get { key, .. } = facade.backend.last().op else {
+    let Received::Get { key, .. } = facade.backend.last_op() else {
         panic!("a get")
     };
     assert_eq!(key, Bytes::from_static(b"a b"));
@@ -102,14 +103,14 @@ async fn query_parameters_reach_the_core() {
     let request = facade.backend.last();
     assert_eq!(request.trace, Bytes::from_static(b"id-1"));
     assert!(request.deadline.since(facade.backend.handle.now().mono) <= 500_000);
-    let ClientOp::Put {
+    let Received::Put {
         value: Some(value),
         w,
         sloppy,
         fsync,
         context,
         ..
-    } = request.op
+    } = facade.backend.last_op()
     else {
         panic!("a put")
     };
@@ -128,22 +129,22 @@ async fn query_parameters_reach_the_core() {
         )
         .await;
     assert_eq!(again.status, 204, "{}", again.text());
-    let ClientOp::Put {
+    let Received::Put {
         context: Some(seen),
         w: None,
         sloppy: None,
         fsync: false,
         ..
-    } = facade.backend.last().op
+    } = facade.backend.last_op()
     else {
         panic!("a put with a context")
     };
-    let first = super::super::tags::etag_version(&put.must("etag"));
+    let first = parse_etag(&put.must("etag")).map(|digest| digest.version);
     assert_eq!(Some(seen), first, "the version that the client had seen");
     facade.get("/kv/default/k?r=one&deadline=1s").await;
     assert!(matches!(
-        facade.backend.last().op,
-        ClientOp::Get {
+        facade.backend.last_op(),
+        Received::Get {
             r: Some(Quorum::One),
             ..
         }
@@ -337,7 +338,7 @@ async fn watch_returns_on_change_or_timeout() {
         ))
         .await;
     until("the watch to begin", || {
-        matches!(facade.backend.last().op, ClientOp::Watch { .. })
+        matches!(facade.backend.last_op(), Received::Watch)
     })
     .await;
     facade.put("/kv/default/k", b"new").await;

@@ -361,7 +361,7 @@ async fn batch_responds_to_each_line_in_order() {
     ] {
         let detail = lines[line]["error"]["detail"].to_string();
         assert!(
-            detail.contains(wrong) && detail.contains("each line must be"),
+            detail.contains(wrong) && detail.contains("each operation must be"),
             "{detail}"
         );
     }

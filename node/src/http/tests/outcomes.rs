@@ -1,10 +1,9 @@
 //! The `outcome` of writes and config changes that fail.
 
 use serde_json::Value;
-use tokio::sync::mpsc;
 use torc_protocol::client::ClientError;
 
-use super::Facade;
+use super::{Backend, Facade};
 
 #[tokio::test]
 async fn refused_writes_are_not_written() {
@@ -51,11 +50,7 @@ async fn failed_batch_writes_have_an_outcome() {
 
 #[tokio::test]
 async fn an_unanswered_config_change_is_unknown() {
-    let facade = Facade::start().await;
-    // The cluster task takes each request and stops before it replies.
-    let (mail, mut inbox) = mpsc::unbounded_channel();
-    facade.backend.handle.set_operators(mail);
-    tokio::spawn(async move { while inbox.recv().await.is_some() {} });
+    let facade = Facade::over(Backend::with_silent_cluster, |_| ()).await;
     let mut admin = facade.admin().await;
     let change = admin.ask("DELETE", "/buckets/logs", &[], b"").await;
     assert_eq!(change.problem(), "no-majority");

@@ -252,7 +252,7 @@ async fn both_listeners_serve_ring_without_secret() {
         (&3.into(), &json!("quorum"), &json!("lww"))
     );
     let page = facade.get("/").await;
-    assert!(page.must("content-type").starts_with("text/html") && page.text().contains("/health"));
+    assert!(page.must("content-type").starts_with("text/html") && page.text().contains("/docs"));
     for target in [
         "/nope",
         "/kvs",
@@ -279,7 +279,7 @@ async fn wrong_listener_error_names_the_right_one() {
         "{metrics}"
     );
     let mut admin = facade.admin().await;
-    let key = detail(admin.ask("GET", "/kv/default/k", &[], b"").await.json());
+    let key = detail(admin.ask("GET", "/kv?key=k", &[], b"").await.json());
     assert!(key.contains("served by the data listener"), "{key}");
     let nowhere = detail(facade.get("/nope").await.json());
     assert!(nowhere.starts_with("no route matches"), "{nowhere}");

@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum doubtful keys. Beyond it, the whole cache is doubtful until all of its entries have expired.
-const DOUBTS_MAX: usize = 1 << 16;
+const STALE_KEYS_MAX: usize = 1 << 16;
 
 /// Keys whose entries in Redis may be older than what this node has written.
 #[derive(Debug, Default)]
-pub(super) struct Doubts {
+pub(super) struct StaleKeys {
     keys: Mutex<BTreeMap<Bytes, Instant>>,
     /// Lets reads skip the lock while there are no doubtful keys, which is nearly always.
     count: AtomicUsize,
@@ -21,12 +21,12 @@ pub(super) struct Doubts {
     all_until: Mutex<Option<Instant>>,
 }
 
-impl Doubts {
+impl StaleKeys {
     /// Marks a key whose write may not have reached Redis. Its entry there expires within `ttl`.
     pub(super) fn add(&self, name: Bytes, ttl: Duration) {
         let until = Instant::now() + ttl;
         let mut keys = self.keys.lock();
-        if keys.len() < DOUBTS_MAX || keys.contains_key(&name) {
+        if keys.len() < STALE_KEYS_MAX || keys.contains_key(&name) {
             keys.insert(name, until);
         } else {
             keys.clear();
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn doubts_settle_and_overflow_to_all_keys() {
-        let doubts = Doubts::default();
+        let doubts = StaleKeys::default();
         let (a, b) = (Bytes::from_static(b"a"), Bytes::from_static(b"b"));
         let ttl = Duration::from_secs(600);
         doubts.add(a.clone(), ttl);
@@ -93,7 +93,7 @@ mod tests {
         let some = doubts.some(9);
         doubts.settle(&some);
         assert!(!doubts.contains(&a));
-        for number in 0..=DOUBTS_MAX {
+        for number in 0..=STALE_KEYS_MAX {
             doubts.add(Bytes::from(number.to_string()), ttl);
         }
         assert!(

@@ -10,12 +10,12 @@ use crate::config::{self, CachePlace, SideTls};
 use crate::side::{SideError, tls_config};
 
 /// Finds the Redis server to use.
-pub(super) enum Finder {
+pub(super) enum MasterLookup {
     Server(Client, String),
     Sentinels(tokio::sync::Mutex<SentinelClient>),
 }
 
-impl Finder {
+impl MasterLookup {
     pub(super) fn new(
         settings: &config::Cache,
         password: Option<&str>,

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use serde_json::{Value, json};
 use torc_face::Face;
 
-use super::Book;
+use super::WorkerStats;
 use crate::metrics::process_text;
 
-impl Face for Book {
+impl Face for WorkerStats {
     fn ready(&self) -> Result<(), String> {
         if self.stopping.load(Ordering::Relaxed) {
             Err("the worker is shutting down".to_owned())
@@ -35,12 +35,12 @@ impl Face for Book {
     }
 }
 
-fn metrics(book: &Book, connected: bool) -> String {
+fn metrics(stats: &WorkerStats, connected: bool) -> String {
     let results = [
-        ("applied", &book.applied),
-        ("superseded", &book.superseded),
-        ("failed", &book.failed),
-        ("poison", &book.poison),
+        ("applied", &stats.applied),
+        ("superseded", &stats.superseded),
+        ("failed", &stats.failed),
+        ("poison", &stats.poison),
     ];
     let mut text = String::from(
         "# HELP torc_worker_messages_total Queued writes processed by this worker.\n\
@@ -53,7 +53,7 @@ fn metrics(book: &Book, connected: bool) -> String {
             "torc_worker_messages_total{{result=\"{result}\"}} {count}"
         );
     }
-    let attempts = [("refused", &book.retried), ("unavailable", &book.waited)];
+    let attempts = [("refused", &stats.retried), ("unavailable", &stats.waited)];
     text += "# HELP torc_worker_retries_total Retries, by reason.\n# TYPE torc_worker_retries_total counter\n";
     for (reason, count) in attempts {
         let count = count.value();
@@ -62,7 +62,7 @@ fn metrics(book: &Book, connected: bool) -> String {
             "torc_worker_retries_total{{reason=\"{reason}\"}} {count}"
         );
     }
-    let redelivered = book.redelivered.value();
+    let redelivered = stats.redelivered.value();
     let _ = write!(
         text,
         "# HELP torc_worker_redelivered_total Messages redelivered by the broker.\n\
@@ -78,17 +78,17 @@ fn metrics(book: &Book, connected: bool) -> String {
         (
             "torc_worker_in_work",
             "Messages in flight",
-            book.in_work.load(Ordering::Relaxed) as u64,
+            stats.in_work.load(Ordering::Relaxed) as u64,
         ),
         (
             "torc_queue_depth",
             "Writes in the queue",
-            book.depth.load(Ordering::Relaxed),
+            stats.depth.load(Ordering::Relaxed),
         ),
         (
             "torc_queue_dead",
             "Writes in the dead-letter queue",
-            book.dead.load(Ordering::Relaxed),
+            stats.dead.load(Ordering::Relaxed),
         ),
     ];
     for (name, help, value) in gauges {

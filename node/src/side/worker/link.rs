@@ -14,11 +14,11 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::time::{Instant, timeout};
 use torc_client::Credentials;
 
-use super::{content_type, judge};
+use super::{classify, content_type};
 use crate::log_rate_limiter::LogRateLimiter;
 
 /// Timeout for one node's response; longer than the nodes' own deadline.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_MAX: Duration = Duration::from_secs(1);
 /// Shorter than the nodes' idle timeout, so that the worker is the one to close an idle connection.
 const IDLE_MAX: Duration = Duration::from_secs(5);
@@ -71,7 +71,7 @@ impl Nodes {
             addresses: addresses.iter().map(bare).collect(),
             client,
             credentials,
-            warnings: LogRateLimiter::of(1),
+            warnings: LogRateLimiter::new(1),
             started: Instant::now(),
             next: AtomicUsize::new(0),
         }
@@ -97,7 +97,7 @@ impl Nodes {
             let Some(address) = self.addresses.get(at) else {
                 continue;
             };
-            match timeout(PATIENCE, self.ask_one(address, target, message)).await {
+            match timeout(TIMEOUT, self.ask_one(address, target, message)).await {
                 Ok(Some(Answer::Unavailable) | None) | Err(_) => {}
                 Ok(Some(answer)) => return answer,
             }
@@ -145,7 +145,7 @@ impl Nodes {
         if matches!(status.as_u16(), 401 | 403) {
             self.warn(address, detail.as_deref().unwrap_or("access denied"));
         }
-        Some(judge(status, superseded, || {
+        Some(classify(status, superseded, || {
             detail.unwrap_or_else(|| format!("a node responded with {status}"))
         }))
     }

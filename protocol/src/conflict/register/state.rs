@@ -4,17 +4,26 @@
 //! Either its outcome is recorded, or it is too old to be applied at all. Failures are recorded too: a
 //! late duplicate must not succeed after its client was told that it failed.
 
+use std::collections::BTreeMap;
+
 use torc_ring::NodeId;
 
+use self::intents::Unsettled;
 use super::{Action, Expiry, Outcome, Update, UpdateId, revision};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Parts, Record};
 use crate::types::time::SECOND;
 use crate::types::version::{Digest, Version};
 
+mod archive;
+mod intents;
+
+pub use self::archive::ArchiveRequest;
+
 /// Minimum time for which an idempotency key is remembered, in microseconds.
 pub const IDEMPOTENCY_WINDOW: u64 = 60 * SECOND;
-/// Maximum number of idempotency keys in one register.
+/// Maximum number of idempotency keys in one register, until the cluster supports
+/// [`torc_ring::Feature::ReceiptArchive`].
 pub const IDEMPOTENCY_KEYS_MAX: usize = 4_096;
 /// Maximum number of outcomes kept for internal retries.
 pub(super) const RECEIPTS_MAX: usize = 1_024;
@@ -26,7 +35,12 @@ const LEDGER_BYTES_MAX: usize = 1 << 20;
 pub struct State {
     /// A value or a tombstone, whose timestamp is its revision.
     current: Option<Record>,
+    unsettled: Unsettled,
     ledger: Ledger,
+    /// The archived receipts that this round has looked up, by idempotency key. Not stored.
+    archived: BTreeMap<u64, Option<KeyedReceipt>>,
+    /// In this round, only updates that already have an outcome succeed. Not stored.
+    read_only: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
@@ -43,8 +57,9 @@ struct Receipt {
     outcome: Outcome,
 }
 
+/// The outcome of the first update with an idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
-struct KeyedReceipt {
+pub struct KeyedReceipt {
     key: u64,
     fingerprint: u32,
     /// End of the idempotency window, in microseconds since 1970.
@@ -53,7 +68,7 @@ struct KeyedReceipt {
 }
 
 /// The proposer's clocks and settings during one round.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct RoundContext {
     /// Physical time in microseconds since 1970, for expiry.
     pub wall: u64,
@@ -85,7 +100,10 @@ impl State {
         };
         Self {
             current: None,
+            unsettled: Unsettled::default(),
             ledger,
+            archived: BTreeMap::new(),
+            read_only: false,
         }
     }
 
@@ -95,14 +113,34 @@ impl State {
         let bytes = record.register_ledger()?;
         let (ledger, used) = bincode::decode_from_slice(bytes, format()).ok()?;
         let current = record.client_view();
-        (used == bytes.len()).then_some(Self { current, ledger })
+        (used == bytes.len()).then_some(Self {
+            current,
+            unsettled: Unsettled::decode(record)?,
+            ledger,
+            archived: BTreeMap::new(),
+            read_only: false,
+        })
     }
 
     /// Encodes the state as the proposal of `ballot`.
     #[must_use]
     pub fn to_record(&self, ballot: Version) -> Record {
-        let ledger = encode(&self.ledger);
-        Record::register(ballot, self.dead_at(), self.current.as_ref(), &ledger)
+        self.to_record_with(ballot, false)
+    }
+
+    /// Lets a mutant make a register with intents or commit records collectable.
+    pub(crate) fn to_record_with(&self, ballot: Version, collects_unsettled: bool) -> Record {
+        let (section, ledger) = (self.unsettled.encode(), encode(&self.ledger));
+        let dead_at = self
+            .dead_at()
+            .filter(|_| section.is_none() || collects_unsettled);
+        Record::register(
+            ballot,
+            dead_at,
+            self.current.as_ref(),
+            section.as_ref(),
+            &ledger,
+        )
     }
 
     /// Returns the lowest floor at which [`State::absent`] can replace this state.
@@ -141,12 +179,21 @@ impl State {
         self.value().is_some_and(|value| !value.is_visible(wall))
     }
 
-    /// Deletes an expired value and drops old outcomes. Every proposal begins with this.
-    pub fn expire(&mut self, context: &RoundContext) {
+    pub(crate) fn delete_expired(&mut self, context: &RoundContext) {
         if self.has_expired(context.wall) {
             self.current = Some(Record::tombstone(self.next_version(context)));
         }
+    }
+
+    /// Deletes an expired value unless it is locked, and drops old outcomes. Every proposal begins with this.
+    pub fn expire(&mut self, context: &RoundContext) {
+        if self.holder().is_none() {
+            self.delete_expired(context);
+        }
         let everywhere_past = context.hlc.micros().saturating_sub(context.skew_max);
+        for receipt in self.archived.values_mut() {
+            receipt.take_if(|receipt| receipt.until < everywhere_past);
+        }
         let ledger = &mut self.ledger;
         ledger
             .keyed
@@ -154,6 +201,11 @@ impl State {
         ledger.forget(Hlc::from_micros(
             everywhere_past.saturating_sub(IDEMPOTENCY_WINDOW),
         ));
+    }
+
+    /// Makes this round refuse new updates. They get receipts, so that no late duplicate applies them.
+    pub(crate) fn refuse_writes(&mut self) {
+        self.read_only = true;
     }
 
     /// Applies an update, or returns the outcome that it already had. `None` means that it is too old
@@ -164,28 +216,40 @@ impl State {
         update: &Update,
         context: &RoundContext,
     ) -> Option<Outcome> {
-        let Version { hlc, node } = id.version;
-        let receipts = &mut self.ledger.receipts;
-        if let Some(receipt) = receipts.iter().find(|r| r.id.version == id.version) {
-            return Some(receipt.outcome);
+        if !self.is_new(id) {
+            return self.outcome_of(id);
         }
-        let same_coordinator = |r: &Receipt| r.id.version.node == node;
-        let abandoned = receipts
-            .iter()
-            .any(|r| same_coordinator(r) && r.id.oldest_open > hlc);
-        if abandoned || hlc <= self.ledger.horizon {
-            return None;
-        }
-        receipts.retain(|r| !same_coordinator(r) || r.id.version.hlc >= id.oldest_open);
-
         let outcome = self.apply_keyed(update, context);
+        self.record_outcome(id, outcome);
+        Some(outcome)
+    }
+
+    fn outcome_of(&self, id: UpdateId) -> Option<Outcome> {
+        let mut receipts = self.ledger.receipts.iter();
+        receipts
+            .find(|r| r.id.version == id.version)
+            .map(|r| r.outcome)
+    }
+
+    /// Returns whether an update was certainly never applied: it has no receipt, and cannot have lost one.
+    fn is_new(&self, id: UpdateId) -> bool {
+        let Version { hlc, node } = id.version;
+        let rules_out = |r: &Receipt| {
+            r.id.version.node == node && (r.id.version.hlc == hlc || r.id.oldest_open > hlc)
+        };
+        hlc > self.ledger.horizon && !self.ledger.receipts.iter().any(rules_out)
+    }
+
+    /// Adds the receipt of a new update, and drops those that its coordinator no longer needs.
+    fn record_outcome(&mut self, id: UpdateId, outcome: Outcome) {
         let receipts = &mut self.ledger.receipts;
+        receipts
+            .retain(|r| r.id.version.node != id.version.node || r.id.version.hlc >= id.oldest_open);
         receipts.push(Receipt { id, outcome });
         if receipts.len() > RECEIPTS_MAX {
             let oldest = receipts.iter().map(|r| r.id.version.hlc).min();
-            self.ledger.forget(oldest.unwrap_or(hlc));
+            self.ledger.forget(oldest.unwrap_or(id.version.hlc));
         }
-        Some(outcome)
     }
 
     /// Applies an update unless its idempotency key is known.
@@ -194,25 +258,49 @@ impl State {
             return self.execute(update, context);
         };
         let fingerprint = update.fingerprint();
-        match self.ledger.keyed.iter().find(|receipt| receipt.key == key) {
-            Some(receipt) if receipt.fingerprint == fingerprint => receipt.outcome,
-            Some(_) => Outcome::KeyReused,
-            None if self.ledger.keyed.len() >= IDEMPOTENCY_KEYS_MAX => Outcome::TooManyKeys,
-            None => {
-                let outcome = self.execute(update, context);
-                let until = context.hlc.micros() + IDEMPOTENCY_WINDOW;
-                self.ledger.keyed.push(KeyedReceipt {
-                    key,
-                    fingerprint,
-                    until,
-                    outcome,
-                });
-                outcome
-            }
+        self.keyed_outcome(key, fingerprint).unwrap_or_else(|| {
+            let outcome = self.execute(update, context);
+            self.record_keyed(key, fingerprint, outcome, context);
+            outcome
+        })
+    }
+
+    /// Returns the outcome of a request with an idempotency key, unless the request is to be applied.
+    fn keyed_outcome(&self, key: u64, fingerprint: u32) -> Option<Outcome> {
+        assert!(
+            self.knows(key),
+            "the archive is read before a key counts as new"
+        );
+        match self.receipt_of(key) {
+            Some(receipt) if receipt.fingerprint == fingerprint => Some(receipt.outcome),
+            Some(_) => Some(Outcome::KeyReused),
+            // The idempotency key stays unused, for a retry once the bucket is writable.
+            None if self.read_only => Some(Outcome::ReadOnly),
+            None if self.ledger.keyed.len() >= IDEMPOTENCY_KEYS_MAX => Some(Outcome::TooManyKeys),
+            None => None,
         }
     }
 
+    fn record_keyed(
+        &mut self,
+        key: u64,
+        fingerprint: u32,
+        outcome: Outcome,
+        context: &RoundContext,
+    ) {
+        let until = context.hlc.micros() + IDEMPOTENCY_WINDOW;
+        self.ledger.keyed.push(KeyedReceipt {
+            key,
+            fingerprint,
+            until,
+            outcome,
+        });
+    }
+
     fn execute(&mut self, update: &Update, context: &RoundContext) -> Outcome {
+        if self.read_only {
+            return Outcome::ReadOnly;
+        }
         let digest = self.value().map(Record::digest);
         // As in RFC 9110, section 13.2.1, a missing target takes precedence over the condition.
         if update.action == Action::Expire && digest.is_none() {

@@ -97,6 +97,10 @@ pub enum Outcome {
     TooManyKeys,
     /// An [`Action::Expire`] found no value.
     Absent,
+    /// The bucket is read-only. Needs [`Feature::ReadOnly`].
+    ReadOnly,
+    /// The receipt of a transaction. No single-key update has this outcome.
+    Transaction(super::Decision),
 }
 
 impl Update {

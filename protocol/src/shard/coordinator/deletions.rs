@@ -24,7 +24,7 @@ impl OpCx<'_> {
         if !is_needed {
             return;
         }
-        let ask = RequestHeader {
+        let header = RequestHeader {
             op: self.fx.new_op(),
             ring: self.topo.ring_version(),
             deadline: self.now.mono.plus(TIMEOUT),
@@ -34,7 +34,7 @@ impl OpCx<'_> {
             if !self.topo.dead.contains(&node) {
                 let (key, request) = (key.clone(), AcceptorRequest::Deleted(deletion));
                 let kind = RequestKind::Acceptor { key, request };
-                self.fx.request(self.now, node, &ask, kind);
+                self.fx.request(self.now, node, &header, kind);
             }
         }
     }

@@ -8,52 +8,46 @@ use torc_ring::{Bucket, NodeId};
 
 use crate::io::client::{ClientError, ClientReply};
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::put::{Put, PutChoice, RETRY_OLDER};
-use crate::shard::coordinator::{Caller, Coordinator, OpCx};
-use crate::shard::effects::{Owner, RequestHeader, Step};
+use crate::shard::coordinator::put::{Put, RETRY_OLDER, WriteOptions};
+use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
-use crate::types::time::Mono;
 use crate::wire::message::{OpId, RecordKey, Refusal, Reply, ReplyKind, RequestKind, SiblingWrite};
 
 /// A write that waits for its dot.
 #[derive(Debug)]
 pub(super) struct Forward {
-    pub(super) ask: RequestHeader,
-    pub(super) caller: Caller,
+    pub(super) header: OpHeader,
     pub(super) key: RecordKey,
     write: SiblingWrite,
-    choice: PutChoice,
+    choice: WriteOptions,
     required: u8,
     /// The replica that may have stored the write.
     asked: Option<NodeId>,
     refusals: Vec<(NodeId, Refusal)>,
-    wake: Option<Mono>,
 }
 
 impl Forward {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         bucket: &Bucket,
         key: RecordKey,
         write: SiblingWrite,
-        choice: PutChoice,
+        choice: WriteOptions,
     ) -> Result<Op, ClientError> {
         let plan = cx.put_plan(bucket, &key, choice);
-        cx.check_available(&plan.need, plan.stand_ins.len())?;
+        cx.check_available(&plan.need, &plan.stand_ins)?;
         let required = plan.need.tally().required();
         let mut forward = Self {
-            ask,
-            caller,
+            header,
             key,
             write,
             choice,
             required,
             asked: None,
             refusals: Vec::new(),
-            wake: None,
         };
         match forward.try_next_owner(cx) {
             Step::Wait => Ok(Op::Forward(Box::new(forward))),
@@ -71,18 +65,21 @@ impl Forward {
         let Some(bucket) = self.bucket(cx) else {
             return Step::Done;
         };
-        let owners = cx.best_first(&cx.put_plan(bucket, &self.key, self.choice).need);
+        let need = cx.put_plan(bucket, &self.key, self.choice).need;
+        let owners = cx.best_first(&need);
         self.asked = owners.into_iter().find(|node| {
-            !cx.topo.dead.contains(node) && self.refusals.iter().all(|(by, _)| by != node)
+            need.counts(*node)
+                && !cx.topo.dead.contains(node)
+                && self.refusals.iter().all(|(by, _)| by != node)
         });
-        self.ask.ring = cx.topo.ring_version();
-        let mut wake = self.ask.deadline;
+        self.header.request.ring = cx.topo.ring_version();
+        let mut wake = self.header.request.deadline;
         if let Some(owner) = self.asked {
             let kind = RequestKind::Mint {
                 key: self.key.clone(),
                 write: self.write.clone(),
             };
-            cx.fx.request(cx.now, owner, &self.ask, kind);
+            cx.fx.request(cx.now, owner, &self.header.request, kind);
         } else {
             let before = self.refusals.len();
             self.refusals.retain(|(_, refusal)| {
@@ -93,10 +90,13 @@ impl Forward {
             }
             wake = wake.min(cx.now.mono.plus(RETRY_OLDER));
         }
-        self.wake = Some(wake);
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, None, self.wake);
+        self.header.arm(cx, wake);
         Step::Wait
+    }
+
+    /// Returns the nodes whose response is outstanding.
+    pub(super) fn awaited(&self) -> Vec<NodeId> {
+        self.asked.into_iter().collect()
     }
 
     pub(super) fn fail(&mut self, cx: &mut OpCx<'_>) {
@@ -117,13 +117,7 @@ impl Forward {
                 maybe_applied,
             }
         };
-        self.caller
-            .answer(cx, &self.ask, required, ClientReply::Failed(error));
-    }
-
-    pub(super) fn disarm(&mut self, cx: &mut OpCx<'_>) {
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
+        self.header.answer(cx, required, ClientReply::Failed(error));
     }
 }
 
@@ -133,7 +127,7 @@ impl Coordinator {
         let Op::Forward(mut forward) = self.ops.remove(&id)? else {
             return None;
         };
-        forward.disarm(cx);
+        forward.header.disarm(cx);
         Some(forward)
     }
 
@@ -165,15 +159,16 @@ impl Coordinator {
         if let Some(owner) = forward.asked {
             // Later writes prefer another replica, even before this one is known to be dead.
             cx.latency
-                .waited(owner, cx.now.mono.since(forward.caller.started));
+                .waited(owner, cx.now.mono.since(forward.header.caller.started));
         }
         self.forward_again(cx, forward);
     }
 
     fn forward_again(&mut self, cx: &mut OpCx<'_>, mut forward: Box<Forward>) {
         let id = cx.fx.new_op();
-        forward.ask.op = id;
-        if cx.now.mono < forward.ask.deadline && forward.try_next_owner(cx) == Step::Wait {
+        forward.header.request.op = id;
+        if cx.now.mono < forward.header.request.deadline && forward.try_next_owner(cx) == Step::Wait
+        {
             self.insert(cx, id, Op::Forward(forward));
         } else {
             forward.fail(cx);
@@ -193,24 +188,16 @@ impl Coordinator {
             return forward.fail(cx);
         };
         let Forward {
-            ask,
-            caller,
+            mut header,
             key,
             choice,
             ..
         } = forward;
         let (op, ring) = (cx.fx.new_op(), cx.topo.ring_version());
         let plan = cx.put_plan(bucket, &key, choice);
-        let acked = (ask.ring == ring).then_some(minter);
-        let mut put = Put::new(
-            cx,
-            RequestHeader { op, ring, ..ask },
-            caller,
-            key,
-            record,
-            &plan,
-            choice,
-        );
+        let acked = (header.request.ring == ring).then_some(minter);
+        (header.request.op, header.request.ring) = (op, ring);
+        let mut put = Put::new(cx, header, key, record, &plan, choice);
         put.replicate(cx, plan, acked, floor);
         self.open += 1;
         let step = put.settle(cx);

@@ -12,8 +12,8 @@ use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::put::RETRY_OLDER;
-use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Owner, RequestHeader, Step};
+use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
@@ -34,6 +34,10 @@ pub(crate) enum ReadRecipient {
     Watch(OpId),
     /// A scan of this shard.
     Scan(OpId),
+    /// A transaction of this shard, or a task that settles one.
+    Task(OpId),
+    /// A page of the change stream in this shard.
+    Changes(OpId),
 }
 
 /// The replicas and quorums of a read.
@@ -92,8 +96,7 @@ enum Phase {
 /// One read in flight.
 #[derive(Debug)]
 pub(crate) struct Get {
-    pub(crate) ask: RequestHeader,
-    pub(crate) caller: Caller,
+    pub(crate) header: OpHeader,
     pub(crate) key: RecordKey,
     pub(crate) destination: ReadRecipient,
     /// The client's read quorum; `None` for the bucket's default.
@@ -105,7 +108,6 @@ pub(crate) struct Get {
     retry: Vec<NodeId>,
     phase: Phase,
     hedge_at: Mono,
-    wake: Option<Mono>,
 }
 
 /// The result of a finished read.
@@ -115,16 +117,14 @@ impl Get {
     /// Sends the read to the preferred replicas.
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         destination: ReadRecipient,
         plan: Plan,
         r: Option<Quorum>,
     ) -> Self {
         let mut get = Self {
-            ask,
-            caller,
+            header,
             key,
             destination,
             r,
@@ -134,7 +134,6 @@ impl Get {
             retry: Vec::new(),
             phase: Phase::Collect { all_full: false },
             hedge_at: Mono(0),
-            wake: None,
         };
         get.ask_first(cx);
         get
@@ -186,7 +185,7 @@ impl Get {
 
     /// Restarts under `ring`, discarding all responses.
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: Plan) {
-        self.ask.ring = ring;
+        self.header.request.ring = ring;
         self.plan = plan;
         self.answers.clear();
         self.floors.clear();
@@ -210,12 +209,19 @@ impl Get {
         Some(node)
     }
 
+    /// Once a value has arrived, another region is asked for its own only if the digests differ. Hedges would
+    /// otherwise add copies to a link that is already slow.
     fn send_read(&self, cx: &mut OpCx<'_>, node: NodeId, digest_only: bool) {
+        let has_value = || {
+            let mut answers = self.answers.iter();
+            answers.any(|(_, answer)| matches!(answer, Answer::Full(Some(_))))
+        };
+        let digest_suffices = cx.topo.is_remote(node) && !self.phase.wants_values() && has_value();
         let kind = RequestKind::Read {
             key: self.key.clone(),
-            digest_only,
+            digest_only: digest_only || digest_suffices,
         };
-        cx.fx.request(cx.now, node, &self.ask, kind);
+        cx.fx.request(cx.now, node, &self.header.request, kind);
     }
 
     /// Handles a response. Returns the outcome once the read is complete.
@@ -248,6 +254,8 @@ impl Get {
             | ReplyKind::Listed(_)
             | ReplyKind::Scanned(_)
             | ReplyKind::Indexing { .. }
+            | ReplyKind::Quiesced { .. }
+            | ReplyKind::Log(_)
             | ReplyKind::Register(_)
             | ReplyKind::Changed => {}
         }
@@ -291,7 +299,7 @@ impl Get {
                     self.plan.order.retain(|&node| node != from);
                     self.plan.order.insert(0, from);
                     let plan = self.plan.clone();
-                    self.restart(cx, self.ask.ring, plan);
+                    self.restart(cx, self.header.request.ring, plan);
                     return;
                 }
                 Refusal::RingVersion { .. } | Refusal::Inheriting => self.retry.push(from),
@@ -459,7 +467,7 @@ impl Get {
             matches!(self.phase, Phase::Collect { .. }),
             "a write-back follows a collection"
         );
-        self.caller.mended = true;
+        self.header.caller.repaired = true;
         let mut merged: Option<Record> = None;
         let judged = self.judged(cx);
         let fulls: Vec<Record> = self
@@ -524,6 +532,12 @@ impl Get {
         if self.plan.repair == ReadRepair::Async || cx.topo.has(Mutant::WriteBackNotAwaited) {
             return self.finish(cx, Ok(merged));
         }
+        let awaited = tally.missing().filter(|&node| tally.helps(node));
+        let crossing = cx.latency.crossing(awaited, record.len());
+        if crossing > 0 {
+            self.hedge_at = cx.now.mono.plus(crossing);
+            self.arm(cx);
+        }
         self.phase = Phase::WriteBack {
             merged,
             tally,
@@ -541,7 +555,7 @@ impl Get {
             fsync: false,
             floor,
         };
-        cx.fx.request(cx.now, node, &self.ask, kind);
+        cx.fx.request(cx.now, node, &self.header.request, kind);
     }
 
     fn finish(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) -> (Step, Option<Outcome>) {
@@ -559,16 +573,26 @@ impl Get {
                 Err(error) => ClientReply::Failed(*error),
             };
             let required = self.answered().required();
-            self.caller.answer(cx, &self.ask, required, reply);
+            self.header.answer(cx, required, reply);
         }
         (Step::Done, Some(outcome))
     }
 
+    /// Returns the nodes whose response is outstanding.
+    pub(super) fn awaited(&self) -> Vec<NodeId> {
+        if let Phase::WriteBack { tally, .. } = &self.phase {
+            return tally.silent().collect();
+        }
+        let answers = self.answers.iter();
+        let asked = answers.filter(|(_, answer)| matches!(answer, Answer::Asked { .. }));
+        asked.map(|(node, _)| *node).collect()
+    }
+
     /// Handles the timer: hedges, retries or times out.
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
-        self.wake = None;
+        self.header.wake = None;
         let now = cx.now.mono;
-        if now >= self.ask.deadline {
+        if now >= self.header.request.deadline {
             let tally = match &self.phase {
                 Phase::Collect { .. } | Phase::All => self.answered(),
                 Phase::WriteBack { tally, .. } => tally.clone(),
@@ -598,15 +622,19 @@ impl Get {
                 ..
             } => {
                 let (merged, floor) = (merged.clone(), *floor);
-                let missing: Vec<NodeId> = tally.missing().collect();
+                let is_wanted = |&node: &NodeId| !cx.topo.is_remote(node) || tally.helps(node);
+                let mut missing: Vec<NodeId> = tally.missing().filter(is_wanted).collect();
+                let value_len = merged.as_ref().map_or(0, Record::len);
+                let crossing = cx.latency.crossing(missing.iter().copied(), value_len);
+                cx.limit_resend(&mut missing, value_len);
                 for node in missing {
                     // Send to slow and uncontacted replicas alike; any of them can complete the repair quorum.
                     if let Some(record) = &merged {
                         self.send_repair(cx, node, record, floor);
                     }
                 }
-                self.hedge_at =
-                    now.plus(cx.latency.hedge_after(cx.topo.node()).max(20 * RETRY_OLDER));
+                self.hedge_at = now
+                    .plus(cx.latency.hedge_after(cx.topo.node()).max(20 * RETRY_OLDER) + crossing);
             }
         }
         self.arm(cx);
@@ -635,27 +663,24 @@ impl Get {
             cx.fx.event(Event::Hedged);
             return;
         }
+        let round_trip = cx.latency.farthest(slow.iter().map(|&(node, _)| node));
         for (node, _) in slow {
             self.send_read(cx, node, false);
         }
-        self.hedge_at = cx.now.mono.plus(20 * RETRY_OLDER);
+        self.hedge_at = cx.now.mono.plus(20 * RETRY_OLDER + round_trip);
     }
 
     fn arm(&mut self, cx: &mut OpCx<'_>) {
         let now = cx.now.mono;
-        let mut at = self.ask.deadline.min(self.hedge_at.max(now.plus(1)));
+        let mut at = self
+            .header
+            .request
+            .deadline
+            .min(self.hedge_at.max(now.plus(1)));
         if !self.retry.is_empty() {
             at = at.min(now.plus(RETRY_OLDER));
         }
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
-        self.wake = Some(at);
-    }
-
-    /// Cancels the timer of a finished operation.
-    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
+        self.header.arm(cx, at);
     }
 }
 

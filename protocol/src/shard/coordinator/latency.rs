@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use torc_ring::NodeId;
 
-use crate::types::time::MS;
+use crate::shard::coordinator::resend::ResendBudget;
+use crate::types::time::{MS, SECOND};
 
 /// Maximum number of tracked peers. Beyond it, the slowest is evicted.
 const PEERS_MAX: usize = 2_000;
@@ -19,12 +20,21 @@ const HEDGE: std::ops::RangeInclusive<u64> = (2 * MS)..=(500 * MS);
 /// A peer is considered silent after this many timeouts without a response in between.
 const IN_VAIN: u32 = 2;
 
+/// Timers add at most this much for a round trip, in microseconds.
+const ROUND_TRIP_MAX: u64 = 2_000 * MS;
+/// The slowest rate at which a link between regions is expected to carry one value, in bytes per second.
+const SLOW_LINK: u64 = 1 << 20;
+
 /// Latencies of all peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Latencies {
     peers: BTreeMap<NodeId, Peer>,
     /// The number of replies from each peer that has sent any.
     heard: BTreeMap<NodeId, u64>,
+    /// The round trips to peers in other regions, in microseconds.
+    round_trips: BTreeMap<NodeId, u64>,
+    /// Limits the resends to those peers.
+    pub(super) resends: ResendBudget,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +48,39 @@ struct Peer {
 }
 
 impl Latencies {
+    pub(crate) fn set_round_trips(&mut self, round_trips: Vec<(NodeId, u64)>) {
+        let capped = round_trips
+            .into_iter()
+            .map(|(node, micros)| (node, micros.min(ROUND_TRIP_MAX)));
+        self.round_trips = capped.collect();
+    }
+
+    /// Returns the round trip to a node in another region, in microseconds; 0 for any other node.
+    pub(crate) fn round_trip(&self, node: NodeId) -> u64 {
+        self.round_trips.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Returns the longest [`Self::round_trip`] to these nodes.
+    pub(crate) fn farthest(&self, nodes: impl IntoIterator<Item = NodeId>) -> u64 {
+        if self.round_trips.is_empty() {
+            return 0;
+        }
+        nodes
+            .into_iter()
+            .map(|node| self.round_trip(node))
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns the extra time to allow for sending `bytes` to these nodes and getting their replies, in microseconds.
+    /// It covers one lost packet, and is 0 within a region.
+    pub(crate) fn crossing(&self, nodes: impl IntoIterator<Item = NodeId>, bytes: usize) -> u64 {
+        match self.farthest(nodes) {
+            0 => 0,
+            round_trip => 2 * round_trip + bytes as u64 * SECOND / SLOW_LINK,
+        }
+    }
+
     /// Records a sample: `node` responded after `micros`, or has been pending that long.
     pub(crate) fn observe(&mut self, node: NodeId, micros: u64) {
         if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&node) {
@@ -84,7 +127,7 @@ impl Latencies {
     /// Marks `node` as silent until its next reply, without changing its latency.
     pub(crate) fn mark_silent(&mut self, node: NodeId) {
         if !self.peers.contains_key(&node) {
-            self.observe(node, UNKNOWN);
+            self.observe(node, UNKNOWN + self.round_trip(node));
         }
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.in_vain = IN_VAIN;
@@ -111,15 +154,22 @@ impl Latencies {
 
     /// Mean latency in microseconds, for ordering.
     pub(crate) fn mean(&self, node: NodeId) -> u64 {
-        self.peers.get(&node).map_or(UNKNOWN, |peer| peer.mean)
+        self.peers
+            .get(&node)
+            .map_or_else(|| UNKNOWN + self.round_trip(node), |peer| peer.mean)
     }
 
     /// Returns how long to wait for `node` before hedging, in microseconds.
     pub(crate) fn hedge_after(&self, node: NodeId) -> u64 {
-        self.peers
+        let round_trip = self.round_trip(node);
+        let p95 = self
+            .peers
             .get(&node)
-            .map_or(UNKNOWN, |peer| peer.p95)
-            .clamp(*HEDGE.start(), *HEDGE.end())
+            .map_or(UNKNOWN + round_trip, |peer| peer.p95);
+        p95.clamp(
+            HEDGE.start() + round_trip + round_trip / 8,
+            HEDGE.end() + 2 * round_trip,
+        )
     }
 }
 

@@ -9,8 +9,8 @@ use torc_ring::{BucketId, NodeId, PartitionId, Quorum, RingVersion};
 use crate::io::client::{ClientError, ClientReply, ListedKey};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::put::RETRY_OLDER;
-use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Owner, RequestHeader, Step};
+use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::time::{MS, Mono};
@@ -23,7 +23,7 @@ const HEDGE: u64 = 200 * MS;
 
 /// The parameters of a listing.
 #[derive(Clone, Debug)]
-pub(crate) struct What {
+pub(crate) struct ListParams {
     pub(crate) bucket: BucketId,
     pub(crate) partition: PartitionId,
     pub(crate) after: Option<Cursor>,
@@ -35,9 +35,8 @@ pub(crate) struct What {
 /// One page request in flight.
 #[derive(Debug)]
 pub(crate) struct List {
-    pub(crate) ask: RequestHeader,
-    pub(crate) caller: Caller,
-    pub(crate) what: What,
+    pub(crate) header: OpHeader,
+    pub(crate) params: ListParams,
     order: Vec<NodeId>,
     need: Need,
     asked: Vec<NodeId>,
@@ -46,22 +45,19 @@ pub(crate) struct List {
     refused: Vec<NodeId>,
     retry: Vec<NodeId>,
     hedge_at: Mono,
-    wake: Option<Mono>,
 }
 
 impl List {
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
-        what: What,
+        header: OpHeader,
+        params: ListParams,
         order: Vec<NodeId>,
         need: Need,
     ) -> Self {
         let mut list = Self {
-            ask,
-            caller,
-            what,
+            header,
+            params,
             order,
             need,
             asked: Vec::new(),
@@ -69,7 +65,6 @@ impl List {
             refused: Vec::new(),
             retry: Vec::new(),
             hedge_at: Mono(0),
-            wake: None,
         };
         list.ask_first(cx);
         list
@@ -83,7 +78,7 @@ impl List {
         order: Vec<NodeId>,
         need: Need,
     ) {
-        self.ask.ring = ring;
+        self.header.request.ring = ring;
         (self.order, self.need) = (order, need);
         self.asked.clear();
         self.refused.clear();
@@ -114,7 +109,10 @@ impl List {
         let fresh = |node: &&NodeId| !self.asked.contains(node) && tally.helps(**node);
         let node = *self.order.iter().find(fresh)?;
         self.asked.push(node);
-        self.hedge_at = cx.now.mono.plus(HEDGE);
+        self.hedge_at = cx
+            .now
+            .mono
+            .plus(HEDGE + cx.latency.crossing(self.asked.iter().copied(), 0));
         self.send(cx, node);
         Some(node)
     }
@@ -133,13 +131,13 @@ impl List {
 
     fn send(&self, cx: &mut OpCx<'_>, node: NodeId) {
         let kind = RequestKind::List {
-            bucket: self.what.bucket,
-            partition: self.what.partition,
-            after: self.what.after.clone(),
-            prefix: self.what.prefix.clone(),
-            limit: self.what.limit as u32,
+            bucket: self.params.bucket,
+            partition: self.params.partition,
+            after: self.params.after.clone(),
+            prefix: self.params.prefix.clone(),
+            limit: self.params.limit as u32,
         };
-        cx.fx.request(cx.now, node, &self.ask, kind);
+        cx.fx.request(cx.now, node, &self.header.request, kind);
     }
 
     pub(crate) fn on_reply(
@@ -176,7 +174,7 @@ impl List {
         match tally.verdict() {
             Verdict::Met => {
                 let reply = self.merge(cx);
-                self.caller.answer(cx, &self.ask, tally.required(), reply);
+                self.header.answer(cx, tally.required(), reply);
                 Step::Done
             }
             Verdict::Unreachable => self.fail(cx),
@@ -192,8 +190,7 @@ impl List {
             received,
             maybe_applied: false,
         };
-        self.caller
-            .answer(cx, &self.ask, required, ClientReply::Failed(error));
+        self.header.answer(cx, required, ClientReply::Failed(error));
         Step::Done
     }
 
@@ -226,7 +223,7 @@ impl List {
             if !entry.live || (entry.expiry != 0 && entry.expiry <= now_micros) {
                 continue;
             }
-            if keys.len() == self.what.limit {
+            if keys.len() == self.params.limit {
                 break;
             }
             keys.push(ListedKey {
@@ -235,7 +232,7 @@ impl List {
                 value_len: entry.value_len,
                 expiry: (entry.expiry != 0).then_some(entry.expiry),
             });
-            if keys.len() == self.what.limit {
+            if keys.len() == self.params.limit {
                 next = Some(at);
             }
         }
@@ -268,17 +265,25 @@ impl List {
             .collect()
     }
 
+    /// Returns the nodes whose response is outstanding.
+    pub(super) fn awaited(&self) -> Vec<NodeId> {
+        let is_silent = |node: &NodeId| {
+            !self.refused.contains(node) && self.pages.iter().all(|page| page.0 != *node)
+        };
+        self.asked.iter().copied().filter(is_silent).collect()
+    }
+
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
-        self.wake = None;
+        self.header.wake = None;
         let now = cx.now.mono;
-        if now >= self.ask.deadline {
+        if now >= self.header.request.deadline {
             return self.fail(cx);
         }
         for node in std::mem::take(&mut self.retry) {
             self.send(cx, node);
         }
         if now >= self.hedge_at {
-            self.hedge_at = now.plus(HEDGE);
+            self.hedge_at = now.plus(HEDGE + cx.latency.crossing(self.asked.iter().copied(), 0));
             let tally = self.answered();
             if self.ask_next(cx, &tally).is_none() {
                 for node in self.order.clone() {
@@ -292,18 +297,15 @@ impl List {
 
     fn arm(&mut self, cx: &mut OpCx<'_>) {
         let now = cx.now.mono;
-        let mut at = self.ask.deadline.min(self.hedge_at.max(now.plus(1)));
+        let mut at = self
+            .header
+            .request
+            .deadline
+            .min(self.hedge_at.max(now.plus(1)));
         if !self.retry.is_empty() {
             at = at.min(now.plus(RETRY_OLDER));
         }
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
-        self.wake = Some(at);
-    }
-
-    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
+        self.header.arm(cx, at);
     }
 }
 
@@ -318,7 +320,7 @@ mod tests {
 
     /// Starts a listing with r = 2 and n = 3. Also returns the nodes that it contacted.
     fn list(cx: &mut OpCx<'_>) -> (List, Vec<u64>) {
-        let what = What {
+        let params = ListParams {
             bucket: BucketId(1),
             partition: PartitionId(0),
             after: None,
@@ -326,9 +328,9 @@ mod tests {
             limit: 4,
             r: None,
         };
-        let (ask, caller) = asked(cx, "list");
+        let header = asked(cx, "list");
         let order = [1, 2, 3].map(NodeId).to_vec();
-        let list = List::start(cx, ask, caller, what, order, need(2));
+        let list = List::start(cx, header, params, order, need(2));
         (list, requested(cx))
     }
 
@@ -382,12 +384,12 @@ mod tests {
             assert_eq!(reply(&mut list, &mut cx, 1, refusal.clone()).1, at_once);
             assert!(reply(&mut list, &mut cx, 1, refusal).1.is_empty());
             let soon = START.mono.plus(RETRY_OLDER);
-            assert_eq!(list.wake == Some(soon), again);
+            assert_eq!(list.header.wake == Some(soon), again);
             cx.now.mono = soon;
             cx.fx.clear_timers();
             assert_eq!(list.on_timer(&mut cx), Step::Wait);
             assert_eq!(requested(&mut cx), if again { vec![1] } else { vec![] });
-            list.disarm(&mut cx);
+            list.header.disarm(&mut cx);
             assert!(cx.fx.next_deadline().is_none());
         }
     }

@@ -3,10 +3,12 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, Token};
+use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, ReadRepair, Token};
 
 use crate::io::client::ClientError;
-use crate::shard::coordinator::put::PutChoice;
+use crate::mutant::Mutant;
+use crate::shard::coordinator::get::ReadRecipient;
+use crate::shard::coordinator::put::WriteOptions;
 use crate::shard::coordinator::register::has_registers;
 use crate::shard::coordinator::{OpCx, get, put};
 use crate::types::quorum::Need;
@@ -26,41 +28,52 @@ impl OpCx<'_> {
         &self,
         bucket: &Bucket,
         key: &RecordKey,
-        choice: PutChoice,
+        choice: WriteOptions,
     ) -> put::Plan {
         let partition = self.topo.partition(key);
         let w = choice.w.unwrap_or(bucket.w);
-        let need = self.topo.need(bucket, partition, |n| w.required(n));
-        let mut stand_ins = Vec::new();
+        let need = self.topo.need_to_write(bucket, partition, w);
+        let mut stand_ins: Vec<(NodeId, NodeId)> = Vec::new();
         // No fallback replicas while the partition is moving: the transfer reads from replicas, and would
         // miss a write that a fallback replica holds.
         if choice.sloppy.unwrap_or(bucket.sloppy)
             && !need.is_joint()
             && let Some(view) = self.topo.view.as_ref()
         {
-            let next = view.ring.stand_ins(bucket.n, partition);
-            let owners = need.nodes();
-            let dead_owners = owners.len() - self.alive(owners);
-            let alive = next
+            let is_dead = |node: &NodeId| self.topo.dead.contains(node);
+            for &owner in need
+                .nodes()
                 .iter()
-                .copied()
-                .filter(|&node| !self.topo.dead.contains(&node) && view.may_stand_in(node));
-            stand_ins = alive.take(dead_owners).collect();
+                .filter(|&owner| is_dead(owner) && need.counts(*owner))
+            {
+                let is_free = |node: &NodeId| {
+                    !is_dead(node)
+                        && view.may_stand_in(*node)
+                        && self.topo.may_replace(*node, owner)
+                        && stand_ins.iter().all(|(_, taken)| taken != node)
+                };
+                let found = view
+                    .ring
+                    .stand_ins_of(bucket, partition)
+                    .iter()
+                    .copied()
+                    .find(is_free);
+                stand_ins.extend(found.map(|node| (owner, node)));
+            }
         }
         put::Plan { need, stand_ins }
     }
 
-    pub(super) fn alive(&self, owners: &[NodeId]) -> usize {
-        owners
-            .iter()
-            .filter(|node| !self.topo.dead.contains(node))
-            .count()
-    }
-
-    /// Fails if either ring has too few live replicas, counting `extra` fallback replicas.
-    pub(super) fn check_available(&self, need: &Need, extra: usize) -> Result<(), ClientError> {
-        let able = |node| !self.topo.dead.contains(&node);
-        match need.shortage(able, extra) {
+    /// Fails if too few replicas are alive or have a fallback replica in `stand_ins`.
+    pub(super) fn check_available(
+        &self,
+        need: &Need,
+        stand_ins: &[(NodeId, NodeId)],
+    ) -> Result<(), ClientError> {
+        let able = |node| {
+            !self.topo.dead.contains(&node) || stand_ins.iter().any(|&(owner, _)| owner == node)
+        };
+        match need.shortage(able, 0) {
             Some((required, alive)) => Err(ClientError::Unavailable { required, alive }),
             None => Ok(()),
         }
@@ -71,23 +84,37 @@ impl OpCx<'_> {
         bucket: &Bucket,
         key: &RecordKey,
         r: Option<Quorum>,
+        destination: ReadRecipient,
     ) -> get::Plan {
         let partition = self.topo.partition(key);
-        let (r, w) = (r.unwrap_or(bucket.r), bucket.w);
-        let need = self.topo.need_to_read(bucket, partition, |n| r.required(n));
-        let repair_need = self.topo.need_to_repair(bucket, partition, |n| {
-            let rest = (n + 1).saturating_sub(r.required(n));
-            w.required(n).max(rest).min(n)
-        });
+        let r = r.unwrap_or(bucket.r);
+        // What a consumer of the change stream has seen, in its first scan too, must be on a majority. Otherwise a
+        // later item could be older, or the state could be lost without an entry.
+        let feeds_consumer = match destination {
+            ReadRecipient::Changes(_) => true,
+            ReadRecipient::Scan(_) => {
+                bucket.read_repair != ReadRepair::Blocking
+                    && (r.is_majority(bucket.n) || r == Quorum::LOCAL)
+                    && self.topo.has_change_log(bucket.id)
+            }
+            ReadRecipient::Client | ReadRecipient::Watch(_) | ReadRecipient::Task(_) => false,
+        };
+        let (repair, w) = if feeds_consumer && !self.topo.has(Mutant::StreamReadUnrepaired) {
+            (ReadRepair::Blocking, Quorum::Quorum)
+        } else {
+            (bucket.read_repair, bucket.w)
+        };
+        let need = self.topo.need_to_read(bucket, partition, r);
+        let repair_need = self.topo.need_to_repair(bucket, partition, (r, w));
         get::Plan {
             order: self.best_first(&need),
             need,
-            repair: bucket.read_repair,
+            repair,
             repair_need,
         }
     }
 
-    /// Returns the replicas in order of preference: this node, the same zone, low latency; silent and dead ones last.
+    /// Returns the replicas in order of preference: this node, the same zone, low latency; remote, silent and dead ones last.
     /// During a ring change, replicas in both rings come first. They count towards both quorums, and hold data that new
     /// replicas may still lack, which the read would have to write back before responding.
     pub(super) fn best_first(&self, need: &Need) -> Vec<NodeId> {
@@ -113,6 +140,7 @@ impl OpCx<'_> {
             (
                 dead,
                 self.latency.is_silent(node),
+                self.topo.is_remote(node),
                 Reverse(rings_of(node)),
                 node != self.topo.node(),
                 !zone_of(node),
@@ -145,7 +173,7 @@ impl OpCx<'_> {
         } else {
             r.unwrap_or(bucket.r)
         };
-        self.topo.need_to_read(bucket, partition, |n| r.required(n))
+        self.topo.need_to_read(bucket, partition, r)
     }
 
     /// Returns a key's current replicas in order of preference, followed by its pending ones.

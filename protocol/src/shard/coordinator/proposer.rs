@@ -8,19 +8,24 @@ use std::collections::BTreeMap;
 use torc_ring::{ConflictMode, NodeId};
 
 use self::cache::BallotCache;
-use self::proposal::{Proposal, Waiter};
+use self::proposal::{ACCEPTOR_TIMEOUT, Proposal, Waiter};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
 use crate::shard::settings::ShardSettings;
+use crate::types::time::Mono;
+use crate::types::version::Version;
 use crate::wire::message::{OpId, RecordKey, Refusal, Reply, ReplyKind, Request, RequestKind};
 use crate::wire::register::{ProposerRequest, RegisterReply};
 
 mod cache;
 mod mutants;
 mod proposal;
+mod replies;
 
 /// Maximum size of all waiting requests, in bytes.
 const QUEUED_BYTES_MAX: usize = 128 << 20;
+/// Maximum number of finished rounds whose late replies are awaited. The others' are ignored.
+const FINISHED_MAX: usize = 1_024;
 
 /// The proposer of all registers in a shard.
 #[derive(Debug)]
@@ -30,6 +35,10 @@ pub(crate) struct Proposer {
     by_key: BTreeMap<RecordKey, OpId>,
     queued_bytes: usize,
     cache: BallotCache,
+    /// Rounds that have their majority, each with its key and the end of the wait. An acceptor in a distant region
+    /// always replies after the majority. If it has promised a higher ballot, it rejects every update until the next
+    /// prepare.
+    finished: BTreeMap<OpId, (RecordKey, Mono)>,
 }
 
 impl Proposer {
@@ -39,6 +48,7 @@ impl Proposer {
             by_key: BTreeMap::new(),
             queued_bytes: 0,
             cache: BallotCache::new(settings.count),
+            finished: BTreeMap::new(),
         }
     }
 
@@ -86,13 +96,51 @@ impl Proposer {
 
     /// Returns whether replies to this operation belong here.
     pub(crate) fn awaits(&self, op: OpId) -> bool {
-        self.proposals.contains_key(&op)
+        self.proposals.contains_key(&op) || self.finished.contains_key(&op)
     }
 
     pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {
-        if let Some(mut proposal) = self.take(reply.op) {
+        let op = reply.op;
+        if let Some(mut proposal) = self.take(op) {
+            let is_accepted = reply.kind == ReplyKind::Register(RegisterReply::Accepted);
             proposal.on_reply(cx, from, reply);
+            if is_accepted && proposal.current_op() != Some(op) && cx.topo.regions().is_some() {
+                self.await_stragglers(cx.now.mono, op, proposal.key());
+            }
             self.put_back(proposal);
+        } else if let ReplyKind::Register(RegisterReply::Rejected(rival)) = reply.kind
+            && let Some((key, _)) = self.finished.remove(&op)
+        {
+            self.on_outbid(&key, rival);
+        }
+    }
+
+    fn await_stragglers(&mut self, now: Mono, op: OpId, key: &RecordKey) {
+        while let Some(oldest) = self.finished.first_entry()
+            && oldest.get().1 <= now
+        {
+            oldest.remove();
+        }
+        if self.finished.len() < FINISHED_MAX {
+            self.finished
+                .insert(op, (key.clone(), now.plus(ACCEPTOR_TIMEOUT)));
+        }
+    }
+
+    /// Makes the key's next round prepare, unless its ballot is above `rival` by now.
+    fn on_outbid(&mut self, key: &RecordKey, rival: Version) {
+        if let Some(proposal) = self
+            .by_key
+            .get(key)
+            .and_then(|op| self.proposals.get_mut(op))
+        {
+            proposal.on_outbid(rival);
+        } else if let Some(chosen) = self
+            .cache
+            .take(key)
+            .filter(|it| it.record.version() > rival)
+        {
+            self.cache.insert(key, chosen);
         }
     }
 
@@ -110,6 +158,7 @@ impl Proposer {
             proposal.abort(cx, &refusal);
         }
         self.by_key.clear();
+        self.finished.clear();
         self.queued_bytes = 0;
         if !cx.topo.has(Mutant::BallotSurvivesConfig) {
             self.cache.clear();

@@ -8,8 +8,8 @@ use torc_ring::{NodeId, Quorum, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Owner, RequestHeader, Step};
+use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
@@ -27,20 +27,23 @@ const AGAIN: u64 = 250 * MS;
 /// One write in flight.
 #[derive(Debug)]
 pub(crate) struct Put {
-    pub(crate) ask: RequestHeader,
-    pub(crate) caller: Caller,
+    pub(crate) header: OpHeader,
     pub(crate) key: RecordKey,
     pub(crate) record: Record,
-    pub(crate) choice: PutChoice,
+    pub(crate) choice: WriteOptions,
     tally: Tally,
     /// Dead replicas, each with its fallback replica.
     stand_ins: Vec<(NodeId, NodeId)>,
+    /// The replicas that were asked to pass the write on within their regions.
+    relays: Vec<NodeId>,
     /// Replicas for which a hint is already stored.
     hinted: Vec<NodeId>,
     /// Nodes to resend to, such as replicas at an older ring version.
     retry: Vec<NodeId>,
     /// The highest version that a replica has reported.
     stored: Version,
+    /// The clock offset when the write started.
+    clock_offset: u64,
     disk_full: bool,
     /// A replica may hold the write even without an ack in the current ring, for example because it was
     /// sent under an earlier ring or a disk failed while storing it.
@@ -50,12 +53,11 @@ pub(crate) struct Put {
     hint_at: Mono,
     /// The time of the next resend to silent replicas, and the current resend interval.
     again: (Mono, u64),
-    wake: Option<Mono>,
 }
 
 /// Options that a client chose for its write.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PutChoice {
+pub(crate) struct WriteOptions {
     pub(crate) w: Option<Quorum>,
     pub(crate) sloppy: Option<bool>,
     pub(crate) fsync: bool,
@@ -64,22 +66,21 @@ pub(crate) struct PutChoice {
 /// The quorum and fallback replicas of a write.
 pub(crate) struct Plan {
     pub(crate) need: Need,
-    /// The next nodes on the ring, if a sloppy quorum is allowed.
-    pub(crate) stand_ins: Vec<NodeId>,
+    /// Dead replicas, each with its fallback replica, if a sloppy quorum is allowed.
+    pub(crate) stand_ins: Vec<(NodeId, NodeId)>,
 }
 
 impl Put {
     /// Sends the write to every live replica, and to fallback replicas for the dead ones.
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         record: Record,
         plan: Plan,
-        choice: PutChoice,
+        choice: WriteOptions,
     ) -> Self {
-        let mut put = Self::new(cx, ask, caller, key, record, &plan, choice);
+        let mut put = Self::new(cx, header, key, record, &plan, choice);
         put.send_all(cx, plan.stand_ins, None);
         put.arm(cx);
         put
@@ -104,67 +105,102 @@ impl Put {
 
     pub(super) fn new(
         cx: &OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         record: Record,
         plan: &Plan,
-        choice: PutChoice,
+        choice: WriteOptions,
     ) -> Self {
         let hint_at = cx
             .now
             .mono
             .plus(cx.topo.settings.hint_after)
-            .min(ask.deadline);
+            .min(header.request.deadline);
+        // Replicas in other regions may take longer than the client waits. A hint would send the value again.
+        let hint_at = hint_at.plus(
+            cx.latency
+                .crossing(plan.need.nodes().iter().copied(), record.len()),
+        );
         let stored = record.version();
         let tally = plan.need.tally();
+        let again = ask_again(cx, &tally, record.len());
         Self {
-            ask,
-            caller,
+            header,
             key,
             record,
             choice,
-            again: ask_again(cx, &tally),
+            again,
             tally,
+            relays: Vec::new(),
             stand_ins: Vec::new(),
             hinted: Vec::new(),
             retry: Vec::new(),
             stored,
+            clock_offset: cx.topo.clock_offset(),
             disk_full: false,
             doubt: false,
             floor: Hlc(0),
             hint_at,
-            wake: None,
         }
     }
 
-    fn send_all(&mut self, cx: &mut OpCx<'_>, stand_ins: Vec<NodeId>, acked: Option<NodeId>) {
+    fn send_all(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        stand_ins: Vec<(NodeId, NodeId)>,
+        acked: Option<NodeId>,
+    ) {
         assert!(
             self.stand_ins.is_empty(),
             "fallback replicas are chosen once per ring"
         );
-        let mut free = stand_ins
-            .into_iter()
-            .filter(|node| !cx.topo.dead.contains(node))
-            .collect::<Vec<_>>()
-            .into_iter();
+        self.stand_ins = stand_ins;
+        let mut remote = Vec::new();
         for owner in self.tally.nodes().to_vec() {
+            let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
             if acked == Some(owner) {
                 self.tally.ack(owner);
-            } else if !cx.topo.dead.contains(&owner) {
-                self.send_to(cx, owner);
-            } else if let Some(node) = free.next() {
-                self.stand_ins.push((owner, node));
+            } else if let Some(&(_, node)) = stand_in {
                 self.send_to(cx, node);
-            } else {
+            } else if cx.topo.dead.contains(&owner) {
                 self.tally.fail(owner);
+            } else if cx.topo.is_remote(owner) {
+                remote.push(owner);
+            } else {
+                self.send_to(cx, owner);
+            }
+        }
+        if !remote.is_empty() {
+            self.relays = cx.relay(
+                remote,
+                &self.header.request,
+                &self.write(),
+                self.record.len(),
+            );
+        }
+    }
+
+    fn write(&self) -> RequestKind {
+        RequestKind::Write {
+            key: self.key.clone(),
+            record: self.record.clone(),
+            purpose: WritePurpose::Client,
+            fsync: self.choice.fsync,
+            floor: self.floor,
+        }
+    }
+
+    /// Makes later writes avoid the relays that have not responded.
+    pub(super) fn blame_relays(&self, cx: &mut OpCx<'_>) {
+        for &relay in &self.relays {
+            if self.tally.silent().any(|node| node == relay) {
+                cx.latency.mark_silent(relay);
             }
         }
     }
 
     /// Sends the write to a replica, or to a fallback replica together with the id of the replica that it replaces.
     fn send_to(&self, cx: &mut OpCx<'_>, node: NodeId) {
-        let (key, record) = (self.key.clone(), self.record.clone());
         let kind = match self
             .stand_ins
             .iter()
@@ -172,23 +208,17 @@ impl Put {
         {
             Some(&(target, _)) => RequestKind::StandIn {
                 target,
-                key,
-                record,
+                key: self.key.clone(),
+                record: self.record.clone(),
             },
-            None => RequestKind::Write {
-                key,
-                record,
-                purpose: WritePurpose::Client,
-                fsync: self.choice.fsync,
-                floor: self.floor,
-            },
+            None => self.write(),
         };
-        cx.fx.request(cx.now, node, &self.ask, kind);
+        cx.fx.request(cx.now, node, &self.header.request, kind);
     }
 
     /// Restarts under another ring version. Acks from the old ring are discarded, as they do not count in the new one.
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: Plan) {
-        self.ask.ring = ring;
+        self.header.request.ring = ring;
         self.doubt = true;
         if !cx.topo.has(Mutant::AcksKeptAcrossRings) {
             self.tally = plan.need.tally();
@@ -200,7 +230,7 @@ impl Put {
         self.retry.clear();
         self.disk_full = false;
         self.send_all(cx, plan.stand_ins, None);
-        self.again = ask_again(cx, &self.tally);
+        self.again = ask_again(cx, &self.tally, self.record.len());
         self.arm(cx);
     }
 
@@ -209,8 +239,16 @@ impl Put {
         match kind {
             ReplyKind::Written { stored } => {
                 self.stored = self.stored.max(*stored);
-                if !self.tally.ack(from) && cx.topo.has(Mutant::DuplicateAckCounts) {
+                if *stored > self.record.version() && cx.topo.clock_offset() > self.clock_offset {
+                    // It may have lost to a version from the future, which a replica refuses only until the offset
+                    // rises. The client's retry gets a version above it.
+                    self.doubt = true;
+                    self.tally.fail(from);
+                } else if !self.tally.ack(from) && cx.topo.has(Mutant::DuplicateAckCounts) {
                     self.ack_another();
+                }
+                if cx.topo.has(Mutant::RelayAcksForOthers) && self.relays.contains(&from) {
+                    self.ack_region(cx, from);
                 }
             }
             ReplyKind::StoodIn => {
@@ -225,6 +263,8 @@ impl Put {
             | ReplyKind::Listed(_)
             | ReplyKind::Scanned(_)
             | ReplyKind::Indexing { .. }
+            | ReplyKind::Quiesced { .. }
+            | ReplyKind::Log(_)
             | ReplyKind::Register(_)
             | ReplyKind::Changed => {}
         }
@@ -278,8 +318,7 @@ impl Put {
                 let superseded =
                     self.stored > digest.version && !cx.topo.has(Mutant::SupersededUntold);
                 let reply = ClientReply::Stored { digest, superseded };
-                self.caller
-                    .answer(cx, &self.ask, self.tally.required(), reply);
+                self.header.answer(cx, self.tally.required(), reply);
             }
             Verdict::Unreachable => self.fail(cx),
             Verdict::Pending => return Step::Wait,
@@ -321,15 +360,23 @@ impl Put {
                 maybe_applied,
             }
         };
-        self.caller
-            .answer(cx, &self.ask, required, ClientReply::Failed(error));
+        self.header.answer(cx, required, ClientReply::Failed(error));
+    }
+
+    /// Returns the nodes whose response is outstanding.
+    pub(super) fn awaited(&self) -> Vec<NodeId> {
+        let asked = |owner| {
+            let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
+            stand_in.map_or(owner, |&(_, node)| node)
+        };
+        self.tally.silent().map(asked).collect()
     }
 
     /// Handles the timer: resends, ends the wait so that hints are stored, or times out.
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
-        self.wake = None;
+        self.header.wake = None;
         let now = cx.now.mono;
-        if now >= self.ask.deadline {
+        if now >= self.header.request.deadline && !self.lingers() {
             self.fail(cx);
             return Step::Done;
         }
@@ -337,7 +384,7 @@ impl Put {
             return Step::Done;
         }
         if now >= self.again.0 && !self.lingers() {
-            self.retry_silent(cx.topo.node());
+            self.retry_silent(cx);
             let pause = 2 * self.again.1;
             self.again = (now.plus(pause), pause);
         }
@@ -350,17 +397,25 @@ impl Put {
 
     /// Queues resends, since requests can be lost: a joining node drops messages from members that it does
     /// not know yet, and a connection can close with messages in flight.
-    fn retry_silent(&mut self, own: NodeId) {
+    fn retry_silent(&mut self, cx: &mut OpCx<'_>) {
+        self.blame_relays(cx);
+        let own = cx.topo.node();
+        let mut nodes = Vec::new();
         for owner in self.tally.silent() {
+            if cx.topo.is_remote(owner) && !self.tally.helps(owner) {
+                continue;
+            }
             let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
             let node = stand_in.map_or(owner, |&(_, node)| node);
             // Local requests are never lost, and a replica that already awaits a retry has stored nothing.
             if node != own && !self.retry.contains(&node) {
-                // One of the two requests may be refused and the other stored.
-                self.doubt = true;
-                self.retry.push(node);
+                nodes.push(node);
             }
         }
+        cx.limit_resend(&mut nodes, self.record.len());
+        // One of the two requests may be refused and the other stored.
+        self.doubt |= !nodes.is_empty();
+        self.retry.extend(nodes);
     }
 
     /// Returns the replicas that need a hint. There are none without an ack: the coordinator does not make
@@ -377,7 +432,7 @@ impl Put {
 
     /// Whether the client has its response, and the write only waits for slow replicas.
     pub(crate) fn lingers(&self) -> bool {
-        self.caller.request.is_none()
+        !self.header.has_client()
     }
 
     /// Sets the operation's single timer. After the client's response, the wait for slow replicas ends at
@@ -387,7 +442,7 @@ impl Put {
         let mut at = if self.lingers() && now < self.hint_at {
             self.hint_at
         } else {
-            self.ask.deadline
+            self.header.request.deadline
         };
         if !self.lingers() {
             at = at.min(self.again.0.max(now.plus(1)));
@@ -395,24 +450,28 @@ impl Put {
         if !self.retry.is_empty() {
             at = at.min(now.plus(RETRY_OLDER));
         }
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
-        self.wake = Some(at);
-    }
-
-    /// Cancels the timer of a finished operation.
-    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
+        self.header.arm(cx, at);
     }
 }
 
 /// Returns the time of the first resend and its interval. The interval is short if a replica has never
-/// responded: a joining node drops this node's messages until it learns of it, which happens soon.
-fn ask_again(cx: &OpCx<'_>, tally: &Tally) -> (Mono, u64) {
-    let mut others = tally.nodes().iter().filter(|&&node| node != cx.topo.node());
-    let all_known = others.all(|&node| cx.latency.knows(node));
-    let pause = if all_known { AGAIN } else { RETRY_OLDER };
+/// responded: a joining node drops this node's messages until it learns of it, which happens soon. That does not
+/// apply if another region is awaited: an early resend would send it the value once more for each replica.
+fn ask_again(cx: &OpCx<'_>, tally: &Tally, bytes: usize) -> (Mono, u64) {
+    let awaited = || {
+        tally
+            .nodes()
+            .iter()
+            .copied()
+            .filter(|&node| !cx.topo.is_remote(node) || tally.helps(node))
+    };
+    let all_known = awaited().all(|node| node == cx.topo.node() || cx.latency.knows(node));
+    let crosses = awaited().any(|node| cx.topo.is_remote(node));
+    let pause = if all_known || crosses {
+        AGAIN
+    } else {
+        RETRY_OLDER
+    } + cx.latency.crossing(awaited(), bytes);
     (cx.now.mono.plus(pause), pause)
 }
 
@@ -430,15 +489,15 @@ mod tests {
     fn put(cx: &mut OpCx<'_>) -> Put {
         let plan = Plan {
             need: need(2),
-            stand_ins: vec![NodeId(4)],
+            stand_ins: cx.topo.dead.iter().map(|&dead| (dead, NodeId(4))).collect(),
         };
-        let choice = PutChoice {
+        let choice = WriteOptions {
             w: None,
             sloppy: None,
             fsync: false,
         };
-        let (ask, caller) = asked(cx, "put");
-        Put::start(cx, ask, caller, key(0), tombstone(1), plan, choice)
+        let header = asked(cx, "put");
+        Put::start(cx, header, key(0), tombstone(1), plan, choice)
     }
 
     fn written() -> ReplyKind {
@@ -465,12 +524,12 @@ mod tests {
                 assert_eq!(put.on_reply(&mut cx, NodeId(1), &refused), Step::Wait);
             }
             let soon = START.mono.plus(RETRY_OLDER);
-            assert_eq!(put.wake == Some(soon), !again.is_empty());
+            assert_eq!(put.header.wake == Some(soon), !again.is_empty());
             cx.now.mono = soon;
             cx.fx.clear_timers();
             put.on_timer(&mut cx);
             assert_eq!(requested(&mut cx), again, "{refusal:?}");
-            put.disarm(&mut cx);
+            put.header.disarm(&mut cx);
             assert!(cx.fx.next_deadline().is_none());
             cx.now.mono = START.mono;
         }
@@ -511,7 +570,7 @@ mod tests {
         assert_eq!(put.on_reply(&mut cx, NodeId(2), &written()), Step::Wait);
         assert!(put.lingers());
         put.arm(&mut cx);
-        assert_eq!(put.wake, Some(put.hint_at));
+        assert_eq!(put.header.wake, Some(put.hint_at));
         requested(&mut cx);
         cx.now.mono = Mono(put.hint_at.0 - 1);
         assert_eq!(put.on_timer(&mut cx), Step::Wait);
@@ -525,9 +584,9 @@ mod tests {
     fn pending_write_waits_until_its_deadline() {
         let mut cx = op_cx(3);
         let mut put = put(&mut cx);
-        put.again.0 = put.ask.deadline;
+        put.again.0 = put.header.request.deadline;
         put.arm(&mut cx);
-        assert_eq!(put.wake, Some(START.mono.plus(2 * SECOND)));
+        assert_eq!(put.header.wake, Some(START.mono.plus(2 * SECOND)));
     }
 
     #[test]
@@ -539,7 +598,7 @@ mod tests {
                 let refusal = ReplyKind::Refused(Refusal::Overloaded);
                 put.on_reply(&mut cx, NodeId(node), &refusal);
             }
-            cx.now.mono = put.ask.deadline;
+            cx.now.mono = put.header.request.deadline;
             put.on_timer(&mut cx);
             outputs(cx.fx).into_iter().find_map(|output| match output {
                 Output::Reply(

@@ -2,27 +2,23 @@
 //!
 //! A report is only a reason to scan again, and may be lost: the caller also scans at the deadline.
 
-use torc_ring::{Bucket, BucketId, NodeId};
+use torc_ring::{Bucket, NodeId};
 
 use crate::io::client::{ClientReply, RangeWatchOp};
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::{Caller, Coordinator, OpCx};
-use crate::shard::effects::{Owner, RequestHeader};
+use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
 use crate::wire::message::{OpId, RequestKind};
 
 #[derive(Debug)]
 pub(crate) struct RangeWatch {
-    pub(super) ask: RequestHeader,
-    pub(super) caller: Caller,
-    pub(super) bucket: BucketId,
+    pub(super) header: OpHeader,
     pub(super) watcher: u64,
 }
 
 impl RangeWatch {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        mut header: OpHeader,
         bucket: &Bucket,
         op: &RangeWatchOp,
     ) -> Self {
@@ -32,25 +28,13 @@ impl RangeWatch {
                 range: Box::new(op.range.clone()),
                 watcher: op.watcher,
             };
-            cx.fx.request(cx.now, node, &ask, kind);
+            cx.fx.request(cx.now, node, &header.request, kind);
         }
-        cx.fx
-            .set_timer(Owner::Coordinator, ask.op, None, Some(ask.deadline));
+        header.arm(cx, header.request.deadline);
         Self {
-            ask,
-            caller,
-            bucket: bucket.id,
+            header,
             watcher: op.watcher,
         }
-    }
-
-    pub(super) fn disarm(&self, cx: &mut OpCx<'_>) {
-        cx.fx.set_timer(
-            Owner::Coordinator,
-            self.ask.op,
-            Some(self.ask.deadline),
-            None,
-        );
     }
 }
 
@@ -73,14 +57,16 @@ impl Coordinator {
         if let Some(&previous) = self.range_watches.get(&watch.watcher) {
             self.end_range_watch(cx, previous, ClientReply::Changed);
         }
-        self.range_watches.insert(watch.watcher, watch.ask.op);
-        self.ops.insert(watch.ask.op, Op::RangeWatch(watch));
+        self.range_watches
+            .insert(watch.watcher, watch.header.request.op);
+        self.ops
+            .insert(watch.header.request.op, Op::RangeWatch(watch));
     }
 
     pub(super) fn end_range_watch(&mut self, cx: &mut OpCx<'_>, id: OpId, reply: ClientReply) {
         if let Some(Op::RangeWatch(watch)) = self.ops.get_mut(&id) {
             self.range_watches.remove(&watch.watcher);
-            watch.caller.answer(cx, &watch.ask, 0, reply);
+            watch.header.answer(cx, 0, reply);
             self.remove(cx, id);
         }
     }

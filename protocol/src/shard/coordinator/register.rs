@@ -7,23 +7,28 @@ use std::collections::BTreeSet;
 
 use torc_ring::{Bucket, ConflictMode, NodeId, Quorum, Token};
 
+use self::blocked::Wait;
+pub(super) use self::votes::Absence;
 use self::votes::{Count, Votes};
-use crate::conflict::register::{Outcome, Update, UpdateId};
+use crate::conflict::register::{Outcome, TxnReply, TxnRequest, Update, UpdateId};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::get::{self, ReadRecipient};
+use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::put::RETRY_OLDER;
-use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Owner, RequestHeader, Step};
+use crate::shard::coordinator::transaction::{Response, Settle};
+use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::effects::{RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
 use crate::types::version::Version;
-use crate::wire::message::{RecordKey, ReplyKind, RequestKind};
+use crate::wire::message::{OpId, RecordKey, ReplyKind, RequestKind};
 use crate::wire::register::{ProposerRequest, RegisterReply};
 
+mod blocked;
 mod votes;
 
 /// A proposer is probed after this many microseconds without a reply.
@@ -68,15 +73,16 @@ enum Phase {
         /// While a probe is unanswered: the count of replies from `to` when it was sent.
         probed: Option<u64>,
     },
-    /// No replica could take the request; all are retried shortly.
+    /// No replica could take the request, or its key is locked; all are retried shortly.
     Paused,
+    /// The request has met an intent, and waits for the verdict of that transaction's primary.
+    Settling,
 }
 
 /// One read or update in flight.
 #[derive(Debug)]
 pub(crate) struct RegisterOp {
-    pub(super) ask: RequestHeader,
-    pub(super) caller: Caller,
+    pub(super) header: OpHeader,
     pub(super) key: RecordKey,
     pub(super) destination: ReadRecipient,
     request: ProposerRequest,
@@ -85,7 +91,13 @@ pub(crate) struct RegisterOp {
     tried: Vec<NodeId>,
     /// The error from the last proposer that gave up.
     failure: Option<ClientError>,
-    wake: Option<Mono>,
+    wait: Option<Box<Wait>>,
+    /// A task that the coordinator is to start for this operation.
+    pub(super) settle: Option<Box<Settle>>,
+    /// The result of a transaction's request.
+    pub(super) result: Option<TxnReply>,
+    /// What the votes showed, if a read found neither a value nor a tombstone.
+    pub(super) absence: Option<Absence>,
 }
 
 impl OpCx<'_> {
@@ -97,7 +109,11 @@ impl OpCx<'_> {
             .view
             .as_ref()
             .and_then(|view| view.bucket(key.bucket));
-        let majority = |n| Quorum::Quorum.required(n);
+        let majority = if self.topo.has(Mutant::LocalAcceptors) {
+            Quorum::LOCAL
+        } else {
+            Quorum::Quorum
+        };
         bucket
             .map(|bucket| {
                 self.topo
@@ -138,16 +154,14 @@ pub(super) fn has_registers(bucket: &Bucket) -> bool {
 impl RegisterOp {
     fn new(
         cx: &OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         destination: ReadRecipient,
     ) -> Result<Box<Self>, ClientError> {
         let acceptors = cx.acceptors(&key);
-        cx.check_available(&acceptors, 0)?;
+        cx.check_available(&acceptors, &[])?;
         Ok(Box::new(Self {
-            ask,
-            caller,
+            header,
             key,
             destination,
             request: ProposerRequest::Read,
@@ -155,18 +169,20 @@ impl RegisterOp {
             phase: Phase::Paused,
             tried: Vec::new(),
             failure: None,
-            wake: None,
+            wait: None,
+            settle: None,
+            result: None,
+            absence: None,
         }))
     }
 
     pub(super) fn read(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         destination: ReadRecipient,
     ) -> Result<Box<Self>, ClientError> {
-        let mut op = Self::new(cx, ask, caller, key, destination)?;
+        let mut op = Self::new(cx, header, key, destination)?;
         op.begin(cx);
         Ok(op)
     }
@@ -174,17 +190,13 @@ impl RegisterOp {
     /// Starts a read for which a scan has already failed to find a majority of votes.
     pub(super) fn read_by_consensus(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
+        request: RequestHeader,
         key: RecordKey,
         destination: ReadRecipient,
     ) -> Result<Box<Self>, ClientError> {
-        let caller = Caller {
-            request: None,
-            started: cx.now.mono,
-            op: "get",
-            mended: true,
-        };
-        let mut op = Self::new(cx, ask, caller, key, destination)?;
+        let mut header = OpHeader::internal(request, key.bucket, cx.now.mono);
+        header.caller.repaired = true;
+        let mut op = Self::new(cx, header, key, destination)?;
         cx.fx.event(Event::Consensus { step: "slow_read" });
         op.forward(cx);
         Ok(op)
@@ -193,31 +205,46 @@ impl RegisterOp {
     /// Starts an update under a freshly minted version.
     pub(super) fn update(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         update: Box<Update>,
         version: Version,
         open: &mut OpenUpdates,
     ) -> Result<Box<Self>, ClientError> {
-        let mut op = Self::new(cx, ask, caller, key, ReadRecipient::Client)?;
+        let mut op = Self::new(cx, header, key, ReadRecipient::Client)?;
         op.request = ProposerRequest::Update(open.open(op.key.token, version), update);
+        op.begin(cx);
+        Ok(op)
+    }
+
+    /// Starts a request of a transaction, which needs no id of its own.
+    pub(super) fn transaction(
+        cx: &mut OpCx<'_>,
+        header: OpHeader,
+        key: RecordKey,
+        destination: ReadRecipient,
+        request: TxnRequest,
+    ) -> Result<Box<Self>, ClientError> {
+        let mut op = Self::new(cx, header, key, destination)?;
+        op.request = ProposerRequest::Transaction(Box::new(request));
         op.begin(cx);
         Ok(op)
     }
 
     /// Starts again under the current ring version.
     pub(super) fn restart(&mut self, cx: &mut OpCx<'_>) {
-        self.ask.ring = cx.topo.ring_version();
+        self.header.request.ring = cx.topo.ring_version();
         self.acceptors = cx.acceptors(&self.key);
-        self.begin(cx);
+        if !matches!(self.phase, Phase::Settling) {
+            self.begin(cx);
+        }
     }
 
     fn begin(&mut self, cx: &mut OpCx<'_>) {
         self.tried.clear();
         self.failure = None;
         if self.request == ProposerRequest::Read {
-            let votes = Votes::start(cx, &self.ask, &self.key, &self.acceptors);
+            let votes = Votes::start(cx, &self.header.request, &self.key, &self.acceptors);
             self.arm(cx, votes.due);
             self.phase = Phase::Voting(votes);
         } else {
@@ -252,7 +279,7 @@ impl RegisterOp {
                 since: now,
                 probed: None,
             };
-            self.arm(cx, now.plus(PROBE_AFTER));
+            self.arm(cx, now.plus(PROBE_AFTER + cx.latency.round_trip(to)));
         } else if self.failure.is_some() {
             return self.fail(cx);
         } else {
@@ -267,7 +294,7 @@ impl RegisterOp {
         cx.fx.request(
             cx.now,
             to,
-            &self.ask,
+            &self.header.request,
             RequestKind::Proposer { key, request },
         );
     }
@@ -276,6 +303,7 @@ impl RegisterOp {
         &mut self,
         cx: &mut OpCx<'_>,
         from: NodeId,
+        floor: Hlc,
         kind: ReplyKind,
     ) -> Progress {
         match (kind, &mut self.phase) {
@@ -287,13 +315,17 @@ impl RegisterOp {
                         digest,
                         superseded: false,
                     },
+                    Outcome::ReadOnly => ClientReply::Failed(ClientError::ReadOnly),
                     other => ClientReply::Updated(other),
                 };
                 self.answer(cx, reply);
                 (Step::Done, None)
             }
+            (ReplyKind::Register(RegisterReply::Transaction(reply)), _) => {
+                self.on_transaction_reply(cx, from, *reply)
+            }
             (kind, Phase::Voting(votes)) => {
-                let count = votes.on_reply(cx, &self.ask, &self.key, from, kind);
+                let count = votes.on_reply(cx, &self.header.request, &self.key, from, floor, kind);
                 self.on_count(cx, count)
             }
             (kind, Phase::Forwarded { to, probed, .. }) if *to == from => match kind {
@@ -325,32 +357,46 @@ impl RegisterOp {
                 self.arm(cx, votes.due);
                 WAIT
             }
-            (Count::Chosen(value), _)
-                if value
-                    .as_ref()
-                    .and_then(Record::expiry)
-                    .is_none_or(is_unexpired) =>
-            {
+            (Count::Absent(absence), _) => {
                 cx.fx.event(Event::Consensus { step: "fast_read" });
-                self.found(cx, value)
+                self.absence = Some(absence);
+                self.found(cx, None)
+            }
+            (Count::Chosen(value), _) if value.expiry().is_none_or(is_unexpired) => {
+                cx.fx.event(Event::Consensus { step: "fast_read" });
+                self.found(cx, Some(value))
             }
             _ => {
                 cx.fx.event(Event::Consensus { step: "slow_read" });
-                self.caller.mended = true;
+                self.header.caller.repaired = true;
                 self.forward(cx)
             }
         }
     }
 
+    /// Returns the nodes whose response is outstanding. This node's own proposer waits for others.
+    pub(super) fn awaited(&self, own: NodeId) -> Vec<NodeId> {
+        match &self.phase {
+            Phase::Voting(votes) => votes.awaited(),
+            Phase::Forwarded { to, .. } if *to != own => vec![*to],
+            Phase::Forwarded { .. } | Phase::Paused | Phase::Settling => Vec::new(),
+        }
+    }
+
     pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Progress {
-        self.wake = None;
+        self.header.wake = None;
         let now = cx.now.mono;
-        if now >= self.ask.deadline {
+        if now >= self.header.request.deadline {
             return self.fail(cx);
         }
+        // Forwarding, preparing and accepting may each cross regions.
+        let acceptors = self.acceptors.nodes().iter().copied();
+        let patience = PATIENCE
+            + cx.latency.farthest(acceptors.clone())
+            + cx.latency.crossing(acceptors, self.request.weight());
         match self.phase {
             Phase::Voting(ref mut votes) => {
-                let count = votes.on_timer(cx, &self.ask, &self.key);
+                let count = votes.on_timer(cx, &self.header.request, &self.key);
                 return self.on_count(cx, count);
             }
             // A proposer that replies to other requests is only busy, and a rival would add to its load.
@@ -358,7 +404,7 @@ impl RegisterOp {
                 cx.latency.mark_silent(to);
                 return self.forward(cx);
             }
-            Phase::Forwarded { since, .. } if now.since(since) >= PATIENCE => {
+            Phase::Forwarded { since, .. } if now.since(since) >= patience => {
                 return self.forward(cx);
             }
             Phase::Forwarded {
@@ -366,9 +412,11 @@ impl RegisterOp {
             } => {
                 *probed = Some(cx.latency.replies(to));
                 self.send(cx, to, ProposerRequest::Probe);
-                self.arm(cx, now.plus(PROBE_TIMEOUT.max(cx.latency.hedge_after(to))));
+                let timeout = PROBE_TIMEOUT + cx.latency.crossing([to], 0);
+                self.arm(cx, now.plus(timeout.max(cx.latency.hedge_after(to))));
             }
             Phase::Paused => self.begin(cx),
+            Phase::Settling => self.arm(cx, self.header.request.deadline),
         }
         WAIT
     }
@@ -389,16 +437,22 @@ impl RegisterOp {
     pub(super) fn fail(&mut self, cx: &mut OpCx<'_>) -> Progress {
         let received = match &self.phase {
             Phase::Voting(votes) => votes.received(),
-            Phase::Forwarded { .. } | Phase::Paused => 0,
+            Phase::Forwarded { .. } | Phase::Paused | Phase::Settling => 0,
         };
-        let error = self.failure.unwrap_or(self.error(received, false));
+        let error = match self.failure {
+            Some(error) => error,
+            None if self.wait.is_some() => ClientError::Contended {
+                maybe_applied: !self.request.is_read(),
+            },
+            None => self.error(received, false),
+        };
         self.answer(cx, ClientReply::Failed(error));
         (Step::Done, Some(Err(error)))
     }
 
     fn error(&self, received: u8, disk_full: bool) -> ClientError {
         let required = self.acceptors.tally().required();
-        let maybe_applied = self.request != ProposerRequest::Read;
+        let maybe_applied = !self.request.is_read();
         if disk_full {
             ClientError::DiskFull {
                 required,
@@ -415,22 +469,45 @@ impl RegisterOp {
     }
 
     fn answer(&mut self, cx: &mut OpCx<'_>, reply: ClientReply) {
-        self.caller
-            .answer(cx, &self.ask, self.acceptors.tally().required(), reply);
+        self.header
+            .answer(cx, self.acceptors.tally().required(), reply);
     }
 
     fn arm(&mut self, cx: &mut OpCx<'_>, at: Mono) {
-        let at = at.min(self.ask.deadline);
-        cx.fx.set_timer(
-            Owner::Coordinator,
-            self.ask.op,
-            self.wake.replace(at),
-            Some(at),
-        );
+        let at = at.min(self.header.request.deadline);
+        self.header.arm(cx, at);
     }
+}
 
-    pub(super) fn disarm(&mut self, cx: &mut OpCx<'_>) {
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
+impl Coordinator {
+    /// Applies `change` to a register operation, starts the task that it needs, and passes its result on.
+    pub(super) fn update_register(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        id: OpId,
+        change: impl FnOnce(&mut RegisterOp, &mut OpCx<'_>) -> Progress,
+    ) {
+        let Some(Op::Register(op)) = self.ops.get_mut(&id) else {
+            return;
+        };
+        let waited = op.header.has_client();
+        let (step, outcome) = change(op, cx);
+        if let Some(settle) = op.settle.take() {
+            let (bucket, trace) = (op.key.bucket, op.header.request.trace.clone());
+            return self.start_settle(cx, bucket, trace, *settle, Some(id));
+        }
+        let (destination, result, absence) = (op.destination, op.result.take(), op.absence);
+        let was_blocked = op.wait.is_some();
+        self.after(cx, id, waited, step);
+        match (destination, result, outcome) {
+            (ReadRecipient::Task(task), Some(reply), _) => {
+                self.on_call(cx, task, id, Ok(Response::Reply(reply, was_blocked)));
+            }
+            (ReadRecipient::Task(task), _, Some(Ok(value))) => {
+                self.on_call(cx, task, id, Ok(Response::Value(value, absence)));
+            }
+            (_, _, Some(outcome)) => self.on_read_outcome(cx, id, destination, outcome),
+            _ => {}
+        }
     }
 }

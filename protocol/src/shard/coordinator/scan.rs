@@ -9,16 +9,14 @@ use torc_ring::Bucket;
 
 use self::gather::{Gather, Gathered};
 use self::merge::{Merge, Read};
-pub(super) use self::quorums::QuorumCache;
-use self::quorums::Quorums;
+pub(super) use self::quorums::{QuorumCache, Quorums};
 use crate::io::client::{ClientError, ClientReply, ScanOp};
 use crate::io::shard::View;
 use crate::shard::coordinator::get::{Outcome, ReadRecipient};
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::register::RegisterOp;
-use crate::shard::coordinator::{Caller, Coordinator, OpCx};
-use crate::shard::effects::{Owner, RequestHeader, Step};
-use crate::types::time::Mono;
+use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::effects::{RequestHeader, Step};
 use crate::wire::message::{OpId, ReplyKind};
 use crate::wire::scan::ScanRequest;
 
@@ -35,40 +33,35 @@ enum Phase {
 /// One page in flight.
 #[derive(Debug)]
 pub(crate) struct Scan {
-    pub(super) ask: RequestHeader,
-    pub(super) caller: Caller,
+    pub(super) header: OpHeader,
     pub(super) bucket: Bucket,
     op: ScanOp,
     required: u8,
     phase: Phase,
-    wake: Option<Mono>,
 }
 
 impl Scan {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
         cache: &mut QuorumCache,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         bucket: &Bucket,
         op: ScanOp,
     ) -> Result<Box<Self>, ClientError> {
-        let gather = Self::gather(cx, cache, &ask, bucket, &op)?;
+        let gather = Self::gather(cx, cache, &header.request, bucket, &op)?;
         Ok(Box::new(Self {
-            ask,
-            caller,
+            header,
             bucket: bucket.clone(),
             op,
             required: gather.required(),
             phase: Phase::Gathering(gather),
-            wake: None,
         }))
     }
 
     fn gather(
         cx: &mut OpCx<'_>,
         cache: &mut QuorumCache,
-        ask: &RequestHeader,
+        header: &RequestHeader,
         bucket: &Bucket,
         op: &ScanOp,
     ) -> Result<Gather, ClientError> {
@@ -78,7 +71,7 @@ impl Scan {
         }
         let quorums = Quorums::new(cx, cache, view, bucket, &op.range.prefix, op.r);
         for need in quorums.needs() {
-            cx.check_available(need, 0)?;
+            cx.check_available(need, &[])?;
         }
         let request = ScanRequest {
             bucket: bucket.id,
@@ -87,14 +80,14 @@ impl Scan {
             values: op.values,
             now_micros: cx.topo.physical.0,
         };
-        Ok(Gather::start(cx, ask, request, quorums))
+        Ok(Gather::start(cx, header, request, quorums))
     }
 
     /// Starts again under the current ring version.
     pub(super) fn restart(&mut self, cx: &mut OpCx<'_>, cache: &mut QuorumCache, bucket: &Bucket) {
-        self.ask.ring = cx.topo.ring_version();
+        self.header.request.ring = cx.topo.ring_version();
         self.bucket = bucket.clone();
-        match Self::gather(cx, cache, &self.ask, bucket, &self.op) {
+        match Self::gather(cx, cache, &self.header.request, bucket, &self.op) {
             Ok(gather) => self.phase = Phase::Gathering(gather),
             Err(error) => self.answer(cx, ClientReply::Failed(error)),
         }
@@ -104,7 +97,7 @@ impl Scan {
         let Phase::Gathering(gather) = &mut self.phase else {
             return;
         };
-        match gather.on_reply(cx, &self.ask, from, kind) {
+        match gather.on_reply(cx, &self.header.request, from, kind) {
             Gathered::Pending => {}
             Gathered::Failed(error) => self.answer(cx, ClientReply::Failed(error)),
             Gathered::Complete => {
@@ -113,9 +106,17 @@ impl Scan {
         }
     }
 
+    /// Returns the nodes whose response is outstanding.
+    pub(super) fn awaited(&self) -> Vec<torc_ring::NodeId> {
+        match &self.phase {
+            Phase::Gathering(gather) => gather.pending.clone(),
+            Phase::Merging(_) => Vec::new(),
+        }
+    }
+
     pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>) {
-        self.wake = None;
-        let is_late = cx.now.mono >= self.ask.deadline;
+        self.header.wake = None;
+        let is_late = cx.now.mono >= self.header.request.deadline;
         let reply = match &mut self.phase {
             Phase::Gathering(gather) if is_late => ClientReply::Failed(gather.error()),
             Phase::Merging(merge) if is_late => merge.interrupt(ClientError::Quorum {
@@ -123,20 +124,20 @@ impl Scan {
                 received: 0,
                 maybe_applied: false,
             }),
-            Phase::Gathering(gather) => return gather.on_timer(cx, &self.ask),
+            Phase::Gathering(gather) => return gather.on_timer(cx, &self.header.request),
             Phase::Merging(_) => return,
         };
         self.answer(cx, reply);
     }
 
     fn answer(&mut self, cx: &mut OpCx<'_>, reply: ClientReply) {
-        self.caller.answer(cx, &self.ask, self.required, reply);
+        self.header.answer(cx, self.required, reply);
     }
 
     /// Answers if the page is complete. Otherwise sets the timer, and returns the reads to start.
     fn advance(&mut self, cx: &mut OpCx<'_>) -> Vec<Read> {
-        let (mut reads, mut at) = (Vec::new(), self.ask.deadline);
-        if self.caller.request.is_none() {
+        let (mut reads, mut at) = (Vec::new(), self.header.request.deadline);
+        if !self.header.has_client() {
             return reads;
         }
         match &mut self.phase {
@@ -152,15 +153,8 @@ impl Scan {
                 }
             }
         }
-        let before = self.wake.replace(at);
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, before, Some(at));
+        self.header.arm(cx, at);
         reads
-    }
-
-    pub(super) fn disarm(&mut self, cx: &mut OpCx<'_>) {
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
     }
 }
 
@@ -177,23 +171,26 @@ impl Coordinator {
         };
         change(scan, cx, &mut self.quorums);
         let reads = scan.advance(cx);
-        if scan.caller.request.is_none() {
+        if !scan.header.has_client() {
             return self.after(cx, id, true, Step::Done);
         }
         if reads.is_empty() {
             return;
         }
-        let (ask, bucket, r) = (scan.ask.clone(), scan.bucket.clone(), scan.op.r);
+        let (parent, bucket, r) = (scan.header.request.clone(), scan.bucket.clone(), scan.op.r);
         for read in reads {
             let (op, key) = (read.op, cx.record_key(bucket.id, read.key));
-            let ask = RequestHeader { op, ..ask.clone() };
+            let request = RequestHeader {
+                op,
+                ..parent.clone()
+            };
             if read.needs_consensus {
-                match RegisterOp::read_by_consensus(cx, ask, key, ReadRecipient::Scan(id)) {
+                match RegisterOp::read_by_consensus(cx, request, key, ReadRecipient::Scan(id)) {
                     Ok(read) => self.insert(cx, op, Op::Register(read)),
                     Err(error) => self.on_scan_read(cx, id, op, Err(error)),
                 }
             } else {
-                self.start_read(cx, ask, key, ReadRecipient::Scan(id), &bucket, r);
+                self.start_read(cx, request, key, ReadRecipient::Scan(id), &bucket, r);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Starts a client request: validates it, chooses its replicas and mints its version.
 
 use bytes::Bytes;
-use torc_ring::{Bucket, Quorum};
+use torc_ring::{Bucket, Feature, Quorum};
 
 use crate::conflict;
 use crate::conflict::register::Update;
@@ -11,17 +11,21 @@ use crate::io::client::{
 };
 use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
+use crate::shard::coordinator::changes::Changes;
 use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::get::{Get, Outcome, ReadRecipient};
-use crate::shard::coordinator::list::{List, What};
+use crate::shard::coordinator::list::{List, ListParams};
+use crate::shard::coordinator::multi_step::MultiStep;
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::put::{Put, PutChoice};
+use crate::shard::coordinator::put::{Put, WriteOptions};
+use crate::shard::coordinator::quiesce::Quiesce;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::{OpenUpdates, RegisterOp, has_registers};
 use crate::shard::coordinator::scan::{QuorumCache, Scan};
+use crate::shard::coordinator::transaction::{Response, Task};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::{RENEW, Watch};
-use crate::shard::coordinator::{Caller, Coordinator, OpCx, Parked};
+use crate::shard::coordinator::{Caller, Coordinator, OpCx, OpHeader, Parked};
 use crate::shard::effects::{Notice, RequestHeader};
 use crate::shard::replica::{self};
 use crate::types::record::Record;
@@ -46,16 +50,13 @@ impl Coordinator {
             Ok(bucket) => bucket,
             Err(error) => return cx.refuse(id, &request, started, error),
         };
-        let caller = Caller {
-            request: Some(id),
-            started,
-            op: name_of(&request.op),
-            mended: false,
-        };
         let op_id = cx.fx.new_op();
+        let mut header = cx.client_header(op_id, id, &request, started);
+        header.caller.is_remote = cx
+            .topo
+            .may_cross_regions(bucket, quorum_of(&request.op, bucket));
         match cx.start(
-            cx.ask(op_id, &request),
-            caller,
+            header,
             bucket,
             &request.op,
             &mut self.open_updates,
@@ -101,6 +102,10 @@ impl Coordinator {
             ClientOp::Watch { .. } => self.watches,
             // Each replaces its watcher's previous one, and the caller bounds the number of watchers.
             ClientOp::WatchRange(_) => 0,
+            // Counted apart, so that they cannot use up the capacity that their steps need.
+            ClientOp::MultiStep(_) => self.multi_steps,
+            ClientOp::Transact(_) => self.open.max(self.transactions.load()),
+            ClientOp::Changes(_) => self.streams.len(),
             _ => self.open,
         };
         if open >= cx.topo.settings.ops_max {
@@ -110,25 +115,25 @@ impl Coordinator {
             return Err(ClientError::NoBucket);
         };
         let has_siblings = conflict::needs_both_states(bucket.conflict);
-        let quorum = match &request.op {
-            ClientOp::Put { w, .. } | ClientOp::Replace { w, .. } | ClientOp::Store { w, .. } => *w,
-            ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } | ClientOp::List { r, .. } => *r,
-            ClientOp::Scan(scan) => scan.r,
-            ClientOp::Prepare { .. }
-            | ClientOp::Update { .. }
-            | ClientOp::Verify { .. }
-            | ClientOp::WatchRange(_) => None,
-        };
-        if let Some(Quorum::Count(given)) = quorum
-            && given > bucket.n
-        {
-            return Err(ClientError::QuorumTooLarge { given, n: bucket.n });
+        match quorum_of(&request.op, bucket) {
+            Quorum::LOCAL if has_registers(bucket) => return Err(ClientError::Mode),
+            quorum @ Quorum::Count(given) if !quorum.fits(bucket.n) => {
+                return Err(ClientError::QuorumTooLarge { given, n: bucket.n });
+            }
+            _ => {}
         }
         let mints = match &request.op {
             ClientOp::Prepare { .. } | ClientOp::Store { .. } if has_registers(bucket) => {
                 return Err(ClientError::Mode);
             }
-            ClientOp::Update { .. } if !has_registers(bucket) => return Err(ClientError::Mode),
+            ClientOp::Update { .. } | ClientOp::Transact(_) if !has_registers(bucket) => {
+                return Err(ClientError::Mode);
+            }
+            ClientOp::Transact(transaction) => {
+                view.config.require(Feature::Transactions)?;
+                transaction.validate()?;
+                !transaction.is_read_only()
+            }
             ClientOp::Put { .. } | ClientOp::Prepare { .. } | ClientOp::Store { .. }
                 if has_siblings =>
             {
@@ -147,6 +152,9 @@ impl Coordinator {
             | ClientOp::Watch { .. }
             | ClientOp::Verify { .. }
             | ClientOp::Scan(_)
+            | ClientOp::MultiStep(_)
+            | ClientOp::Quiesce { .. }
+            | ClientOp::Changes(_)
             | ClientOp::WatchRange(_)
             | ClientOp::List { .. } => false,
         };
@@ -154,6 +162,15 @@ impl Coordinator {
             && let Some(feature) = update.required_feature()
         {
             view.config.require(feature)?;
+        }
+        // A retry under an idempotency key gets its first outcome, which only the register knows.
+        let may_be_retry = match &request.op {
+            ClientOp::Update { update, .. } => update.idempotency_key.is_some(),
+            ClientOp::Transact(transaction) => transaction.idempotency_key.is_some(),
+            _ => false,
+        };
+        if view.config.is_read_only(bucket.id) && request.op.is_write() && !may_be_retry {
+            return Err(ClientError::ReadOnly);
         }
         let is_usable = cx.topo.clock_fit || (cx.topo.clock_orders && !has_registers(bucket));
         if mints && !is_usable {
@@ -173,7 +190,7 @@ impl Coordinator {
                 Some(Op::Watch(watch)) => watch.absorb(cx.now.mono, &mut new),
                 _ => false,
             });
-        let id = shared.unwrap_or(new.ask.op);
+        let id = shared.unwrap_or(new.header.request.op);
         if shared.is_none() {
             of_key.push(id);
             self.ops.insert(id, Op::Watch(new));
@@ -213,7 +230,7 @@ impl Coordinator {
             return;
         };
         let (key, r, ring) = (watch.key.clone(), watch.r, cx.topo.ring_version());
-        let (deadline, trace) = (cx.now.mono.plus(RENEW), watch.ask.trace.clone());
+        let (deadline, trace) = (cx.now.mono.plus(RENEW), watch.header.request.trace.clone());
         let Some(bucket) = cx
             .topo
             .view
@@ -223,33 +240,28 @@ impl Coordinator {
         else {
             return;
         };
-        let ask = RequestHeader {
+        let request = RequestHeader {
             op: cx.fx.new_op(),
             ring,
             deadline,
             trace,
         };
-        self.start_read(cx, ask, key, ReadRecipient::Watch(op), &bucket, r);
+        self.start_read(cx, request, key, ReadRecipient::Watch(op), &bucket, r);
     }
 
     /// Starts a read on behalf of another operation.
     pub(super) fn start_read(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
+        request: RequestHeader,
         key: RecordKey,
         destination: ReadRecipient,
         bucket: &Bucket,
         r: Option<Quorum>,
     ) {
-        let read = ask.op;
-        let caller = Caller {
-            request: None,
-            started: cx.now.mono,
-            op: "get",
-            mended: false,
-        };
-        match cx.start_get(ask, caller, key, destination, bucket, r) {
+        let read = request.op;
+        let header = OpHeader::internal(request, key.bucket, cx.now.mono);
+        match cx.start_get(header, key, destination, bucket, r) {
             Ok(get) => self.insert(cx, read, get),
             Err(error) => self.on_read_outcome(cx, read, destination, Err(error)),
         }
@@ -269,7 +281,32 @@ impl Coordinator {
                 self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome));
             }
             ReadRecipient::Scan(op) => self.on_scan_read(cx, op, read, outcome),
+            ReadRecipient::Task(op) => {
+                self.on_call(cx, op, read, outcome.map(|it| Response::Value(it, None)));
+            }
+            ReadRecipient::Changes(op) => self.on_changes_read(cx, op, read, outcome),
         }
+    }
+}
+
+/// Returns the quorum that an operation asks for, or its bucket's default.
+fn quorum_of(op: &ClientOp, bucket: &Bucket) -> Quorum {
+    match op {
+        ClientOp::Put { w, .. } | ClientOp::Replace { w, .. } | ClientOp::Store { w, .. } => {
+            w.unwrap_or(bucket.w)
+        }
+        ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } | ClientOp::List { r, .. } => {
+            r.unwrap_or(bucket.r)
+        }
+        ClientOp::Scan(scan) => scan.r.unwrap_or(bucket.r),
+        ClientOp::Prepare { .. }
+        | ClientOp::Update { .. }
+        | ClientOp::Transact(_)
+        | ClientOp::Verify { .. }
+        | ClientOp::MultiStep(_)
+        | ClientOp::Quiesce { .. }
+        | ClientOp::Changes(_)
+        | ClientOp::WatchRange(_) => Quorum::Quorum,
     }
 }
 
@@ -280,12 +317,16 @@ fn name_of(op: &ClientOp) -> &'static str {
         ClientOp::Prepare { .. } => "prepare",
         ClientOp::Store { .. } => "store",
         ClientOp::Update { .. } => "update",
+        ClientOp::Transact(_) => "transact",
         ClientOp::Get { .. } => "get",
         ClientOp::Watch { .. } => "watch",
         ClientOp::Verify { .. } => "verify",
         ClientOp::List { .. } => "list",
         ClientOp::Scan(_) => "scan",
         ClientOp::WatchRange(_) => "watch_range",
+        ClientOp::MultiStep(op) => op.name(),
+        ClientOp::Quiesce { .. } => "quiesce",
+        ClientOp::Changes(_) => "changes",
     }
 }
 
@@ -306,8 +347,7 @@ impl OpCx<'_> {
     /// Sends the first requests of an operation. Returns `None` if it is answered already.
     fn start(
         &mut self,
-        ask: RequestHeader,
-        mut caller: Caller,
+        mut header: OpHeader,
         bucket: &Bucket,
         op: &ClientOp,
         open: &mut OpenUpdates,
@@ -315,11 +355,12 @@ impl OpCx<'_> {
     ) -> Result<Option<Op>, NotStarted> {
         Ok(Some(match op {
             ClientOp::Update { key, update } => {
-                self.start_update(ask, caller, bucket, key, update.clone(), open)?
+                self.start_update(header, bucket, key, update.clone(), open)?
             }
+            ClientOp::Transact(transaction) => Op::Task(Task::transact(self, header, transaction)),
             ClientOp::Put { key, value, .. } if has_registers(bucket) => {
                 let update = Box::new(update_of(value.clone()));
-                self.start_update(ask, caller, bucket, key, update, open)?
+                self.start_update(header, bucket, key, update, open)?
             }
             ClientOp::Put {
                 key,
@@ -330,13 +371,13 @@ impl OpCx<'_> {
                 context,
             } => {
                 let key = self.record_key(bucket.id, key.clone());
-                let record = self.mint(bucket, caller.started, value.as_ref(), *context)?;
-                let choice = PutChoice {
+                let record = self.mint(bucket, header.caller.started, value.as_ref(), *context)?;
+                let choice = WriteOptions {
                     w: *w,
                     sloppy: *sloppy,
                     fsync: *fsync,
                 };
-                self.start_put(ask, caller, key, record, bucket, choice)?
+                self.start_put(header, key, record, bucket, choice)?
             }
             ClientOp::Replace {
                 key,
@@ -347,58 +388,60 @@ impl OpCx<'_> {
                 seen,
             } => {
                 let key = self.record_key(bucket.id, key.clone());
-                let record = self.mint(bucket, caller.started, value.as_ref(), None)?;
+                let record = self.mint(bucket, header.caller.started, value.as_ref(), None)?;
                 let write = SiblingWrite {
                     record,
                     seen: seen.dots().collect(),
                     fsync: *fsync,
                 };
-                let choice = PutChoice {
+                let choice = WriteOptions {
                     w: *w,
                     sloppy: *sloppy,
                     fsync: *fsync,
                 };
-                Forward::start(self, ask, caller, bucket, key, write, choice)?
+                Forward::start(self, header, bucket, key, write, choice)?
             }
             ClientOp::Prepare { value, context, .. } => {
-                let record = self.mint(bucket, caller.started, value.as_ref(), *context)?;
-                caller.answer(self, &ask, 0, ClientReply::Prepared { record });
+                let record = self.mint(bucket, header.caller.started, value.as_ref(), *context)?;
+                header.answer(self, 0, ClientReply::Prepared { record });
                 return Ok(None);
             }
             ClientOp::Store { key, record, w } => {
                 let key = self.record_key(bucket.id, key.clone());
                 // Advance the HLC as for a peer message, so that later local writes order after this record.
                 self.fx.clock.observe(record.version().hlc, self.now.wall);
-                let choice = PutChoice {
+                let choice = WriteOptions {
                     w: *w,
                     sloppy: None,
                     fsync: false,
                 };
-                self.start_put(ask, caller, key, record.clone(), bucket, choice)?
+                self.start_put(header, key, record.clone(), bucket, choice)?
             }
             ClientOp::Get { key, r } => {
                 let key = self.record_key(bucket.id, key.clone());
-                self.start_get(ask, caller, key, ReadRecipient::Client, bucket, *r)?
+                self.start_get(header, key, ReadRecipient::Client, bucket, *r)?
             }
             ClientOp::Watch { key, r, known } => {
                 let key = self.record_key(bucket.id, key.clone());
-                Op::Watch(Box::new(Watch::new(ask, caller, key, *r, *known)))
+                Op::Watch(Box::new(Watch::new(header, key, *r, *known)))
             }
             ClientOp::Verify { key } => {
                 let key = self.record_key(bucket.id, key.clone());
                 let owners = self.all_owners(bucket, &key);
-                Op::Verify(Box::new(Verify::start(self, ask, caller, key, owners)))
+                Op::Verify(Box::new(Verify::start(self, header, key, owners)))
             }
-            ClientOp::Scan(op) => Op::Scan(Scan::start(
-                self,
-                quorums,
-                ask,
-                caller,
-                bucket,
-                (**op).clone(),
-            )?),
+            ClientOp::Scan(op) => {
+                Op::Scan(Scan::start(self, quorums, header, bucket, (**op).clone())?)
+            }
+            ClientOp::MultiStep(op) => return Ok(MultiStep::start(self, header, bucket, op)?),
+            ClientOp::Quiesce { ring } => {
+                Op::Quiesce(Box::new(Quiesce::start(self, header, *ring)))
+            }
+            ClientOp::Changes(op) => {
+                Op::Changes(Changes::start(self, quorums, header, bucket, op)?)
+            }
             ClientOp::WatchRange(op) => {
-                Op::RangeWatch(Box::new(RangeWatch::start(self, ask, caller, bucket, op)))
+                Op::RangeWatch(Box::new(RangeWatch::start(self, header, bucket, op)))
             }
             ClientOp::List {
                 partition,
@@ -407,7 +450,7 @@ impl OpCx<'_> {
                 limit,
                 r,
             } => {
-                let what = What {
+                let params = ListParams {
                     r: *r,
                     bucket: bucket.id,
                     partition: *partition,
@@ -416,67 +459,84 @@ impl OpCx<'_> {
                     limit: (*limit).clamp(1, replica::LIST_MAX as usize),
                 };
                 let (order, need) = self.list_plan(bucket, *partition, *r);
-                self.check_available(&need, 0)?;
-                Op::List(Box::new(List::start(self, ask, caller, what, order, need)))
+                self.check_available(&need, &[])?;
+                Op::List(Box::new(List::start(self, header, params, order, need)))
             }
         }))
     }
 
     fn start_update(
         &mut self,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         bucket: &Bucket,
         key: &Bytes,
         update: Box<Update>,
         open: &mut OpenUpdates,
     ) -> Result<Op, NotStarted> {
         let key = self.record_key(bucket.id, key.clone());
-        let version = self.mint(bucket, caller.started, None, None)?.version();
+        let version = self
+            .mint(bucket, header.caller.started, None, None)?
+            .version();
         Ok(Op::Register(RegisterOp::update(
-            self, ask, caller, key, update, version, open,
+            self, header, key, update, version, open,
         )?))
     }
 
     fn start_put(
         &mut self,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         record: Record,
         bucket: &Bucket,
-        choice: PutChoice,
+        choice: WriteOptions,
     ) -> Result<Op, ClientError> {
         let plan = self.put_plan(bucket, &key, choice);
-        self.check_available(&plan.need, plan.stand_ins.len())?;
-        let put = Put::start(self, ask, caller, key, record, plan, choice);
+        self.check_available(&plan.need, &plan.stand_ins)?;
+        let put = Put::start(self, header, key, record, plan, choice);
         Ok(Op::Put(Box::new(put)))
     }
 
     fn start_get(
         &mut self,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         destination: ReadRecipient,
         bucket: &Bucket,
         r: Option<Quorum>,
     ) -> Result<Op, ClientError> {
         if has_registers(bucket) {
-            return RegisterOp::read(self, ask, caller, key, destination).map(Op::Register);
+            return RegisterOp::read(self, header, key, destination).map(Op::Register);
         }
-        let plan = self.get_plan(bucket, &key, r);
-        self.check_available(&plan.need, 0)?;
-        let get = Get::start(self, ask, caller, key, destination, plan, r);
+        let plan = self.get_plan(bucket, &key, r, destination);
+        self.check_available(&plan.need, &[])?;
+        let get = Get::start(self, header, key, destination, plan, r);
         Ok(Op::Get(Box::new(get)))
     }
 
-    pub(super) fn ask(&self, op: OpId, request: &ClientRequest) -> RequestHeader {
-        RequestHeader {
-            op,
-            ring: self.topo.ring_version(),
-            deadline: request.deadline,
-            trace: request.trace.clone(),
+    fn client_header(
+        &self,
+        op: OpId,
+        id: RequestId,
+        request: &ClientRequest,
+        started: Mono,
+    ) -> OpHeader {
+        OpHeader {
+            request: RequestHeader {
+                op,
+                ring: self.topo.ring_version(),
+                deadline: request.deadline,
+                trace: request.trace.clone(),
+            },
+            bucket: request.bucket,
+            caller: Caller {
+                request: Some(id),
+                started,
+                op: name_of(&request.op),
+                repaired: false,
+                is_remote: false,
+                may_write: request.op.is_write() && !self.topo.is_read_only(request.bucket),
+            },
+            wake: None,
         }
     }
 
@@ -492,14 +552,11 @@ impl OpCx<'_> {
                 reason: "shard_requests",
             });
         }
-        let ask = self.ask(OpId(0), request);
-        let mut caller = Caller {
-            request: Some(id),
-            started,
-            op: name_of(&request.op),
-            mended: false,
-        };
-        caller.answer(self, &ask, 0, ClientReply::Failed(error));
+        self.client_header(OpId(0), id, request, started).answer(
+            self,
+            0,
+            ClientReply::Failed(error),
+        );
     }
 
     /// Builds a record with a fresh version. It orders after the client's context, and after every write

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use torc_ring::{NodeId, RingVersion};
 
 use crate::io::client::{ClientReply, Held, Holding};
-use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Owner, RequestHeader, Step};
+use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind};
@@ -22,29 +22,24 @@ const MARGIN: u64 = 50 * MS;
 /// One verify request in flight.
 #[derive(Debug)]
 pub(crate) struct Verify {
-    pub(crate) ask: RequestHeader,
-    pub(crate) caller: Caller,
+    pub(crate) header: OpHeader,
     pub(crate) key: RecordKey,
     owners: Vec<NodeId>,
     held: BTreeMap<NodeId, (Hlc, Holding)>,
-    wake: Option<Mono>,
 }
 
 impl Verify {
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         owners: Vec<NodeId>,
     ) -> Self {
         let mut verify = Self {
-            ask,
-            caller,
+            header,
             key,
             owners,
             held: BTreeMap::new(),
-            wake: None,
         };
         verify.ask_silent(cx);
         verify.arm(cx);
@@ -53,7 +48,7 @@ impl Verify {
 
     /// Restarts under another ring version, discarding all responses.
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, owners: Vec<NodeId>) {
-        self.ask.ring = ring;
+        self.header.request.ring = ring;
         self.owners = owners;
         self.held.clear();
         self.ask_silent(cx);
@@ -66,7 +61,7 @@ impl Verify {
                 key: self.key.clone(),
                 digest_only: true,
             };
-            cx.fx.request(cx.now, node, &self.ask, kind);
+            cx.fx.request(cx.now, node, &self.header.request, kind);
         }
     }
 
@@ -90,6 +85,8 @@ impl Verify {
             | ReplyKind::Listed(_)
             | ReplyKind::Scanned(_)
             | ReplyKind::Indexing { .. }
+            | ReplyKind::Quiesced { .. }
+            | ReplyKind::Log(_)
             | ReplyKind::Register(_)
             | ReplyKind::Changed => return Step::Wait,
         };
@@ -121,13 +118,13 @@ impl Verify {
             held: held.collect(),
         };
         let asked = self.owners.len() as u8;
-        self.caller.answer(cx, &self.ask, asked, reply);
+        self.header.answer(cx, asked, reply);
         Step::Done
     }
 
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
-        self.wake = None;
-        if cx.now.mono.plus(MARGIN) >= self.ask.deadline {
+        self.header.wake = None;
+        if cx.now.mono.plus(MARGIN) >= self.header.request.deadline {
             return self.finish(cx);
         }
         self.ask_silent(cx);
@@ -137,16 +134,9 @@ impl Verify {
 
     fn arm(&mut self, cx: &mut OpCx<'_>) {
         let now = cx.now.mono;
-        let end = Mono(self.ask.deadline.0.saturating_sub(MARGIN)).max(now.plus(1));
-        let at = end.min(now.plus(AGAIN));
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake, Some(at));
-        self.wake = Some(at);
-    }
-
-    /// Cancels the timer of a finished operation.
-    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
+        let end = Mono(self.header.request.deadline.0.saturating_sub(MARGIN)).max(now.plus(1));
+        let round_trip = cx.latency.farthest(self.owners.iter().copied());
+        let at = end.min(now.plus(AGAIN + round_trip));
+        self.header.arm(cx, at);
     }
 }

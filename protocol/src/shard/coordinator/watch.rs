@@ -12,8 +12,7 @@ use torc_ring::{NodeId, Quorum};
 
 use crate::io::client::{ClientError, ClientReply, RequestId};
 use crate::shard::coordinator::get::Outcome;
-use crate::shard::coordinator::{Caller, OpCx};
-use crate::shard::effects::{Owner, RequestHeader};
+use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::types::version::Digest;
@@ -33,22 +32,22 @@ const EXPIRY_RETRY: u64 = 500 * MS;
 
 #[derive(Debug)]
 struct Waiter {
-    ask: RequestHeader,
-    caller: Caller,
+    header: OpHeader,
     /// The number of reads started before it arrived.
     arrived_after: u64,
 }
 
 impl Waiter {
     fn end(&self) -> Mono {
-        Mono(self.ask.deadline.0.saturating_sub(MARGIN))
+        Mono(self.header.request.deadline.0.saturating_sub(MARGIN))
     }
 }
 
 /// The clients that wait for the same key to change from the same state.
 #[derive(Debug)]
 pub(crate) struct Watch {
-    pub(crate) ask: RequestHeader,
+    /// Has no client of its own; each waiter has one.
+    pub(crate) header: OpHeader,
     pub(crate) key: RecordKey,
     pub(crate) r: Option<Quorum>,
     waiters: Vec<Waiter>,
@@ -69,24 +68,21 @@ pub(crate) struct Watch {
     /// When the next read is due.
     read_at: Option<Mono>,
     renew_at: Mono,
-    wake: Option<Mono>,
 }
 
 impl Watch {
     pub(crate) fn new(
-        ask: RequestHeader,
-        caller: Caller,
+        header: OpHeader,
         key: RecordKey,
         r: Option<Quorum>,
         known: Option<Digest>,
     ) -> Self {
         Self {
+            header: OpHeader::internal(header.request.clone(), key.bucket, header.caller.started),
             waiters: vec![Waiter {
-                ask: ask.clone(),
-                caller,
+                header,
                 arrived_after: 0,
             }],
-            ask,
             key,
             r,
             known,
@@ -100,7 +96,6 @@ impl Watch {
             reading: false,
             read_at: Some(Mono(0)),
             renew_at: Mono(0),
-            wake: None,
         }
     }
 
@@ -113,7 +108,7 @@ impl Watch {
         if (self.known, self.r) != (new.known, new.r) {
             return false;
         }
-        let can_wait = self.is_large && new.ask.deadline.since(now) > RENEW;
+        let can_wait = self.is_large && new.header.request.deadline.since(now) > RENEW;
         self.read_by(if can_wait { now.plus(JOIN_PAUSE) } else { now });
         let arrived_after = self.reads;
         self.waiters
@@ -127,12 +122,12 @@ impl Watch {
     pub(super) fn serves(&self, request: RequestId) -> bool {
         self.waiters
             .iter()
-            .any(|waiter| waiter.caller.request == Some(request))
+            .any(|waiter| waiter.header.caller.request == Some(request))
     }
 
     pub(super) fn cancel(&mut self, request: RequestId) {
         self.waiters
-            .retain(|waiter| waiter.caller.request != Some(request));
+            .retain(|waiter| waiter.header.caller.request != Some(request));
     }
 
     fn read_by(&mut self, at: Mono) {
@@ -214,7 +209,7 @@ impl Watch {
                     maybe_applied: false,
                 }))
             };
-            waiter.caller.answer(cx, &waiter.ask, 0, reply);
+            waiter.header.answer(cx, 0, reply);
         }
     }
 
@@ -245,12 +240,7 @@ impl Watch {
         let at = first_end
             .min(self.renew_at)
             .min(read_at.unwrap_or(first_end));
-        cx.fx.set_timer(
-            Owner::Coordinator,
-            self.ask.op,
-            self.wake.replace(at),
-            Some(at),
-        );
+        self.header.arm(cx, at);
         starts_read
     }
 
@@ -258,14 +248,14 @@ impl Watch {
     fn register(&mut self, cx: &mut OpCx<'_>) {
         let now = cx.now.mono;
         self.renew_at = now.plus(RENEW);
-        self.ask.ring = cx.topo.ring_version();
-        self.ask.deadline = self.renew_at.plus(SECOND);
+        self.header.request.ring = cx.topo.ring_version();
+        self.header.request.deadline = self.renew_at.plus(SECOND);
         for node in self.live_owners(cx) {
             let kind = RequestKind::Watch {
                 key: self.key.clone(),
                 known: self.expected,
             };
-            cx.fx.request(cx.now, node, &self.ask, kind);
+            cx.fx.request(cx.now, node, &self.header.request, kind);
         }
         // The physical clock may have stepped since the last read.
         self.read_at_expiry(cx);
@@ -280,19 +270,16 @@ impl Watch {
         else {
             return Vec::new();
         };
-        let owners = cx
-            .topo
-            .need_to_read(bucket, cx.topo.partition(&self.key), |n| n);
+        let owners = cx.topo.need_to_read(
+            bucket,
+            cx.topo.partition(&self.key),
+            self.r.unwrap_or(bucket.r),
+        );
         owners
             .nodes()
             .iter()
             .copied()
             .filter(|node| !cx.topo.dead.contains(node))
             .collect()
-    }
-
-    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
-        cx.fx
-            .set_timer(Owner::Coordinator, self.ask.op, self.wake.take(), None);
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use torc_ring::Token;
 
-use super::keeper::{Pending, TombstoneGc};
+use super::state::{Pending, TombstoneGc};
 use crate::io::shard::Event;
 use crate::io::store::{Found, Query, ReadId, StoreError, Sync, Write};
 use crate::shard::effects::Owner;

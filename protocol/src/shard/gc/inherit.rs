@@ -6,16 +6,16 @@
 //! that was not a member, or not a fallback, when a floor was raised has made no promise, and its own clock
 //! says nothing about the clocks of the replicas that closed.
 //! Invariant: every replica has closed before a floor rises, and every new replica inherits the close, so
-//! any one of them knows it. A new replica still asks a majority, but nothing may depend on that. A
-//! fallback replica is needed when replicas are down, so it asks only one.
+//! any one of them knows it. A new replica still waits for a majority, of all replicas or of those in its
+//! region, but nothing may depend on that. A fallback replica is needed when replicas are down, so it asks only one.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use torc_ring::NodeId;
 
-use super::keeper::{Pending, TombstoneGc};
-use super::owner::Asker;
+use super::owner::Requester;
+use super::state::{Pending, TombstoneGc};
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
 use crate::shard::topology::TreeId;
@@ -43,6 +43,19 @@ pub(super) struct Inherit {
     close: Hlc,
     ask_at: Mono,
     storing: bool,
+}
+
+impl Inherit {
+    /// Whether enough replicas have responded. Those of this region suffice, so that `local` writes await no other.
+    fn has_enough(&self, cx: &LocalCx<'_>) -> bool {
+        let is_local = |node: &&NodeId| !cx.topo.is_remote(**node);
+        let has_region = || {
+            2 * self.told.iter().filter(is_local).count()
+                > self.owners.iter().filter(is_local).count()
+        };
+        self.told.len() >= self.need
+            || (self.owners.iter().any(|node| !is_local(&node)) && has_region())
+    }
 }
 
 /// Progress through the partitions that a ring change brings.
@@ -138,7 +151,7 @@ impl TombstoneGc {
     }
 
     /// Reports this node's close, once it is at the sender's ring version: no raise from an older one can then close.
-    pub(super) fn on_inherit(&mut self, cx: &mut LocalCx<'_>, asker: Asker) {
+    pub(super) fn on_inherit(&mut self, cx: &mut LocalCx<'_>, asker: Requester) {
         if asker.ring > cx.topo.ring_version() && self.early.len() < EARLY_MAX {
             self.early.push(asker);
         } else if asker.ring == cx.topo.ring_version() {
@@ -209,7 +222,7 @@ impl TombstoneGc {
         let Some(inherit) = self.inherits.get_mut(&tree) else {
             return;
         };
-        if inherit.storing || inherit.told.len() < inherit.need {
+        if inherit.storing || !inherit.has_enough(cx) {
             return;
         }
         inherit.storing = true;

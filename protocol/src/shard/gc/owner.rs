@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use torc_ring::{NodeId, RingVersion};
 
-use super::keeper::{Pending, TombstoneGc};
+use super::state::{Pending, TombstoneGc};
 use crate::io::shard::Event;
 use crate::io::store::{Found, HINT_SLOTS, Query, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::handoff::Hints;
 use crate::shard::local::LocalCx;
-use crate::shard::local::floors::{Wanted, Why};
+use crate::shard::local::floors::{GcSessionPurpose, GcSessionRequest};
 use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::wire::floor::{FloorAnswer, FloorBody, FloorRefusal};
@@ -24,14 +24,14 @@ const HINTS_AT_ONCE: usize = 256;
 
 /// The sender of a request, and the fields needed to respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Asker {
+pub(super) struct Requester {
     pub(super) node: NodeId,
     pub(super) op: OpId,
     pub(super) ring: RingVersion,
     pub(super) tree: TreeId,
 }
 
-impl Asker {
+impl Requester {
     pub(super) fn answer(self, cx: &mut LocalCx<'_>, answer: FloorAnswer) {
         TombstoneGc::send(cx, self.node, self.op, self.tree, FloorBody::Answer(answer));
     }
@@ -44,7 +44,7 @@ impl Asker {
 /// The comparisons of one raise with the replicas that have higher node ids.
 #[derive(Debug)]
 pub(super) struct Compare {
-    asker: Asker,
+    asker: Requester,
     to: Hlc,
     left: BTreeSet<NodeId>,
     /// Peers whose comparison failed and will be retried.
@@ -55,7 +55,7 @@ pub(super) struct Compare {
 /// A scan of a partition's hints, target by target.
 #[derive(Debug)]
 pub(super) struct Scan {
-    asker: Asker,
+    asker: Requester,
     to: Hlc,
     slot: u8,
     target: NodeId,
@@ -77,7 +77,7 @@ fn fit(cx: &LocalCx<'_>, tree: TreeId, floor: Hlc) -> Result<(), FloorRefusal> {
 }
 
 impl TombstoneGc {
-    pub(super) fn on_limit(cx: &mut LocalCx<'_>, asker: Asker) {
+    pub(super) fn on_limit(cx: &mut LocalCx<'_>, asker: Requester) {
         // The leader detects unequal floors itself, since the response carries this replica's floor.
         let floor = cx.floors.floor(asker.tree);
         match fit(cx, asker.tree, floor) {
@@ -90,7 +90,7 @@ impl TombstoneGc {
     }
 
     /// Durably promises to accept no counted hint up to `to`, then checks whether this node holds any.
-    pub(super) fn on_confirm(&mut self, cx: &mut LocalCx<'_>, asker: Asker, to: Hlc) {
+    pub(super) fn on_confirm(&mut self, cx: &mut LocalCx<'_>, asker: Requester, to: Hlc) {
         if self.is_asked(asker) {
             return;
         }
@@ -104,7 +104,7 @@ impl TombstoneGc {
     }
 
     /// Whether the same request is already being processed.
-    fn is_asked(&self, asker: Asker) -> bool {
+    fn is_asked(&self, asker: Requester) -> bool {
         self.scans.values().any(|scan| scan.asker == asker)
             || self.pending.values().any(|pending| match pending {
                 Pending::Promise(other, _) | Pending::Close(other) | Pending::Raise(other, _) => {
@@ -119,7 +119,7 @@ impl TombstoneGc {
         &mut self,
         cx: &mut LocalCx<'_>,
         hints: &Hints,
-        asker: Asker,
+        asker: Requester,
         to: Hlc,
     ) {
         let slot = (asker.tree.1.0 % u16::from(HINT_SLOTS)) as u8;
@@ -194,7 +194,7 @@ impl TombstoneGc {
 
     /// Closes the partition: from now on versions up to `to` are accepted only from other replicas. Writes admitted
     /// earlier precede the mark in commit order, so they are committed or refused by the time it is durable.
-    pub(super) fn on_close(&mut self, cx: &mut LocalCx<'_>, asker: Asker, floor: Hlc, to: Hlc) {
+    pub(super) fn on_close(&mut self, cx: &mut LocalCx<'_>, asker: Requester, floor: Hlc, to: Hlc) {
         if self.is_asked(asker) {
             return;
         }
@@ -215,7 +215,13 @@ impl TombstoneGc {
         }
     }
 
-    pub(super) fn on_compare(&mut self, cx: &mut LocalCx<'_>, asker: Asker, floor: Hlc, to: Hlc) {
+    pub(super) fn on_compare(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        asker: Requester,
+        floor: Hlc,
+        to: Hlc,
+    ) {
         if self
             .compares
             .get(&asker.tree)
@@ -236,8 +242,8 @@ impl TombstoneGc {
         let owners = cx.topo.steady_owners(asker.tree).unwrap_or_default();
         let left: BTreeSet<NodeId> = owners.iter().copied().filter(|&o| o > node).collect();
         for &peer in &left {
-            let wanted = Wanted {
-                why: Why::Raise(asker.op, to),
+            let wanted = GcSessionRequest {
+                why: GcSessionPurpose::Raise(asker.op, to),
                 tree: asker.tree,
                 peer,
             };
@@ -255,11 +261,11 @@ impl TombstoneGc {
     }
 
     /// Handles a finished comparison. One that started for an earlier raise is ignored, as it may miss later writes.
-    pub(super) fn on_compared(&mut self, cx: &mut LocalCx<'_>, wanted: Wanted, ok: bool) {
+    pub(super) fn on_compared(&mut self, cx: &mut LocalCx<'_>, wanted: GcSessionRequest, ok: bool) {
         let Some(compare) = self.compares.get_mut(&wanted.tree) else {
             return;
         };
-        if wanted.why != Why::Raise(compare.asker.op, compare.to) {
+        if wanted.why != GcSessionPurpose::Raise(compare.asker.op, compare.to) {
             return;
         }
         if ok {
@@ -289,13 +295,15 @@ impl TombstoneGc {
     pub(super) fn compare_again(&mut self, cx: &mut LocalCx<'_>) {
         for (&tree, compare) in &mut self.compares {
             for peer in std::mem::take(&mut compare.again) {
-                let why = Why::Raise(compare.asker.op, compare.to);
-                cx.floors.wanted.push_back(Wanted { why, tree, peer });
+                let why = GcSessionPurpose::Raise(compare.asker.op, compare.to);
+                cx.floors
+                    .wanted
+                    .push_back(GcSessionRequest { why, tree, peer });
             }
         }
     }
 
-    pub(super) fn on_raise(&mut self, cx: &mut LocalCx<'_>, asker: Asker, floor: Hlc, to: Hlc) {
+    pub(super) fn on_raise(&mut self, cx: &mut LocalCx<'_>, asker: Requester, floor: Hlc, to: Hlc) {
         if cx.floors.floor(asker.tree) >= to {
             asker.answer(cx, FloorAnswer::Done);
             return;
@@ -327,7 +335,7 @@ impl TombstoneGc {
     }
 
     /// Applies a floor once it is durable. From now on the dead records up to it are hidden.
-    pub(super) fn on_raised(&mut self, cx: &mut LocalCx<'_>, asker: Asker, to: Hlc, ok: bool) {
+    pub(super) fn on_raised(&mut self, cx: &mut LocalCx<'_>, asker: Requester, to: Hlc, ok: bool) {
         // If the node has lost the partition meanwhile, a later commit has already reset the floor.
         let view = cx.topo.view.as_ref();
         let owns = view.is_some_and(|view| view.keeps(cx.topo.node(), asker.tree.0, asker.tree.1));

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use torc_ring::NodeId;
 
-use super::keeper::{RAISES_MAX, TombstoneGc};
+use super::state::{RAISES_MAX, TombstoneGc};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
@@ -79,7 +79,15 @@ impl TombstoneGc {
             .collect();
     }
 
-    /// Starts the raises that are due and have something to collect.
+    /// Whether a floor at `to` would collect a record, or spare change logs from logging its copies.
+    fn is_worth_raising(&self, cx: &LocalCx<'_>, tree: TreeId, to: Hlc) -> bool {
+        let newest = cx.floors.place(tree).map_or(Hlc(0), |place| place.newest);
+        let started = Hlc::from_micros(self.started.micros() + cx.topo.clock_offset());
+        cx.floors.dying(tree).earliest.is_some_and(|at| at <= to)
+            || (cx.topo.has_change_log(tree.0) && newest.max(started) > cx.floors.floor(tree))
+    }
+
+    /// Starts the raises that are due and worthwhile.
     pub(super) fn begin_raises(&mut self, cx: &mut LocalCx<'_>) {
         let now = cx.now.mono;
         while self.raises.len() < RAISES_MAX
@@ -93,7 +101,7 @@ impl TombstoneGc {
                 self.want_collection(tree);
                 continue;
             }
-            if dying.earliest.is_none_or(|at| at > cx.limit(tree)) {
+            if !self.is_worth_raising(cx, tree, cx.limit(tree)) {
                 continue;
             }
             self.begin_raise(cx, tree);
@@ -126,6 +134,9 @@ impl TombstoneGc {
         let mut asked = owners.clone();
         if cx.topo.has(Mutant::FloorSkipsOwner) && asked.len() > 1 {
             asked.pop();
+        }
+        if cx.topo.has(Mutant::FloorSkipsRegion) {
+            asked.retain(|&node| !cx.topo.is_remote(node));
         }
         let raise = Raise {
             op: cx.fx.new_op(),
@@ -218,8 +229,7 @@ impl TombstoneGc {
         let (step, to) = (raise.step, raise.to);
         match step {
             Step::Limit => {
-                let earliest = cx.floors.dying(tree).earliest;
-                if to > ours && earliest.is_some_and(|at| at <= to) {
+                if to > ours && self.is_worth_raising(cx, tree, to) {
                     self.step(cx, tree, Step::Confirm);
                 } else {
                     self.raises.remove(&tree);

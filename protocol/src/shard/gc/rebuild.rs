@@ -8,12 +8,12 @@
 
 use torc_ring::NodeId;
 
-use super::keeper::{Pending, REBUILDS_MAX, TombstoneGc};
+use super::state::{Pending, REBUILDS_MAX, TombstoneGc};
 use crate::io::shard::Event;
 use crate::io::store::Write;
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
-use crate::shard::local::floors::{Doom, Wanted, Why};
+use crate::shard::local::floors::{DropSet, GcSessionPurpose, GcSessionRequest};
 use crate::shard::local::trees::{self};
 use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
@@ -83,8 +83,10 @@ impl TombstoneGc {
             self.fail_rebuild(cx, tree, "storage");
             return;
         }
-        let why = Why::Rebuild(floor);
-        cx.floors.wanted.push_back(Wanted { why, tree, peer });
+        let why = GcSessionPurpose::Rebuild(floor);
+        cx.floors
+            .wanted
+            .push_back(GcSessionRequest { why, tree, peer });
     }
 
     /// Handles the end of the comparison.
@@ -93,7 +95,7 @@ impl TombstoneGc {
         cx: &mut LocalCx<'_>,
         tree: TreeId,
         floor: Hlc,
-        found: Option<Doom>,
+        found: Option<DropSet>,
     ) {
         if cx.topo.closing || self.rebuilds.get(&tree).is_none_or(|r| r.floor != floor) {
             return;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use torc_ring::NodeId;
 
-use super::keeper::TombstoneGc;
+use super::state::TombstoneGc;
 use crate::io::gc::{FloorHeld, FloorStatus, HELD_MAX};
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::{Floors, limit_of};
@@ -13,7 +13,7 @@ use crate::types::time::{Mono, Now};
 
 /// The reason why a floor cannot be raised.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct Blocker {
     step: &'static str,
     reason: &'static str,
     nodes: Vec<NodeId>,
@@ -31,7 +31,7 @@ impl TombstoneGc {
         nodes: Vec<NodeId>,
     ) {
         let since = self.held.get(&tree).map_or(cx.now.mono, |h| h.since);
-        let held = Held {
+        let held = Blocker {
             step,
             reason,
             nodes,

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use torc_ring::NodeId;
 
 use super::{
-    BACKOFF, DELIVERY_DEADLINE, Delivery, Flight, Hints, Pending, Question, Size, WINDOW, Why,
-    recipients,
+    BACKOFF, BatchRead, DELIVERY_DEADLINE, Delivery, Hints, Pending, REMOTE_BYTES, REMOTE_DEADLINE,
+    REMOTE_WINDOW, RemovalReason, SentHint, Size, WINDOW, recipients,
 };
 use crate::io::store::{Hint, HintKey, Query};
 use crate::mutant::Mutant;
@@ -47,16 +47,24 @@ impl Hints {
             return;
         }
         let mut from_turn = target.slots.range(target.turn..);
-        let Some((&slot, &count)) = from_turn.next().or_else(|| target.slots.first_key_value())
-        else {
+        let Some((&slot, _)) = from_turn.next().or_else(|| target.slots.first_key_value()) else {
             return;
         };
+        self.read_slot(cx, node, slot);
+    }
+
+    fn read_slot(&mut self, cx: &mut Cx<'_>, node: NodeId, slot: u8) {
+        let Some(target) = self.targets.get_mut(&node) else {
+            return;
+        };
+        let count = target.slots.get(&slot).copied().unwrap_or(0);
         assert!(
             self.reads.values().all(|read| read.target != node),
             "a target has one batch at a time"
         );
         target.turn = slot.wrapping_add(1);
         target.delivery = Delivery::Reading;
+        let gathered = target.gathered.len();
         let in_commit = self
             .commits
             .values()
@@ -68,17 +76,61 @@ impl Hints {
                 target: node,
                 slot,
                 after: 0,
-                limit: WINDOW,
+                limit: if cx.topo.is_remote(node) {
+                    REMOTE_WINDOW - gathered
+                } else {
+                    WINDOW
+                },
             },
         );
         self.reads.insert(
             id,
-            Question {
+            BatchRead {
                 target: node,
                 slot,
                 settled,
             },
         );
+    }
+
+    /// Sends the hints of a slot. For another region, it adds those of the following slots until the batch is full.
+    pub(super) fn gather(
+        &mut self,
+        cx: &mut Cx<'_>,
+        read: &BatchRead,
+        found: &[(HintKey, Option<Hint>)],
+    ) {
+        let node = read.target;
+        let Some(target) = self.targets.get_mut(&node) else {
+            return;
+        };
+        if let Some((_, Some(first))) = found.first() {
+            target
+                .since
+                .insert(read.slot, first.record.version().hlc.micros());
+        }
+        if !cx.topo.is_remote(node) && target.gathered.is_empty() {
+            return self.send(cx, node, found);
+        }
+        let weight = |(_, hint): &(HintKey, Option<Hint>)| hint.as_ref().map_or(0, Hint::weight);
+        let mut bytes: u64 = target.gathered.iter().map(weight).sum();
+        for entry in found {
+            if bytes >= REMOTE_BYTES {
+                break;
+            }
+            bytes += weight(entry);
+            target.gathered.push(entry.clone());
+        }
+        let has_room = bytes < REMOTE_BYTES && target.gathered.len() < REMOTE_WINDOW;
+        let next = target.slots.keys().copied().find(|&slot| slot > read.slot);
+        if found.is_empty() && !target.gathered.is_empty() {
+            // The next batch begins with this slot, and corrects its count.
+            target.turn = read.slot;
+        } else if let Some(slot) = next.filter(|_| has_room && !found.is_empty()) {
+            return self.read_slot(cx, node, slot);
+        }
+        let batch = std::mem::take(&mut target.gathered);
+        self.send(cx, node, &batch);
     }
 
     pub(super) fn send(
@@ -136,7 +188,7 @@ impl Hints {
     }
 
     /// Ends a delivery. The hint is deleted for the reason in `done`, or retried later if that is `None`.
-    pub(super) fn end_flight(&mut self, cx: &mut Cx<'_>, op: OpId, done: Option<Why>) {
+    pub(super) fn end_flight(&mut self, cx: &mut Cx<'_>, op: OpId, done: Option<RemovalReason>) {
         let Some(flight) = self.flights.remove(&op) else {
             return;
         };
@@ -188,13 +240,13 @@ impl Hints {
         } else if let ReplyKind::Written { .. } = kind {
             flight.waiting.retain(|&node| node != from);
             if flight.waiting.is_empty() {
-                self.end_flight(cx, op, Some(Why::Delivered));
+                self.end_flight(cx, op, Some(RemovalReason::Delivered));
             }
         } else if flight.waiting.contains(&from) {
             let closed = *kind == ReplyKind::Refused(Refusal::Closed);
             // Safe to drop: a replica that acked the write has it on disk, and the raise compares all replicas.
             let reason = "closed";
-            let dropped = |partition| Why::Dropped { reason, partition };
+            let dropped = |partition| RemovalReason::Dropped { reason, partition };
             let why = flight.partition.filter(|_| closed).map(dropped);
             self.end_flight(cx, op, why);
         }
@@ -216,7 +268,11 @@ impl Hints {
             "a delivery needs an acknowledgement"
         );
         let op = cx.fx.new_op();
-        let deadline = cx.now.mono.plus(DELIVERY_DEADLINE);
+        let is_remote = recipients.iter().any(|&node| cx.topo.is_remote(node));
+        let deadline = cx
+            .now
+            .mono
+            .plus(DELIVERY_DEADLINE + if is_remote { REMOTE_DEADLINE } else { 0 });
         let ask = RequestHeader {
             op,
             ring: cx.topo.ring_version(),
@@ -236,7 +292,7 @@ impl Hints {
         }
         self.flights.insert(
             op,
-            Flight {
+            SentHint {
                 at,
                 ring: ask.ring,
                 size: Size::of(hint),
@@ -247,7 +303,7 @@ impl Hints {
         );
         cx.fx.set_timer(Owner::Handoff, op, None, Some(deadline));
         if cx.topo.has(Mutant::HintRemovedBeforeAck) {
-            self.delete(cx, at, Size::of(hint), Why::Delivered);
+            self.delete(cx, at, Size::of(hint), RemovalReason::Delivered);
         }
     }
 }

@@ -58,10 +58,11 @@ pub(crate) fn stand_in_refusal(cx: &LocalCx<'_>, request: &Request) -> Option<Re
         view.bucket(key.bucket).is_some_and(|bucket| {
             let partition = cx.topo.partition(key);
             let owners = view.ring.owners_of(bucket, partition);
-            let stand_ins = view.ring.stand_ins(bucket.n, partition);
+            let stand_ins = view.ring.stand_ins_of(bucket, partition);
             owners.target.is_none()
                 && owners.current.contains(target)
                 && stand_ins.contains(&cx.topo.settings.node)
+                && cx.topo.may_replace(cx.topo.node(), *target)
                 && view.may_stand_in(cx.topo.settings.node)
         })
     });

@@ -161,7 +161,7 @@ fn empty_slot_corrects_the_totals() {
     let mut hints = waiting(7, &[(1, 4), (2, 3)], Delivery::Idle);
     // Another hint was stored in the second slot after the read was issued.
     for (slot, settled, left, slots) in [(1, 4, 3, 1), (2, 2, 1, 1), (2, 1, 0, 0)] {
-        let question = Question {
+        let question = BatchRead {
             target: TARGET,
             slot,
             settled: Some(settled),

@@ -72,7 +72,7 @@ impl Mark {
 
 /// The purpose of a repair session that GC requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Why {
+pub(crate) enum GcSessionPurpose {
     /// The compare step of a raise to this timestamp: both sides get the records up to it that they lack.
     Raise(OpId, Hlc),
     /// This replica has a lower floor than its peer, and needs to find the records to drop.
@@ -81,28 +81,28 @@ pub(crate) enum Why {
 
 /// A repair session that GC has requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Wanted {
-    pub(crate) why: Why,
+pub(crate) struct GcSessionRequest {
+    pub(crate) why: GcSessionPurpose,
     pub(crate) tree: TreeId,
     pub(crate) peer: NodeId,
 }
 
 /// A record up to the new floor that the replica with the higher floor does not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Doomed {
+pub(crate) struct RecordToDrop {
     pub(crate) digest: Digest,
     /// The record that the other replica holds instead.
     pub(crate) instead: Option<Record>,
 }
 
 /// The records that a rebuild will drop, by key.
-pub(crate) type Doom = BTreeMap<Cursor, Doomed>;
+pub(crate) type DropSet = BTreeMap<Cursor, RecordToDrop>;
 
 /// A finished GC session; `found` is `None` if it failed.
 #[derive(Debug)]
-pub(crate) struct Over {
-    pub(crate) wanted: Wanted,
-    pub(crate) found: Option<Doom>,
+pub(crate) struct GcSessionResult {
+    pub(crate) wanted: GcSessionRequest,
+    pub(crate) found: Option<DropSet>,
 }
 
 /// A shard's floor state, shared by its components.
@@ -118,9 +118,9 @@ pub(crate) struct Floors {
     /// other, because records that the rebuild refuses would count as transferred.
     pub(crate) covering: BTreeSet<TreeId>,
     /// Sessions for the repair component to start.
-    pub(crate) wanted: VecDeque<Wanted>,
+    pub(crate) wanted: VecDeque<GcSessionRequest>,
     /// Finished sessions, for GC to process.
-    pub(crate) over: VecDeque<Over>,
+    pub(crate) over: VecDeque<GcSessionResult>,
     /// The latest `role_since` of all places.
     newest_role: Hlc,
     /// How far floors are ahead of physical time, in microseconds.
@@ -133,6 +133,8 @@ pub(crate) struct Place {
     /// Versions up to this timestamp are accepted only from replicas with at least this floor. It equals
     /// the floor, or the target floor during a rebuild.
     intake: Hlc,
+    /// The highest floor that another replica has reported. It stays known when a rebuild to it fails.
+    heard: Hlc,
     rebuilding: bool,
     /// The time at which this node became a fallback replica of the partition.
     role_since: Hlc,
@@ -140,17 +142,19 @@ pub(crate) struct Place {
     role_unasked: bool,
     /// Keys written since tracking began, each with its highest version.
     watch: Option<Watch>,
-    pub(crate) dying: Dying,
+    pub(crate) dying: Collectable,
     /// The times at which the counted records become collectable.
     pub(crate) ages: Ages,
     /// The previous scan's histogram, kept while a new scan runs.
     pub(crate) ages_before: Option<Ages>,
-    no_room: Option<NoRoom>,
+    /// The highest version that was written since this node started.
+    pub(crate) newest: Hlc,
+    no_room: Option<DiskFullGap>,
 }
 
 /// Records were refused because the disk was full.
 #[derive(Clone, Copy, Debug)]
-struct NoRoom {
+struct DiskFullGap {
     since: Mono,
     /// The lowest refused version. This replica may lack records from there on.
     oldest: Hlc,
@@ -164,7 +168,7 @@ struct Watch {
 
 /// A summary of the records that will become collectable at some floor.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Dying {
+pub(crate) struct Collectable {
     /// Whether a scan has covered all previously stored records.
     pub(crate) known: bool,
     /// The lowest floor at which one of them is dead; `None` if there are none.
@@ -203,7 +207,7 @@ impl Floors {
         self.place(tree).is_some_and(|place| place.rebuilding)
     }
 
-    pub(crate) fn dying(&self, tree: TreeId) -> Dying {
+    pub(crate) fn dying(&self, tree: TreeId) -> Collectable {
         self.place(tree)
             .map(|place| place.dying)
             .unwrap_or_default()
@@ -220,11 +224,19 @@ impl Floors {
     /// Records the floor that another replica has reported.
     pub(crate) fn hear(&mut self, tree: TreeId, from: NodeId, floor: Hlc) {
         if floor > self.floor(tree) {
+            let heard = &mut self.place_mut(tree).heard;
+            *heard = floor.max(*heard);
             let known = self.behind.entry(tree).or_insert((floor, from));
             if known.0 <= floor {
                 *known = (floor, from);
             }
         }
+    }
+
+    /// Returns the timestamp up to which copies from a replica at `floor` need no change log entry. The sender's own
+    /// floor is not enough, because a replica that has lost data reports 0.
+    pub(crate) fn logged_up_to(&self, tree: TreeId, floor: Hlc) -> Hlc {
+        self.place(tree).map_or(floor, |it| it.heard.max(floor))
     }
 
     /// Whether a record is collected at the current floor, and must be hidden from reads.
@@ -251,7 +263,7 @@ impl Floors {
         let place = self.place_mut(tree);
         let had = place.mark.floor > Hlc(0);
         (place.mark.floor, place.intake) = (Hlc(0), Hlc(0));
-        (place.dying, place.watch) = (Dying::default(), None);
+        (place.dying, place.watch) = (Collectable::default(), None);
         (place.ages, place.ages_before) = (Ages::default(), None);
         had
     }
@@ -361,7 +373,7 @@ impl Floors {
     /// Resets the count of collectable records at the start of a scan.
     pub(crate) fn begin_count(&mut self, tree: TreeId) {
         let place = self.place_mut(tree);
-        place.dying = Dying::default();
+        place.dying = Collectable::default();
         let ages = std::mem::take(&mut place.ages);
         place.ages_before.get_or_insert(ages);
     }
@@ -402,6 +414,7 @@ impl Floors {
     pub(crate) fn touch(&mut self, tree: TreeId, key: &RecordKey, record: &Record) {
         let dead_at = self.dead_at(record);
         let place = self.place_mut(tree);
+        place.newest = place.newest.max(record.version().hlc);
         if let Some(dead_at) = dead_at.or_else(|| may_die_at(record)) {
             let earliest = place.dying.earliest.unwrap_or(dead_at);
             place.dying.earliest = Some(earliest.min(dead_at));
@@ -467,7 +480,7 @@ impl LocalCx<'_> {
             key: StateKey::Floor(bucket, partition),
             value: mark.encode(),
         });
-        self.commit(Owner::Gc, writes, Sync::Fsync)
+        self.commit_copies(Owner::Gc, writes, Sync::Fsync, mark.floor)
     }
 
     /// Checks whether a version may be accepted for `purpose` from a sender at `floor`.
@@ -495,9 +508,17 @@ impl LocalCx<'_> {
                 if !self.takes(tree, version, floor) && !self.topo.has(Mutant::ReadIgnoresFloor) {
                     return Err(Refusal::Closed);
                 }
+                if floor == Hlc(0) && self.awaits_floors(tree) {
+                    return Err(Refusal::Inheriting);
+                }
             }
         }
         Ok(())
+    }
+
+    /// Whether a new replica cannot tell yet which copies to log. It learns the replicas' floors with their closes.
+    pub(crate) fn awaits_floors(&self, tree: TreeId) -> bool {
+        self.floors.inheriting.contains(&tree) && self.topo.has_change_log(tree.0)
     }
 
     /// Whether a version may be accepted from a replica at `floor`.
@@ -537,7 +558,7 @@ impl LocalCx<'_> {
     /// Records that a write of `version` was refused because the disk is full.
     pub(crate) fn note_full(&mut self, tree: TreeId, version: Hlc) {
         let known = self.floors.place(tree).and_then(|place| place.no_room);
-        let new = NoRoom {
+        let new = DiskFullGap {
             since: self.now.mono,
             oldest: version,
         };
@@ -559,7 +580,7 @@ pub(crate) fn limit_of(topo: &Topology, now: Now, place: Option<&Place>) -> Hlc 
 
 /// Whether a disk-full refusal is recent enough to limit the floor. An old one may have been repaired
 /// since, and must not block a raise; if it has not, the raise fails and records the refusal again.
-fn is_of_late(topo: &Topology, now: Now, full: &NoRoom) -> bool {
+fn is_of_late(topo: &Topology, now: Now, full: &DiskFullGap) -> bool {
     now.mono.since(full.since) <= 2 * topo.settings.floor_interval
 }
 

@@ -23,6 +23,9 @@ pub(super) fn append_entries(
     let is_deleted = |record: &Record| {
         !needs_entry(record)
             || (topo.has(Mutant::UndecidedDeletionUnindexed) && record.is_deletion())
+            || (topo.has(Mutant::ScanSkipsIntent)
+                && record.has_staged()
+                && record.client_digest().is_none())
     };
     for at in 0..writes.len() {
         let write = match &writes[at] {

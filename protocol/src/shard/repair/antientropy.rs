@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
+use torc_ring::{Bucket, BucketId, NodeId, PartitionId, RingVersion};
 
 use crate::io::shard::Event;
 use crate::shard::budget::Budget;
@@ -71,6 +71,8 @@ struct Pair {
     /// The last time at which both replicas are known to have agreed.
     verified: Mono,
     doubt: Option<Mono>,
+    /// Since when the other replica is known to lack a write, because its hint was dropped.
+    missed: Option<Mono>,
     not_before: Mono,
     failures: u32,
 }
@@ -133,6 +135,7 @@ impl Schedule {
                     let fresh = Pair {
                         verified: now,
                         doubt: None,
+                        missed: None,
                         not_before: now,
                         failures: 0,
                     };
@@ -157,6 +160,20 @@ impl Schedule {
             self.doubts.remove(&(old, id));
         }
         self.doubts.insert((now.mono, id));
+    }
+
+    /// Marks a pair as different, because a hint for the other replica was dropped.
+    pub(crate) fn missed(&mut self, now: Now, id: PairId) {
+        self.doubt(now, id);
+        if let Some(pair) = self.pairs.get_mut(&id) {
+            pair.missed.get_or_insert(now.mono);
+        }
+    }
+
+    /// Returns the replicas that are known to lack writes, each with the time since when.
+    pub(crate) fn unrepaired(&self) -> impl Iterator<Item = (NodeId, Mono)> {
+        let pairs = self.pairs.iter();
+        pairs.filter_map(|(&(_, node), pair)| Some((node, pair.missed?)))
     }
 
     /// Marks all pairs with `node` as in doubt, since it may have missed any write while it was down.
@@ -205,6 +222,7 @@ impl Schedule {
             pair.doubt = None;
             self.doubts.remove(&(doubt, id));
         }
+        pair.missed = pair.doubt.and(pair.missed).map(|at| at.max(since));
     }
 
     // ---- sessions
@@ -301,20 +319,19 @@ impl Schedule {
         let Some(view) = cx.topo.view.clone() else {
             return;
         };
-        let now = cx.now;
+        if self.dropped_hints.is_empty() {
+            return;
+        }
+        let (now, groups) = (cx.now, placement_groups(&view.config));
         for (partition, target) in std::mem::take(&mut self.dropped_hints) {
-            let owners: BTreeSet<NodeId> = view
-                .ring
-                .replica_counts()
-                .flat_map(|n| view.ring.owners(n, partition))
-                .copied()
-                .collect();
+            let of_group = |group: &Vec<&Bucket>| view.ring.owners_of(group[0], partition).current;
+            let owners: BTreeSet<NodeId> = groups.iter().flat_map(of_group).copied().collect();
             if !owners.contains(&target) {
                 continue;
             }
             for &owner in owners.iter().filter(|&&owner| owner != target) {
                 if owner == cx.topo.node() {
-                    self.doubt(now, (partition, target));
+                    self.missed(now, (partition, target));
                     continue;
                 }
                 if self.notices.len() >= NOTICES_MAX {

@@ -8,7 +8,7 @@ use torc_ring::{BucketId, Token};
 use super::{Reader, SessionCx};
 use crate::io::store::{DigestEntry, Query};
 use crate::shard::effects::Owner;
-use crate::shard::local::floors::{DOOMED_MAX, Doom, Doomed};
+use crate::shard::local::floors::{DOOMED_MAX, DropSet, RecordToDrop};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::version::Digest;
@@ -41,15 +41,15 @@ pub(super) struct Diff {
     ours: Side,
     theirs: Side,
     /// Differences that must be repaired.
-    needed: Lacking,
+    needed: MissingKeys,
     /// Differences in versions newer than the raise's target. They are skipped if a disk is full.
-    extra: Lacking,
+    extra: MissingKeys,
     /// The directions in which an `extra` record was refused.
-    full: Vec<Way>,
+    full: Vec<Direction>,
     moving: Moving,
     floors: Floors,
     /// In a rebuild: the local records that the peer does not hold.
-    pub(super) doom: Doom,
+    pub(super) doom: DropSet,
     /// Whether `doom` has exceeded its limit.
     pub(super) overflowed: bool,
 }
@@ -86,19 +86,19 @@ impl Floors {
 
 /// Keys that are newer on the peer (`pull`) and newer here (`push`), in order.
 #[derive(Debug, Default)]
-struct Lacking {
+struct MissingKeys {
     pull: VecDeque<Cursor>,
     push: VecDeque<Cursor>,
 }
 
-impl Lacking {
+impl MissingKeys {
     fn has_room(&self) -> bool {
         self.pull.len() < BATCH && self.push.len() < BATCH
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Direction {
     /// From the peer.
     Pull,
     /// To the peer.
@@ -112,7 +112,7 @@ enum Moving {
     /// The first `asked` keys of the queue were requested, from the peer or the local disk. Once the
     /// records arrive, the first `done` of them are being stored.
     Keys {
-        way: Way,
+        way: Direction,
         extra: bool,
         asked: usize,
         done: usize,
@@ -148,7 +148,8 @@ impl Diff {
     pub(super) fn new(
         bucket: BucketId,
         ranges: VecDeque<(Token, Token)>,
-        (both, push_too): (bool, bool),
+        both: bool,
+        push_too: bool,
         floors: Floors,
     ) -> Self {
         Self {
@@ -158,12 +159,12 @@ impl Diff {
             push_too,
             ours: Side::default(),
             theirs: Side::default(),
-            needed: Lacking::default(),
-            extra: Lacking::default(),
+            needed: MissingKeys::default(),
+            extra: MissingKeys::default(),
             full: Vec::new(),
             moving: Moving::Nothing,
             floors,
-            doom: Doom::new(),
+            doom: DropSet::new(),
             overflowed: false,
         }
     }
@@ -223,7 +224,7 @@ impl Diff {
                 && let Some((at, digest, _)) = &ours
             {
                 // The peer's set, or its absence, tells which of the local values are gone.
-                self.want(Way::Pull, digest.version.hlc, at.clone());
+                self.want(Direction::Pull, digest.version.hlc, at.clone());
                 continue;
             }
             // A state that will be dead at the new floor need not be dropped by name.
@@ -235,7 +236,7 @@ impl Diff {
                 && (right > left || merge || doomed)
                 && floors.takes(digest.version.hlc, left.is_some())
             {
-                self.want(Way::Pull, digest.version.hlc, at.clone());
+                self.want(Direction::Pull, digest.version.hlc, at.clone());
             }
             let Some((at, digest, _)) = ours else {
                 continue;
@@ -246,18 +247,18 @@ impl Diff {
                 if !self.overflowed {
                     // Copy the key, so that a long-lived entry does not keep its whole page in memory.
                     let at = cursor(at.token, Bytes::copy_from_slice(&at.key.0));
-                    self.doom.insert(at, Doomed { digest, instead });
+                    self.doom.insert(at, RecordToDrop { digest, instead });
                 }
             } else if (left > right || merge)
                 && self.push_too
                 && floors.gives(digest.version.hlc, right.is_some())
             {
-                self.want(Way::Push, digest.version.hlc, at);
+                self.want(Direction::Push, digest.version.hlc, at);
             }
         }
     }
 
-    fn want(&mut self, way: Way, version: Hlc, at: Cursor) {
+    fn want(&mut self, way: Direction, version: Hlc, at: Cursor) {
         let extra = version > self.floors.upto;
         if !extra || !self.full.contains(&way) {
             self.keys(extra, way).push_back(at);
@@ -273,7 +274,7 @@ impl Diff {
             self.compare();
             let over = self.is_range_over();
             if let Some((way, keys)) = self.take_up(over) {
-                if way == Way::Pull {
+                if way == Direction::Pull {
                     let bucket = self.bucket;
                     return Next::Ask(SyncAsk::Pull { bucket, keys });
                 }
@@ -292,9 +293,9 @@ impl Diff {
     }
 
     /// Returns the next batch of keys to transfer, once it is full or the range is finished.
-    fn take_up(&mut self, over: bool) -> Option<(Way, Vec<Cursor>)> {
+    fn take_up(&mut self, over: bool) -> Option<(Direction, Vec<Cursor>)> {
         for extra in [false, true] {
-            for way in [Way::Pull, Way::Push] {
+            for way in [Direction::Pull, Direction::Push] {
                 let keys = self.keys(extra, way);
                 let asked = keys.len().min(BATCH);
                 if asked == BATCH || (over && asked > 0) {
@@ -312,15 +313,15 @@ impl Diff {
         None
     }
 
-    fn keys(&mut self, extra: bool, way: Way) -> &mut VecDeque<Cursor> {
+    fn keys(&mut self, extra: bool, way: Direction) -> &mut VecDeque<Cursor> {
         let lacking = if extra {
             &mut self.extra
         } else {
             &mut self.needed
         };
         match way {
-            Way::Pull => &mut lacking.pull,
-            Way::Push => &mut lacking.push,
+            Direction::Pull => &mut lacking.pull,
+            Direction::Push => &mut lacking.push,
         }
     }
 
@@ -420,7 +421,7 @@ impl Diff {
     }
 
     /// Completes the batch in the given direction, once the receiving side has stored it.
-    pub(super) fn on_stored(&mut self, that: Way) {
+    pub(super) fn on_stored(&mut self, that: Direction) {
         if let Moving::Keys {
             way, extra, done, ..
         } = self.moving

@@ -2,14 +2,14 @@
 
 use super::session::{Purpose, Session, Stage};
 use crate::mutant::Mutant;
-use crate::shard::local::floors::Why;
+use crate::shard::local::floors::GcSessionPurpose;
 use crate::shard::topology::Topology;
 
 impl Session {
     /// Whether received records count before they are committed.
     pub(super) fn counts_early(&self, topo: &Topology) -> bool {
         topo.has(Mutant::SessionCountedEarly)
-            && matches!(self.purpose, Purpose::Floor(Why::Raise(..)))
+            && matches!(self.purpose, Purpose::Floor(GcSessionPurpose::Raise(..)))
             && matches!(self.stage, Stage::Diff(_))
     }
 }

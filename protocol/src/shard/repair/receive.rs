@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use torc_ring::{BucketId, ConflictMode, NodeId, PartitionId};
 
-use super::{SessionCx, Storing, Then, diff};
+use super::{Continuation, SessionCx, Storing, diff};
 use crate::conflict;
 use crate::io::store::{Sync, Write};
+use crate::mutant::Mutant;
 use crate::shard::effects::{Owner, Step};
 use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
@@ -59,7 +60,7 @@ impl SessionCx<'_, '_> {
         floor: Hlc,
         transfer: bool,
         entries: Vec<SyncEntry>,
-        then: Then,
+        then: Continuation,
     ) -> Step {
         let bits = self.local.topo.partition_bits();
         let (bucket, partition) = tree;
@@ -82,19 +83,21 @@ impl SessionCx<'_, '_> {
             self.reconcile(tree, from, floor, transfer, states, then);
         } else {
             let records = taken.collect();
-            self.commit(tree, from, transfer, records, bytes, then);
+            self.commit(tree, from, floor, transfer, records, bytes, then);
         }
         Step::Wait
     }
 
+    #[allow(clippy::too_many_arguments)] // as `store`, plus the size
     pub(super) fn commit(
         &mut self,
         tree: TreeId,
         from: NodeId,
+        floor: Hlc,
         transfer: bool,
         records: Vec<(RecordKey, Record)>,
         bytes: usize,
-        then: Then,
+        then: Continuation,
     ) {
         let mut keys = Vec::with_capacity(records.len());
         let mut writes = Vec::with_capacity(records.len());
@@ -104,7 +107,17 @@ impl SessionCx<'_, '_> {
             writes.push(Write::merge(key, record));
         }
         let sync = if transfer { Sync::Policy } else { Sync::Fsync };
-        let id = self.local.commit(Owner::Repair, writes, sync);
+        let mutant = if transfer {
+            Mutant::TransferNotLogged
+        } else {
+            Mutant::RepairNotLogged
+        };
+        let floor = if self.local.topo.has(mutant) {
+            Hlc(u64::MAX)
+        } else {
+            self.local.floors.logged_up_to(tree, floor)
+        };
+        let id = self.local.commit_copies(Owner::Repair, writes, sync, floor);
         self.shared.commits.insert(
             id,
             Storing {

@@ -3,7 +3,7 @@
 
 use torc_ring::{NodeId, RingVersion};
 
-use super::{Reader, SessionCx, Then};
+use super::{Continuation, Reader, SessionCx};
 use crate::conflict::sibling_set::without_collected;
 use crate::io::store::{Found, Query, StoreError};
 use crate::shard::effects::Owner;
@@ -21,7 +21,7 @@ pub(super) struct Reconcile {
     /// The local state that the comparisons assume.
     basis: Basis,
     transfer: bool,
-    pub(super) then: Then,
+    pub(super) then: Continuation,
     /// The peer's state of each remaining key. The last one is being read.
     remaining: Vec<(RecordKey, Option<Record>)>,
     merges: Vec<(RecordKey, Record)>,
@@ -50,7 +50,7 @@ impl SessionCx<'_, '_> {
         peer_floor: Hlc,
         transfer: bool,
         remaining: Vec<(RecordKey, Option<Record>)>,
-        then: Then,
+        then: Continuation,
     ) {
         Reconcile {
             tree,
@@ -82,6 +82,7 @@ impl Reconcile {
             cx.commit(
                 self.tree,
                 self.peer,
+                self.peer_floor,
                 self.transfer,
                 self.merges,
                 bytes,
@@ -95,7 +96,7 @@ impl Reconcile {
         mut self,
         cx: &mut SessionCx<'_, '_>,
         result: Result<Found, StoreError>,
-    ) -> Result<(), Then> {
+    ) -> Result<(), Continuation> {
         let (Ok(Found::Record(ours)), Some((key, theirs))) = (result, self.remaining.pop()) else {
             return Err(self.then);
         };

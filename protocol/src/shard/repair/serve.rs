@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion, Token};
 
 use super::diff::{cursor, record_key};
-use super::{Asker, Reader, SessionCx, Then};
+use super::{Continuation, Reader, Requester, SessionCx};
 use crate::io::store::{DigestEntry, Found, Query, StoreError};
 use crate::shard::effects::{Owner, Step};
 use crate::shard::local::LocalCx;
@@ -27,7 +27,7 @@ const ANSWERS_MAX: usize = 64;
 /// A request that waits for tree refreshes.
 #[derive(Debug)]
 pub(super) struct Waiter {
-    asker: Asker,
+    asker: Requester,
     buckets: Vec<BucketId>,
     missing: BTreeMap<BucketId, u64>,
 }
@@ -40,7 +40,7 @@ impl Waiter {
 
 /// A peer's sync request.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(super) struct SyncRequest {
     pub(super) from: NodeId,
     pub(super) session: OpId,
     pub(super) number: u32,
@@ -52,8 +52,8 @@ pub(super) struct Question {
     pub(super) ask: SyncAsk,
 }
 
-impl Asker {
-    fn new(cx: &LocalCx<'_>, question: &Question) -> Self {
+impl Requester {
+    fn new(cx: &LocalCx<'_>, question: &SyncRequest) -> Self {
         Self {
             node: question.from,
             session: question.session,
@@ -91,9 +91,9 @@ impl Asker {
 pub(super) fn on_question(
     cx: &mut SessionCx<'_, '_>,
     waiters: &mut Vec<Waiter>,
-    question: Question,
+    question: SyncRequest,
 ) {
-    let asker = Asker::new(cx.local, &question);
+    let asker = Requester::new(cx.local, &question);
     if let Err(refusal) = admit(cx, &question) {
         asker.answer(cx.local, SyncAnswer::Refused(refusal));
         return;
@@ -172,7 +172,7 @@ pub(super) fn on_question(
             read(cx, asker, query);
         }
         SyncAsk::Push { bucket, entries } => {
-            let (tree, then) = ((bucket, partition), Then::Answer(asker.clone()));
+            let (tree, then) = ((bucket, partition), Continuation::Answer(asker.clone()));
             if let Step::Done = cx.store(tree, asker.node, question.floor, false, entries, then) {
                 asker.answer(cx.local, SyncAnswer::Refused(SyncRefusal::Failed));
             }
@@ -184,7 +184,7 @@ pub(super) fn on_question(
     }
 }
 
-fn asker_of(waiter: Waiter) -> Asker {
+fn asker_of(waiter: Waiter) -> Requester {
     waiter.asker
 }
 
@@ -194,7 +194,7 @@ fn busy(after: u64) -> SyncAnswer {
     })
 }
 
-fn read(cx: &mut SessionCx<'_, '_>, mut asker: Asker, query: Query) {
+fn read(cx: &mut SessionCx<'_, '_>, mut asker: Requester, query: Query) {
     let budget = cx.shared.budgets.handing_out(cx.local);
     asker.reckoned = budget.piece();
     budget.take(asker.reckoned, cx.local.now.mono);
@@ -204,7 +204,7 @@ fn read(cx: &mut SessionCx<'_, '_>, mut asker: Asker, query: Query) {
 }
 
 /// Checks that a request is valid, has this ring version, concerns a local replica, and can be served now.
-fn admit(cx: &mut SessionCx<'_, '_>, question: &Question) -> Result<(), SyncRefusal> {
+fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncRefusal> {
     if matches!(question.ask, SyncAsk::Doubt { .. }) {
         return Ok(());
     }
@@ -320,7 +320,7 @@ pub(super) fn on_tree(cx: &mut SessionCx<'_, '_>, waiters: &mut Vec<Waiter>, end
 /// Responds to a request with the result of its disk read.
 pub(super) fn on_read(
     cx: &mut SessionCx<'_, '_>,
-    asker: &Asker,
+    asker: &Requester,
     result: Result<Found, StoreError>,
 ) {
     let used = match &result {
@@ -389,7 +389,7 @@ fn digests(found: Vec<DigestEntry>, reached: Option<(Token, bytes::Bytes)>) -> S
     SyncAnswer::Digests { entries, reached }
 }
 
-impl Asker {
+impl Requester {
     /// Whether the request still has the current ring version and has not expired.
     pub(super) fn is_waiting(&self, cx: &SessionCx<'_, '_>) -> bool {
         self.ring == cx.local.topo.ring_version() && cx.local.now.mono < self.deadline
@@ -417,7 +417,7 @@ mod tests {
                 .reads
                 .insert(ReadId(id), Reader::Ours(OpId::new(0, id)));
         }
-        let question = Question {
+        let question = SyncRequest {
             from: NodeId(1),
             session: OpId::new(0, 1),
             number: 1,

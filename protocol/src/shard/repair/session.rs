@@ -13,13 +13,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use super::bulk::Bulk;
-use super::diff::{self, Diff, Way};
-use super::{SessionCx, Then};
+use super::diff::{self, Diff, Direction};
+use super::transfer::is_seed;
+use super::{Continuation, SessionCx};
 use crate::conflict;
 use crate::io::store::{DigestEntry, Found, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::effects::{Owner, Step};
-use crate::shard::local::floors::{Doom, Why};
+use crate::shard::local::floors::{DropSet, GcSessionPurpose};
 use crate::shard::local::trees::Ended;
 use crate::types::hlc::Hlc;
 use crate::types::merkle::Span;
@@ -46,22 +47,24 @@ pub(crate) enum Purpose {
     /// A transfer: this side gets the records that it lacks.
     Cover,
     /// Tombstone GC: a raise, in which both sides get the records that they lack, or a rebuild of this side.
-    Floor(Why),
+    Floor(GcSessionPurpose),
 }
 
 impl Purpose {
     /// Returns the timestamp up to which the replicas must agree at the end.
     fn upto(self) -> Hlc {
         match self {
-            Self::Floor(Why::Raise(_, to)) => to,
-            Self::Compare | Self::Cover | Self::Floor(Why::Rebuild(_)) => Hlc(u64::MAX),
+            Self::Floor(GcSessionPurpose::Raise(_, to)) => to,
+            Self::Compare | Self::Cover | Self::Floor(GcSessionPurpose::Rebuild(_)) => {
+                Hlc(u64::MAX)
+            }
         }
     }
 
     fn rebuilds(self) -> Option<Hlc> {
         match self {
-            Self::Floor(Why::Rebuild(floor)) => Some(floor),
-            Self::Compare | Self::Cover | Self::Floor(Why::Raise(..)) => None,
+            Self::Floor(GcSessionPurpose::Rebuild(floor)) => Some(floor),
+            Self::Compare | Self::Cover | Self::Floor(GcSessionPurpose::Raise(..)) => None,
         }
     }
 }
@@ -69,6 +72,8 @@ impl Purpose {
 /// Failure reason: the peer has a higher floor, which this replica must adopt first.
 pub(crate) const HIGHER_FLOOR: &str = "higher_floor";
 
+/// Failure reason: the peer is a new replica that has not completed its own transfer.
+pub(crate) const INCOMPLETE: &str = "incomplete";
 /// Failure reason: the local disk is full.
 pub(crate) const FULL: &str = "disk_full";
 
@@ -76,7 +81,7 @@ pub(crate) const FULL: &str = "disk_full";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     Going,
-    Over,
+    GcSessionResult,
     Failed(&'static str),
 }
 
@@ -104,7 +109,7 @@ pub(crate) struct Session {
     reckoned: u64,
     timer: Option<Mono>,
     /// The records that a rebuild will drop.
-    pub(super) doom: Doom,
+    pub(super) doom: DropSet,
     /// The two sides have different floors in some bucket, so they may still differ at the end.
     uneven: bool,
     /// The peer's highest floor in each bucket during the session.
@@ -166,7 +171,7 @@ impl Session {
             patience: 0,
             reckoned: 0,
             timer: None,
-            doom: Doom::new(),
+            doom: DropSet::new(),
             uneven: false,
             heard: BTreeMap::new(),
         };
@@ -224,6 +229,8 @@ impl Session {
         if number != self.number || self.waits || self.open.is_none() {
             return Flow::Going;
         }
+        let left = self.timer.map_or(0, |due| due.since(cx.local.now.mono));
+        self.observe(cx, ASK_DEADLINE.saturating_sub(left));
         let used: usize = match &answer {
             SyncAnswer::Records { entries, .. } => entries.iter().map(SyncEntry::weight).sum(),
             _ => 0,
@@ -261,7 +268,10 @@ impl Session {
             (SyncAnswer::Records { entries, reached }, Stage::Diff(diff)) => {
                 diff.on_records(reached.as_ref());
                 if diff.reconciles() {
-                    let (tree, then) = ((diff.bucket, self.partition), Then::Session(self.id));
+                    let (tree, then) = (
+                        (diff.bucket, self.partition),
+                        Continuation::Session(self.id),
+                    );
                     cx.reconcile(tree, self.peer, floor, false, diff.pulled(entries), then);
                     return Flow::Going;
                 }
@@ -269,13 +279,13 @@ impl Session {
                 self.store(cx, floor, entries)
             }
             (SyncAnswer::Stored, Stage::Diff(diff)) => {
-                diff.on_stored(Way::Push);
+                diff.on_stored(Direction::Push);
                 self.go_on(cx)
             }
             (SyncAnswer::Records { entries, reached }, Stage::Bulk(_)) => {
                 self.on_page(cx, floor, entries, reached)
             }
-            (SyncAnswer::Noted, Stage::Closing) => Flow::Over,
+            (SyncAnswer::Noted, Stage::Closing) => Flow::GcSessionResult,
             _ => Flow::Failed("peer"),
         }
     }
@@ -312,14 +322,22 @@ impl Session {
             let Some(ours) = cx.root((bucket, self.partition)) else {
                 return Flow::Failed("tree");
             };
+            if self.purpose == Purpose::Cover
+                && !theirs.whole
+                && is_seed(cx.local.topo, (bucket, self.partition), self.peer)
+            {
+                return Flow::Failed(INCOMPLETE);
+            }
             cx.local
                 .floors
                 .hear((bucket, self.partition), self.peer, theirs.floor);
             self.hear(bucket, theirs.floor);
             self.uneven |= theirs.floor != ours.floor;
             let of_use = match self.purpose {
-                Purpose::Floor(Why::Raise(..)) => theirs.floor == ours.floor,
-                Purpose::Floor(Why::Rebuild(floor)) => theirs.whole && theirs.floor == floor,
+                Purpose::Floor(GcSessionPurpose::Raise(..)) => theirs.floor == ours.floor,
+                Purpose::Floor(GcSessionPurpose::Rebuild(floor)) => {
+                    theirs.whole && theirs.floor == floor
+                }
                 Purpose::Compare | Purpose::Cover => true,
             };
             if !of_use {
@@ -351,7 +369,7 @@ impl Session {
             self.stage = Stage::Closing;
             match self.purpose {
                 Purpose::Cover if self.is_lower(cx) => return Flow::Failed(HIGHER_FLOOR),
-                Purpose::Cover | Purpose::Floor(_) => return Flow::Over,
+                Purpose::Cover | Purpose::Floor(_) => return Flow::GcSessionResult,
                 // They agree only up to the lower floor; the side that has it will rebuild.
                 Purpose::Compare if self.uneven => return Flow::Failed("floor"),
                 Purpose::Compare => {}
@@ -412,8 +430,7 @@ impl Session {
                     self.purpose.upto()
                 },
             };
-            let what = (both, push_too);
-            self.stage = Stage::Diff(Box::new(Diff::new(bucket, ranges, what, floors)));
+            self.stage = Stage::Diff(Box::new(Diff::new(bucket, ranges, both, push_too, floors)));
             return self.go_on(cx);
         }
         let next = (level + LEVELS).min(deepest);
@@ -517,7 +534,7 @@ impl Session {
                 diff.on_records(reached.as_ref());
                 let entries = cx.entries((bucket, self.partition), entries);
                 if entries.is_empty() {
-                    diff.on_stored(Way::Push);
+                    diff.on_stored(Direction::Push);
                     return self.go_on(cx);
                 }
                 let bytes: usize = entries.iter().map(SyncEntry::weight).sum();
@@ -547,8 +564,8 @@ impl Session {
         let transfer = self.purpose == Purpose::Cover;
         let early = self.counts_early(cx.local.topo);
         let then = match &self.stage {
-            Stage::Bulk(bulk) if bulk.counts => Then::Filling(self.id),
-            _ => Then::Session(self.id),
+            Stage::Bulk(bulk) if bulk.counts => Continuation::Filling(self.id),
+            _ => Continuation::Session(self.id),
         };
         match cx.store(tree, self.peer, floor, transfer, entries, then) {
             Step::Wait if early => self.on_stored(cx, Ok(())),
@@ -571,7 +588,7 @@ impl Session {
         }
         match &mut self.stage {
             Stage::Diff(diff) => {
-                diff.on_stored(Way::Pull);
+                diff.on_stored(Direction::Pull);
                 self.go_on(cx)
             }
             Stage::Bulk(_) => self.on_page_stored(cx),
@@ -594,7 +611,10 @@ impl Session {
                 self.waits = false;
                 self.ask(cx, ask)
             }
-            Some(_) => Flow::Failed("timeout"),
+            Some(_) => {
+                self.observe(cx, ASK_DEADLINE);
+                Flow::Failed("timeout")
+            }
             None => Flow::Failed("tree"),
         }
     }

@@ -14,13 +14,15 @@
 //!
 //! A replica that stays needs no source if the target ring has at least as many replicas: every majority of the target
 //! replicas contains one that acknowledged a given write and stays, or a new one, which has the write. It merges from
-//! sources anyway, unless its disk is full, since growing the ring is the way to free space there.
+//! sources anyway, unless its disk is full, since growing the ring is the way to free space there. With several regions, the
+//! same must hold in each of them; `transfer/sources.rs` has their rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::{BucketId, Config, NodeId, Owners, PartitionId, RingVersion};
+use torc_ring::{BucketId, ConflictMode, NodeId, PartitionId, RingVersion};
 
+use self::sources::Item;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Sync};
 use crate::mutant::Mutant;
@@ -28,9 +30,11 @@ use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{self};
 use crate::shard::repair::antientropy::PairId;
-use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR};
-use crate::shard::topology::{TreeId, placement_groups, shard_partitions};
+use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE};
+use crate::shard::topology::{Topology, TreeId, placement_groups, shard_partitions};
 use crate::types::time::{Mono, SECOND};
+
+mod sources;
 
 /// Backoff for a source after a failed session, in microseconds.
 const BACKOFF: u64 = SECOND / 2;
@@ -47,6 +51,8 @@ pub(crate) struct Coverage {
     /// Partitions of buckets that had to be transferred at the start.
     total: u64,
     backoff: BTreeMap<PairId, Mono>,
+    /// New replicas that are not copied from before the given time, because they were not complete.
+    seed_pauses: BTreeMap<NodeId, Mono>,
     /// Partitions that start no session, with any source, before the given time.
     pauses: BTreeMap<PartitionId, Mono>,
     /// Bytes received so far.
@@ -69,17 +75,18 @@ enum End {
     Announced,
 }
 
-/// A partition that is not complete in a group of buckets.
-#[derive(Debug)]
-struct Item {
-    /// The number of sources still needed.
-    missing: usize,
-    /// Current replicas not yet merged from, in the order in which they are tried.
-    sources: Vec<NodeId>,
-    /// The transfer may be skipped if the disk is full.
-    may_lack: bool,
-    /// Most target replicas are new, so every read of the partition hits one that may be empty and needs read repair.
-    urgent: bool,
+/// Returns whether a transfer from `peer` only copies from another new replica, and so counts as no source.
+pub(super) fn is_seed(topo: &Topology, (bucket, partition): TreeId, peer: NodeId) -> bool {
+    let view = topo.view.as_ref().filter(|view| view.ring.has_regions());
+    view.is_some_and(|view| {
+        view.bucket(bucket).is_some_and(|bucket| {
+            !view
+                .ring
+                .owners_of(bucket, partition)
+                .current
+                .contains(&peer)
+        })
+    })
 }
 
 impl Coverage {
@@ -94,6 +101,15 @@ impl Coverage {
         }
         let mut items = BTreeMap::new();
         let groups = placement_groups(&view.config);
+        // A register is always on a majority of all replicas.
+        let by_region: Vec<bool> = groups
+            .iter()
+            .map(|group| {
+                group
+                    .iter()
+                    .any(|it| it.conflict != ConflictMode::Linearizable)
+            })
+            .collect();
         for partition in shard_partitions(&cx.topo.settings, &view) {
             for (group, buckets) in groups.iter().enumerate() {
                 // Only a moving partition has target replicas.
@@ -104,7 +120,7 @@ impl Coverage {
                     continue;
                 }
 
-                if let Some(item) = Item::new(cx, owners, &view.config, usize::from(partition.0)) {
+                if let Some(item) = Item::new(cx.topo, &view, owners, by_region[group], partition) {
                     items.insert((partition, group), item);
                 }
             }
@@ -119,6 +135,7 @@ impl Coverage {
             items,
             backoff: BTreeMap::new(),
             pauses: BTreeMap::new(),
+            seed_pauses: BTreeMap::new(),
             bytes: 0,
             reported: None,
             end: End::Open,
@@ -183,23 +200,40 @@ impl Coverage {
         let may = |pair: PairId| {
             !cx.topo.dead.contains(&pair.1) && self.backoff.get(&pair).is_none_or(|&at| at <= now)
         };
-        let rebuilding = |partition: PartitionId| {
+        let waits = |partition: PartitionId| {
             let mut buckets = self.items_of(partition).flat_map(|(buckets, _)| buckets);
-            buckets.any(|&bucket| cx.floors.is_rebuilding((bucket, partition)))
+            buckets.any(|&bucket| {
+                let tree = (bucket, partition);
+                cx.floors.is_rebuilding(tree) || cx.awaits_floors(tree)
+            })
         };
         let pauses = |partition| self.pauses.get(&partition).is_some_and(|&at| at > now);
-        let (partition, source) = self.items.iter().find_map(|(&(partition, _), item)| {
-            if item.urgent != urgent || busy.contains(&partition) || pauses(partition) {
-                return None;
-            }
-            let mut pairs = item.sources.iter().map(|&source| (partition, source));
-            pairs
-                .find(|&pair| may(pair))
-                .filter(|_| !rebuilding(partition))
-        })?;
+        let (partition, source, seeds) =
+            self.items.iter().find_map(|(&(partition, _), item)| {
+                if item.urgent != urgent || busy.contains(&partition) || pauses(partition) {
+                    return None;
+                }
+                let (source, seeds) = match item.seed {
+                    Some(seed) if self.seed_pauses.get(&seed).is_some_and(|&at| at > now) => {
+                        return None;
+                    }
+                    Some(seed) if !cx.topo.dead.contains(&seed) => (seed, true),
+                    _ => (
+                        item.wanted().find(|&source| may((partition, source)))?,
+                        false,
+                    ),
+                };
+                (!waits(partition)).then_some((partition, source, seeds))
+            })?;
         let mut buckets: Vec<BucketId> = self
             .items_of(partition)
-            .filter(|(_, item)| item.sources.contains(&source))
+            .filter(|(_, item)| {
+                if seeds {
+                    item.seed == Some(source)
+                } else {
+                    item.wanted().any(|it| it == source)
+                }
+            })
             .flat_map(|(buckets, _)| buckets.iter().copied())
             .collect();
         buckets.sort_unstable();
@@ -220,6 +254,12 @@ impl Coverage {
             first.is_some_and(|bucket| buckets.contains(bucket))
         };
         let groups: Vec<usize> = (0..self.groups.len()).filter(in_session).collect();
+        if buckets
+            .iter()
+            .any(|&bucket| is_seed(cx.topo, (bucket, partition), source))
+        {
+            return self.seeded(cx, pair, &groups, flow);
+        }
         if flow == Flow::Failed(FULL) {
             self.items.retain(|&(of, group), item| {
                 of != partition || !item.may_lack || !groups.contains(&group)
@@ -240,14 +280,31 @@ impl Coverage {
             let Some(item) = self.items.get_mut(&at) else {
                 continue;
             };
-            let before = item.sources.len();
-            item.sources.retain(|&other| other != source);
-            item.missing = item.missing.saturating_sub(before - item.sources.len());
-            if item.missing == 0 {
+            item.merged(source);
+            if item.wanted().next().is_none() {
                 self.items.remove(&at);
             }
         }
         self.announce(cx);
+    }
+
+    /// A copy from another new replica ended. It is repeated only if that replica was not ready.
+    fn seeded(
+        &mut self,
+        cx: &LocalCx<'_>,
+        (partition, seed): PairId,
+        groups: &[usize],
+        flow: Flow,
+    ) {
+        if let Flow::Failed(INCOMPLETE | "not_drained" | "ring_version") = flow {
+            self.seed_pauses.insert(seed, cx.now.mono.plus(BACKOFF));
+            return;
+        }
+        for &group in groups {
+            if let Some(item) = self.items.get_mut(&(partition, group)) {
+                item.seed = None;
+            }
+        }
     }
 
     /// Reports completion, once, when all data has arrived and is durable.
@@ -310,61 +367,16 @@ impl Coverage {
     }
 }
 
-impl Item {
-    /// Returns `None` if the partition needs no transfer.
-    fn new(cx: &LocalCx<'_>, owners: Owners<'_>, config: &Config, rotation: usize) -> Option<Self> {
-        let node = cx.topo.node();
-        let (current, target) = (owners.current, owners.target.unwrap_or_default());
-        let counts = |o: NodeId| !config.recovers(o) || cx.topo.has(Mutant::RecoveringCounts);
-        let is_there = |o: NodeId| !cx.topo.is_abandoned(config, o);
-        let others = || {
-            current
-                .iter()
-                .filter(|&&other| other != node && is_there(other))
-        };
-        let retained = current.contains(&node);
-        let mut missing = match (retained, counts(node)) {
-            (false, _) => current.len() / 2 + 1,
-            (true, true) => current.len() / 2,
-            // If a majority including this node acknowledged a write, any ⌈n/2⌉ other replicas include one that has it.
-            (true, false) => current.len().div_ceil(2),
-        };
-        let mut sources: Vec<NodeId> = others().copied().filter(|&o| counts(o)).collect();
-        if sources.len() < missing {
-            // Too few are healthy. If an acknowledged write survives at all, one of the remaining replicas has it.
-            sources = others().copied().collect();
-            missing = sources.len();
-        }
-        if cx.topo.has(Mutant::SingleSource) {
-            missing = missing.min(1);
-        }
-        if retained && cx.topo.has(Mutant::RetainedNotCovered) {
-            missing = 0;
-        }
-        if !sources.is_empty() {
-            let first = rotation % sources.len();
-            sources.rotate_left(first);
-        }
-        let new = target.iter().filter(|owner| !current.contains(owner));
-        (missing > 0).then_some(Self {
-            missing,
-            sources,
-            may_lack: retained && !config.recovers(node) && target.len() >= current.len(),
-            urgent: 2 * new.count() > target.len(),
-        })
-    }
-}
-
 /// Partitions that were gained empty during this run, and whose bulk transfer has not started yet.
 #[derive(Debug, Default)]
-pub(crate) struct Young {
+pub(crate) struct EmptyGains {
     trees: BTreeMap<BucketId, BTreeSet<PartitionId>>,
     /// The previous run may have served under the next config without persisting that it had applied it, so
     /// the partitions gained by that config may already hold records.
     begun: bool,
 }
 
-impl Young {
+impl EmptyGains {
     /// Applies a new config; `before` is the previous one. Gained partitions are empty, because the node
     /// dropped all data that it did not own before applying it.
     pub(crate) fn on_config(
@@ -422,12 +434,7 @@ mod tests {
     /// Builds a coverage from tuples of partition, bucket, source node and urgency.
     fn coverage(items: &[(u16, u32, u64, bool)]) -> Coverage {
         let item = |&(partition, bucket, source, urgent): &(u16, u32, u64, bool)| {
-            let item = Item {
-                missing: 1,
-                sources: vec![NodeId(source)],
-                may_lack: false,
-                urgent,
-            };
+            let item = Item::single(NodeId(source), urgent);
             ((PartitionId(partition), bucket as usize), item)
         };
         let items: BTreeMap<_, _> = items.iter().map(item).collect();
@@ -438,6 +445,7 @@ mod tests {
             items,
             backoff: BTreeMap::new(),
             pauses: BTreeMap::new(),
+            seed_pauses: BTreeMap::new(),
             bytes: 0,
             reported: None,
             end: End::Open,

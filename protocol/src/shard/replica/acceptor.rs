@@ -10,12 +10,14 @@ use std::collections::BTreeMap;
 
 use torc_ring::{NodeId, RingVersion};
 
-use super::{From, accept_at, admit_write, refusal_of, refuse, stale};
+use super::archive::{self, Archive};
+use super::{Requester, accept_at, admit_write, refusal_of, refuse, stale};
 use crate::conflict::register;
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::{LocalCx, trees};
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
 use crate::types::version::{Digest, Version};
@@ -30,7 +32,7 @@ const REQUEST_BYTES: usize = 4 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct Acceptor {
     /// The next batch of each key that has a load or a commit in flight.
-    queues: BTreeMap<RecordKey, Vec<(From, AcceptorRequest)>>,
+    queues: BTreeMap<RecordKey, Vec<(Requester, AcceptorRequest)>>,
     queued_bytes: usize,
     loads: BTreeMap<ReadId, Load>,
     commits: BTreeMap<CommitId, Batch>,
@@ -38,6 +40,7 @@ pub(crate) struct Acceptor {
     deletions: BTreeMap<RecordKey, Digest>,
     /// The last commit that copied a register, until a later commit is fsynced.
     unsynced_copy: Option<CommitId>,
+    archive: Archive,
 }
 
 #[derive(Debug)]
@@ -49,13 +52,13 @@ struct Load {
     reads_promise: bool,
     register: Option<Record>,
     /// The durable promises of the previous batch, whose replies wait for the register.
-    promises: Vec<(From, Version)>,
+    promises: Vec<(Requester, Version)>,
 }
 
 /// A reply that waits for a commit.
 #[derive(Debug)]
 struct Deferred {
-    from: From,
+    from: Requester,
     name: &'static str,
     reply: RegisterReply,
     /// The ballot, if the request is a prepare.
@@ -83,20 +86,41 @@ pub(super) fn name_of(request: &AcceptorRequest) -> &'static str {
         AcceptorRequest::Read { .. } | AcceptorRequest::Confirm(_) => "digest",
         AcceptorRequest::Prepare { .. } => "promise",
         AcceptorRequest::Accept { .. } | AcceptorRequest::Deleted(_) => "accept",
+        AcceptorRequest::Archive { .. } => archive::NAME,
     }
+}
+
+/// Checks whether a round may write. A ballot may be ahead of every clock, so it is the proposer's time that
+/// must be admissible.
+pub(super) fn admit_round(cx: &LocalCx<'_>, tree: TreeId, clock: Hlc) -> Result<(), Refusal> {
+    let record = Record::tombstone(Version {
+        hlc: clock,
+        node: NodeId(u64::MAX),
+    });
+    admit_write(cx, tree, &record, WritePurpose::Client, Hlc(0))
 }
 
 impl Acceptor {
     pub(super) fn on_request(
         &mut self,
         cx: &mut LocalCx<'_>,
-        from: From,
+        from: Requester,
         key: RecordKey,
         request: AcceptorRequest,
     ) {
         if let AcceptorRequest::Deleted(deletion) = request {
             self.deletions.insert(key.clone(), deletion);
             return self.retire_if_idle(cx, &key);
+        }
+        if let AcceptorRequest::Archive {
+            ballot,
+            clock,
+            request,
+        } = &request
+        {
+            return self
+                .archive
+                .on_request(cx, from, &key, *ballot, *clock, request);
         }
         if self.queued_bytes >= QUEUED_BYTES_MAX {
             return refuse(cx, &from, name_of(&request), Refusal::Overloaded);
@@ -130,7 +154,7 @@ impl Acceptor {
         self.unsynced_copy.take_if(|copy| ok && *copy < id);
     }
 
-    fn load(&mut self, cx: &mut LocalCx<'_>, key: RecordKey, promises: Vec<(From, Version)>) {
+    fn load(&mut self, cx: &mut LocalCx<'_>, key: RecordKey, promises: Vec<(Requester, Version)>) {
         let id = cx.fx.read(Owner::Acceptor, Query::Record(key.clone()));
         let (ring, floor) = (
             cx.topo.ring_version(),
@@ -156,7 +180,7 @@ impl Acceptor {
         result: Result<Found, StoreError>,
     ) {
         let Some(mut load) = self.loads.remove(&id) else {
-            return;
+            return self.archive.on_read(cx, id, &result);
         };
         let tree = cx.topo.tree_of(&load.key);
         if load.ring != cx.topo.ring_version() || load.floor != cx.floors.floor(tree) {
@@ -206,7 +230,7 @@ impl Acceptor {
         is_drained
     }
 
-    fn take_queue(&mut self, key: &RecordKey) -> Vec<(From, AcceptorRequest)> {
+    fn take_queue(&mut self, key: &RecordKey) -> Vec<(Requester, AcceptorRequest)> {
         let queue = self.queues.remove(key).unwrap_or_default();
         self.queued_bytes -= queue
             .iter()
@@ -297,8 +321,9 @@ impl Acceptor {
         id: CommitId,
         result: Result<(), StoreError>,
     ) -> Option<(RecordKey, Option<Digest>)> {
-        let mut batch = self.commits.remove(&id)?;
         self.on_fsync(id, result.is_ok());
+        self.archive.on_committed(cx, id, result);
+        let mut batch = self.commits.remove(&id)?;
         for (key, record) in batch.records() {
             trees::wrote(cx, &key);
             if result == Err(StoreError::Full) {
@@ -333,11 +358,11 @@ impl Acceptor {
     }
 
     pub(super) fn has_commits_below(&self, ring: RingVersion) -> bool {
-        self.commits.values().any(|batch| batch.ring < ring)
+        self.commits.values().any(|batch| batch.ring < ring) || self.archive.has_commits_below(ring)
     }
 
     pub(super) fn has_writes(&self) -> bool {
-        !self.commits.is_empty()
+        !self.commits.is_empty() || self.archive.has_writes()
     }
 }
 
@@ -374,20 +399,15 @@ impl Batch {
         let highest = self
             .promised
             .map_or(closed, |promised| promised.max(closed));
-        // A ballot may be ahead of every clock, so it is the proposer's time that must be admissible.
-        let admit = |hlc| {
-            admit_write(
-                cx,
-                tree,
-                &Record::tombstone(Version { hlc, ..closed }),
-                WritePurpose::Client,
-                Hlc(0),
-            )
-        };
         Ok(match request {
             AcceptorRequest::Read { with_value } => {
                 let ballot = self.register.as_ref().map(Record::version);
                 if self.promised > ballot && !cx.topo.has(Mutant::RepairedStateVotes) {
+                    return Ok(RegisterReply::Rejected(highest));
+                }
+                // The proposer reports the intent, once it is chosen.
+                let has_staged = self.register.as_ref().is_some_and(Record::has_staged);
+                if has_staged && !cx.topo.has(Mutant::ReadIgnoresIntent) {
                     return Ok(RegisterReply::Rejected(highest));
                 }
                 let value = self
@@ -407,7 +427,7 @@ impl Batch {
                 for_deletion,
                 clock,
             } if ballot > highest => {
-                admit(clock)?;
+                admit_round(cx, tree, clock)?;
                 self.promised = Some(ballot);
                 self.new_promise = Some(register::promise(ballot, for_deletion));
                 RegisterReply::Promised(self.register.clone())
@@ -415,7 +435,7 @@ impl Batch {
             AcceptorRequest::Accept { record, clock }
                 if record.version() >= highest && record.kind() == Kind::Register =>
             {
-                admit(clock)?;
+                admit_round(cx, tree, clock)?;
                 self.promised = Some(record.version());
                 (self.register, self.new_register, self.new_promise) = (Some(record), true, None);
                 RegisterReply::Accepted

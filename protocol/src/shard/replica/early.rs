@@ -27,9 +27,11 @@ impl EarlyRequests {
     /// not early or the buffer is full. Watches are not deferred: they are numerous and not urgent.
     pub(crate) fn keep(
         &mut self,
-        (ring, serves): (RingVersion, bool),
+        ring: RingVersion,
+        serves: bool,
         now: Mono,
-        (from, request): (NodeId, Request),
+        from: NodeId,
+        request: Request,
     ) -> Option<Request> {
         let waits = match &request.kind {
             // A probe has the id of the request that it asks about, and would replace it.
@@ -92,6 +94,9 @@ fn weight(request: &Request) -> usize {
         | RequestKind::Watch { .. }
         | RequestKind::List { .. }
         | RequestKind::Scan(_)
+        | RequestKind::Quiesce(_)
+        | RequestKind::ReadLog(_)
+        | RequestKind::AwaitLog(_)
         | RequestKind::WatchRange { .. } => 0,
     }
 }
@@ -143,7 +148,7 @@ mod tests {
     }
 
     fn keeps(early: &mut EarlyRequests, ring: u64, serves: bool, request: Request) -> bool {
-        let kept = early.keep((RingVersion(ring), serves), NOW, (FROM, request));
+        let kept = early.keep(RingVersion(ring), serves, NOW, FROM, request);
         kept.is_none()
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use torc_ring::{NodeId, RingVersion};
 
-use super::{From, admit_write, did, mutants, refusal_of, refuse, stale};
+use super::{Requester, admit_write, did, mutants, refusal_of, refuse, stale};
 use crate::conflict::sibling_set::{after_write, set_of};
 use crate::io::shard::Event;
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
@@ -32,7 +32,7 @@ const OP: &str = "write";
 #[derive(Debug, Default)]
 pub(crate) struct Minter {
     /// The next batch of each key that has a load or a commit in flight.
-    queues: BTreeMap<RecordKey, Vec<(From, SiblingWrite)>>,
+    queues: BTreeMap<RecordKey, Vec<(Requester, SiblingWrite)>>,
     queued_bytes: usize,
     loads: BTreeMap<ReadId, Load>,
     commits: BTreeMap<CommitId, Batch>,
@@ -51,7 +51,7 @@ struct Load {
 struct Batch {
     load: Load,
     record: Record,
-    writers: Vec<From>,
+    writers: Vec<Requester>,
 }
 
 impl Minter {
@@ -72,7 +72,7 @@ impl Minter {
     pub(super) fn on_request(
         &mut self,
         cx: &mut LocalCx<'_>,
-        from: From,
+        from: Requester,
         key: RecordKey,
         write: SiblingWrite,
     ) {
@@ -152,7 +152,7 @@ impl Minter {
         cx: &mut LocalCx<'_>,
         load: Load,
         set: &Siblings,
-        writers: Vec<From>,
+        writers: Vec<Requester>,
         sync: Sync,
     ) {
         let Ok(record) = set.to_record() else {
@@ -232,7 +232,7 @@ fn apply(
     cx: &LocalCx<'_>,
     load: &Load,
     set: &Siblings,
-    from: &From,
+    from: &Requester,
     write: &SiblingWrite,
 ) -> Result<Siblings, Refusal> {
     if from.ring != load.ring {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use torc_ring::layout::IndexOrigin;
 use torc_ring::{BucketId, ConfigVersion, ConflictMode, NodeId};
 
-use super::{From, accept, refusal_of, refuse, stale};
+use super::{Requester, accept, refusal_of, refuse, stale};
 use crate::io::index_state::IndexState;
 use crate::io::store::{CommitId, Found, Query, ReadId, StateKey, StoreError, Sync, Write};
 use crate::mutant::Mutant;
@@ -29,19 +29,24 @@ const WATCHES_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub(crate) struct Scanner {
-    reads: BTreeMap<ReadId, (From, Box<ScanRequest>)>,
+    reads: BTreeMap<ReadId, (Requester, Box<ScanRequest>)>,
     /// Pages that wait for an fsync.
-    syncing: BTreeMap<CommitId, (From, ScanPage)>,
+    syncing: BTreeMap<CommitId, (Requester, ScanPage)>,
     /// The keys to sweep once a commit has merged their deletions.
     deletions: BTreeMap<CommitId, Vec<RecordKey>>,
     /// The added indexes that are known to be complete on this node.
     built: BTreeMap<BucketId, ConfigVersion>,
     /// By bucket, coordinator and watcher.
-    watches: BTreeMap<(BucketId, NodeId, u64), (From, KeyRange)>,
+    watches: BTreeMap<(BucketId, NodeId, u64), (Requester, KeyRange)>,
 }
 
 impl Scanner {
-    pub(super) fn scan(&mut self, cx: &mut LocalCx<'_>, from: From, request: Box<ScanRequest>) {
+    pub(super) fn scan(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: Requester,
+        request: Box<ScanRequest>,
+    ) {
         if self.reads.len() + self.syncing.len() >= SCANS_MAX {
             return refuse(cx, &from, "scan", Refusal::Overloaded);
         }
@@ -125,7 +130,7 @@ impl Scanner {
     pub(super) fn watch(
         &mut self,
         cx: &mut LocalCx<'_>,
-        from: &From,
+        from: &Requester,
         bucket: BucketId,
         range: KeyRange,
         watcher: u64,
@@ -136,12 +141,13 @@ impl Scanner {
         }
         // The trace would keep the whole frame in memory.
         let trace = Bytes::new();
-        self.watches.insert(id, (From { trace, ..*from }, range));
+        self.watches
+            .insert(id, (Requester { trace, ..*from }, range));
     }
 
     /// Notifies and removes the watches whose range holds a key that was written.
     pub(super) fn fire(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey) {
-        if self.watches.is_empty() {
+        if self.watches.is_empty() || cx.topo.is_internal(key) {
             return;
         }
         let of_bucket = (key.bucket, NodeId(0), 0)..=(key.bucket, NodeId(u64::MAX), u64::MAX);
@@ -177,7 +183,7 @@ fn may_have_unsynced_votes(cx: &LocalCx<'_>, bucket: BucketId, page: &ScanPage) 
 }
 
 /// Makes the coordinator read each key from its acceptors.
-fn reply_without_votes(cx: &mut LocalCx<'_>, from: &From, mut page: ScanPage) {
+fn reply_without_votes(cx: &mut LocalCx<'_>, from: &Requester, mut page: ScanPage) {
     for entry in &mut page.entries {
         (entry.is_vote, entry.record) = (false, None);
     }

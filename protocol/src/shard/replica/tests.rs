@@ -25,13 +25,16 @@ fn metrics_have_these_labels() {
 #[test]
 fn watches_are_bounded_fire_once_and_expire() {
     use crate::fixture::{START, key, local_cx, tombstone};
-    let (mut cx, mut replica) = (local_cx(3), Replica::new());
+    let (mut cx, mut replica) = (
+        local_cx(3),
+        Replica::new(&ShardSettings::new(NodeId(1), 0, 1)),
+    );
     crate::fixture::edit(&mut cx.topo, |topo| {
         topo.settings.watchers_max = 4;
     });
     let known = Some(tombstone(1).digest());
     let watch = |replica: &mut Replica, cx: &mut LocalCx<'_>, op: u64, partition: u64| {
-        let from = From {
+        let from = Requester {
             node: NodeId(1),
             op: OpId::new(0, op),
             ring: cx.topo.ring_version(),
@@ -63,14 +66,14 @@ fn watches_are_bounded_fire_once_and_expire() {
 #[test]
 fn write_is_in_flight_from_read_to_commit() {
     use crate::fixture::{START, key, tombstone};
-    let from = From {
+    let from = Requester {
         node: NodeId(1),
         op: OpId::new(0, 1),
         ring: RingVersion(3),
         deadline: START.mono,
         trace: Bytes::new(),
     };
-    let mut replica = Replica::new();
+    let mut replica = Replica::new(&ShardSettings::new(NodeId(1), 0, 1));
     assert!(!replica.has_writes());
     let commit = Commit {
         from: from.clone(),
@@ -84,7 +87,7 @@ fn write_is_in_flight_from_read_to_commit() {
     let below = [3, 4].map(|ring| replica.has_commits_below(RingVersion(ring)));
     assert_eq!(below, [false, true]);
     replica.commits.clear();
-    let why = Why::BeforeWrite {
+    let why = ReadPurpose::BeforeWrite {
         key: key(0),
         record: tombstone(1),
         purpose: WritePurpose::Client,

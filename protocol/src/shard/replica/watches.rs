@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{From, Replica, Watch, Why, refuse};
+use super::{ReadPurpose, Replica, Requester, Watch, refuse};
 use crate::io::store::Query;
 use crate::shard::local::LocalCx;
 use crate::types::time::Mono;
@@ -13,13 +13,13 @@ impl Replica {
     pub(super) fn watch(
         &mut self,
         cx: &mut LocalCx<'_>,
-        from: &From,
+        from: &Requester,
         key: &RecordKey,
         known: Option<Digest>,
     ) {
         // Copy the key and trace, so that a long-lived watch does not keep the whole message in memory.
         let (key, trace) = (key.detached(), Bytes::copy_from_slice(&from.trace));
-        let from = From { trace, ..*from };
+        let from = Requester { trace, ..*from };
         if self.watch_count >= cx.topo.settings.watchers_max {
             refuse(cx, &from, "watch", Refusal::Overloaded);
             return;
@@ -36,12 +36,13 @@ impl Replica {
         self.watch_count += 1;
         let tree = cx.topo.tree_of(&key);
         let query = Query::Record(key.clone());
-        self.look(cx, from, Why::Watch { key, known }, tree, query);
+        self.look(cx, from, ReadPurpose::Watch { key, known }, tree, query);
     }
 
     /// Notifies and removes the key's watches whose known state differs from `now`.
     pub(crate) fn fire(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey, now: Option<Digest>) {
         self.scanner.fire(cx, key);
+        self.logs.fire(cx, key);
         if self.watch_count == 0 {
             return;
         }
@@ -67,6 +68,7 @@ impl Replica {
     /// Drops expired watches.
     pub(crate) fn expire_watches(&mut self, now: Mono) {
         self.scanner.expire_watches(now);
+        self.logs.expire_waits(now);
         if self.watch_count == 0 {
             return;
         }

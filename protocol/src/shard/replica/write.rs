@@ -1,18 +1,19 @@
 //! Merges replicated records into the store.
 
-use super::{Commit, From, Replica, Why, accept, admit_write, purpose_name, refuse};
+use super::{Commit, ReadPurpose, Replica, Requester, accept, admit_write, purpose_name, refuse};
 use crate::conflict;
 use crate::io::store::{Query, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
+use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::wire::message::{Refusal, ReplyKind, WritePurpose};
 
 impl Replica {
     /// Commits at once if the version is certainly the newest; otherwise reads the stored record first.
-    pub(super) fn write(&mut self, cx: &mut LocalCx<'_>, from: From, why: Why) {
-        let Why::BeforeWrite {
+    pub(super) fn write(&mut self, cx: &mut LocalCx<'_>, from: Requester, why: ReadPurpose) {
+        let ReadPurpose::BeforeWrite {
             key,
             record,
             purpose,
@@ -32,10 +33,10 @@ impl Replica {
                 stored,
                 purpose,
             };
-            self.commit(cx, commit, record, fsync);
+            self.commit(cx, commit, record, fsync, floor);
         } else {
             let query = Query::Record(key.clone());
-            let why = Why::BeforeWrite {
+            let why = ReadPurpose::BeforeWrite {
                 key,
                 record,
                 purpose,
@@ -50,11 +51,11 @@ impl Replica {
     pub(super) fn write_over(
         &mut self,
         cx: &mut LocalCx<'_>,
-        from: From,
-        why: Why,
+        from: Requester,
+        why: ReadPurpose,
         found: Option<&Record>,
     ) {
-        let Why::BeforeWrite {
+        let ReadPurpose::BeforeWrite {
             key,
             record,
             purpose,
@@ -84,7 +85,7 @@ impl Replica {
                 stored,
                 purpose,
             };
-            self.commit(cx, commit, record, fsync);
+            self.commit(cx, commit, record, fsync, floor);
         }
     }
 
@@ -92,11 +93,11 @@ impl Replica {
     pub(super) fn merge_siblings(
         &mut self,
         cx: &mut LocalCx<'_>,
-        from: From,
-        why: Why,
+        from: Requester,
+        why: ReadPurpose,
         found: Option<&Record>,
     ) {
-        let Why::BeforeWrite {
+        let ReadPurpose::BeforeWrite {
             key,
             record,
             purpose,
@@ -128,7 +129,7 @@ impl Replica {
                     stored,
                     purpose,
                 };
-                self.commit(cx, commit, merged, fsync);
+                self.commit(cx, commit, merged, fsync, floor);
             }
         }
     }
@@ -139,6 +140,7 @@ impl Replica {
         commit: Commit,
         record: Record,
         fsync: bool,
+        floor: Hlc,
     ) {
         // The open commit will respond. Writing every retransmission would multiply the load on a slow disk.
         let request = (commit.from.node, commit.from.op);
@@ -158,8 +160,13 @@ impl Replica {
         let sync = if fsync { Sync::Fsync } else { Sync::Policy };
         self.mutant.before_commit(cx, &commit, &record);
         let key = commit.key.clone();
-        cx.floors.touch(cx.topo.tree_of(&key), &key, &record);
-        let id = cx.commit(Owner::Replica, vec![Write::merge(key, record)], sync);
+        let tree = cx.topo.tree_of(&key);
+        cx.floors.touch(tree, &key, &record);
+        let floor = match commit.purpose {
+            WritePurpose::Repair => cx.floors.logged_up_to(tree, floor),
+            WritePurpose::Client | WritePurpose::Hint => floor,
+        };
+        let id = cx.commit_copies(Owner::Replica, vec![Write::merge(key, record)], sync, floor);
         self.committing.insert(request, id);
         self.commits.insert(id, commit);
     }

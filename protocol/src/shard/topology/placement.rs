@@ -1,24 +1,38 @@
 //! Which partitions of which buckets a shard holds, and which buckets a config moves.
 //!
-//! Buckets with the same replica counts have the same replicas, so placement is computed once per group. A config
+//! Buckets with the same replica settings have the same replicas, so placement is computed once per group. A config
 //! then costs time in proportion to buckets plus partitions, not to their product.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use torc_ring::{Bucket, BucketId, Config, PartitionId};
+use torc_ring::{Bucket, BucketId, Config, PartitionId, Replicas};
 
 use super::TreeId;
 use crate::io::shard::View;
 use crate::shard::settings::ShardSettings;
 
-/// Returns the config's buckets, grouped by their replica counts. Groups and their buckets are ordered by id.
+/// The settings that determine a bucket's replicas: `n` and `replicas`, in the current ring and in the target ring.
+pub(crate) type PlacementKey<'a> = (u8, u8, &'a Replicas, &'a Replicas);
+
+pub(crate) fn placement_key<'a>(config: &'a Config, bucket: &'a Bucket) -> PlacementKey<'a> {
+    (
+        bucket.n,
+        config.target_replicas(bucket),
+        &bucket.replicas,
+        config.target_setting(bucket),
+    )
+}
+
+/// Returns the config's buckets, grouped by their replica settings. Groups and their buckets are ordered by id.
 pub(crate) fn placement_groups(config: &Config) -> Vec<Vec<&Bucket>> {
-    let mut groups: BTreeMap<(u8, u8), Vec<&Bucket>> = BTreeMap::new();
+    let mut groups: BTreeMap<PlacementKey<'_>, Vec<&Bucket>> = BTreeMap::new();
     for bucket in &config.buckets {
-        let counts = (bucket.n, config.target_replicas(bucket));
-        groups.entry(counts).or_default().push(bucket);
+        groups
+            .entry(placement_key(config, bucket))
+            .or_default()
+            .push(bucket);
     }
     let mut groups: Vec<_> = groups.into_values().collect();
     for group in &mut groups {
@@ -62,7 +76,7 @@ impl Placement {
                 owners.contains(settings.node)
             };
             let partitions: Arc<[_]> = shard_partitions(settings, view).filter(owned).collect();
-            // By the replica counts that a bucket had before.
+            // By the replica settings that a bucket had before.
             let mut unchanged = BTreeMap::new();
             for bucket in group {
                 placement.len += partitions.len();
@@ -70,7 +84,7 @@ impl Placement {
                 let stays = before.is_some_and(|before| {
                     before.bucket(bucket.id).is_some_and(|old| {
                         *unchanged
-                            .entry((old.n, before.config.target_replicas(old)))
+                            .entry(placement_key(&before.config, old))
                             .or_insert_with(|| same_replicas(settings, before, old, view, bucket))
                     })
                 });
@@ -133,7 +147,7 @@ fn same_replicas(
 ) -> bool {
     shard_partitions(settings, view).all(|partition| {
         before.ring.owners_of(old, partition) == view.ring.owners_of(new, partition)
-            && before.ring.stand_ins(old.n, partition) == view.ring.stand_ins(new.n, partition)
+            && before.ring.stand_ins_of(old, partition) == view.ring.stand_ins_of(new, partition)
     })
 }
 

@@ -34,12 +34,18 @@ impl Cluster {
         let node = self.node(id);
         let (commit, batch) = node.commits.pop_front()?;
         let sync = batch.sync;
+        let bytes = batch.writes.iter().map(|write| match write {
+            Write::Merge { key, record, .. } => key.key.len() + record.len(),
+            _ => 0,
+        });
+        let bytes: usize = bytes.sum();
         if result.is_ok() {
             batch
                 .writes
                 .into_iter()
                 .for_each(|write| node.tables.apply(write));
         }
+        self.record_bytes += bytes;
         self.input(id, Input::Committed(commit, result));
         Some(sync)
     }
@@ -94,6 +100,39 @@ impl Cluster {
         reads
             .filter(|(_, query, _)| matches!(query, Query::Keys { .. } | Query::Page { .. }))
             .count()
+    }
+
+    /// Counts the node's registers with an intent or commit record, and its markers of them.
+    pub fn unsettled(&self, id: NodeId) -> usize {
+        let tables = &self.peek(id).tables;
+        let markers = tables
+            .states
+            .keys()
+            .filter(|key| matches!(key, StateKey::Unsettled(..)));
+        markers.count()
+            + tables
+                .records
+                .values()
+                .filter(|it| it.is_unsettled())
+                .count()
+    }
+
+    /// Returns the number of entries in the node's change logs.
+    pub fn log_len(&self, id: NodeId) -> usize {
+        self.peek(id)
+            .tables
+            .logs
+            .values()
+            .map(|log| log.entries.len())
+            .sum()
+    }
+
+    /// Returns a node's change logs, for a test to roll them back.
+    pub fn logs(
+        &mut self,
+        id: NodeId,
+    ) -> &mut BTreeMap<torc_ring::BucketId, torc_protocol::io::change_log::MemoryLog> {
+        &mut self.node(id).tables.logs
     }
 
     pub fn index_len(&self, id: NodeId) -> usize {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, RequestId};
+use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, RequestId, StepId};
 use torc_protocol::floor::{FloorStatus, Mark};
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::memory_store::Tables;
@@ -32,6 +32,7 @@ pub const E: NodeId = NodeId(5);
 pub const F: NodeId = NodeId(6);
 
 pub type Tune = fn(NodeId, &mut ShardSettings);
+pub type Filter = fn(&PeerMessage) -> bool;
 
 struct Node {
     id: NodeId,
@@ -51,6 +52,10 @@ struct Node {
 }
 
 pub struct Cluster {
+    /// Steps of multi-step operations that have not started.
+    pub steps: VecDeque<(NodeId, StepId, ClientRequest)>,
+    pub hold_steps: bool,
+    running_steps: BTreeMap<RequestId, StepId>,
     nodes: Vec<Node>,
     tune: Tune,
     pub now: Now,
@@ -61,10 +66,14 @@ pub struct Cluster {
     inbox: VecDeque<(NodeId, NodeId, PeerMessage)>,
     /// Message latency, in microseconds.
     pub delay: u64,
+    /// Whether the latency applies only between regions.
+    pub delays_only_regions: bool,
     on_the_way: VecDeque<(Mono, (NodeId, NodeId, PeerMessage))>,
     /// Messages between nodes, lost ones included.
     pub sent: usize,
     pub sent_rings: Vec<RingVersion>,
+    /// If set, the encoded bytes that each node has sent to each other node.
+    pub traffic: Option<BTreeMap<(NodeId, NodeId), usize>>,
     /// Every message is delivered twice.
     pub duplicate: bool,
     pub newer: BTreeSet<(NodeId, NodeId)>,
@@ -76,8 +85,14 @@ pub struct Cluster {
     pub sync_bytes: usize,
     /// Bytes of the pages that nodes have sent for scans.
     pub scan_bytes: usize,
+    /// Bytes of the keys and records that all nodes have written.
+    pub record_bytes: usize,
     /// Whether all floor messages are dropped.
     pub lose_floor_messages: bool,
+    /// Messages from and to this node are lost if they match.
+    pub lose: Option<(NodeId, Filter)>,
+    /// The time that clients wait, in microseconds.
+    pub timeout: u64,
 }
 
 impl Cluster {
@@ -111,13 +126,18 @@ impl Cluster {
             now,
             replies: BTreeMap::new(),
             requests: 0,
+            steps: VecDeque::new(),
+            hold_steps: false,
+            running_steps: BTreeMap::new(),
             cuts: BTreeSet::new(),
             lost: Vec::new(),
             inbox: VecDeque::new(),
             delay: 0,
+            delays_only_regions: false,
             on_the_way: VecDeque::new(),
             sent: 0,
             sent_rings: Vec::new(),
+            traffic: None,
             duplicate: false,
             newer: BTreeSet::new(),
             drained: BTreeSet::new(),
@@ -125,7 +145,10 @@ impl Cluster {
             repairs: false,
             sync_bytes: 0,
             scan_bytes: 0,
+            record_bytes: 0,
             lose_floor_messages: false,
+            lose: None,
+            timeout: 2 * SECOND,
         };
         for id in 1..=count {
             cluster.configure(NodeId(id));
@@ -167,7 +190,7 @@ impl Cluster {
     pub fn client_of(&mut self, bucket: BucketId, id: NodeId, op: ClientOp) -> RequestId {
         self.requests += 1;
         let request = RequestId(self.requests);
-        let deadline = self.now.mono.plus(2 * SECOND);
+        let deadline = self.now.mono.plus(self.timeout);
         let body = ClientRequest {
             deadline,
             trace: Bytes::from_static(b"t"),
@@ -265,8 +288,12 @@ impl Cluster {
         settings.store_empty = node.tables.records.is_empty();
         node.shard = Shard::new(settings, &node.totals(), now);
         for (key, mark) in &node.tables.states {
-            if let StateKey::Floor(bucket, partition) = key {
-                node.shard.restore_floor(*bucket, *partition, mark);
+            match *key {
+                StateKey::Floor(bucket, partition) => {
+                    node.shard.restore_floor(bucket, partition, mark);
+                }
+                StateKey::Unsettled(bucket, token) => node.shard.restore_unsettled(bucket, token),
+                _ => {}
             }
         }
     }
@@ -330,9 +357,22 @@ impl Cluster {
         }
     }
 
+    /// Submits the oldest waiting step to its node, and returns it.
+    pub fn start_step(&mut self) -> Option<ClientOp> {
+        let (node, step, body) = self.steps.pop_front()?;
+        self.requests += 1;
+        let (request, op) = (RequestId(self.requests), body.op.clone());
+        self.running_steps.insert(request, step);
+        self.input(node, Input::Client(request, body));
+        Some(op)
+    }
+
     /// Delivers all messages, commits and reads that are not held, until none is left.
     pub fn settle(&mut self) {
         loop {
+            if !self.hold_steps && self.start_step().is_some() {
+                continue;
+            }
             if let Some((from, to, message)) = self.inbox.pop_front() {
                 for _ in 0..=usize::from(self.duplicate) {
                     self.input(to, Input::Peer(from, message.clone()));
@@ -361,7 +401,12 @@ impl Cluster {
         let mut applied = None;
         while let Some(output) = self.node(id).shard.next_output() {
             match output {
+                Output::Step(step, request) => self.steps.push_back((id, step, *request)),
                 Output::Reply(request, reply) => {
+                    if let Some(step) = self.running_steps.remove(&request) {
+                        self.input(id, Input::StepDone(step, reply));
+                        continue;
+                    }
                     assert!(
                         self.replies.insert(request, reply).is_none(),
                         "a request got two replies"
@@ -369,6 +414,10 @@ impl Cluster {
                 }
                 Output::Send(to, message) => {
                     self.sent += 1;
+                    if let Some(traffic) = &mut self.traffic {
+                        *traffic.entry((id, to)).or_default() +=
+                            wire::encode(&message, &mut BytesMut::new()).expect("encodes");
+                    }
                     if let PeerBody::Request(request) = &message.body {
                         self.sent_rings.push(request.ring);
                     }
@@ -385,9 +434,18 @@ impl Cluster {
                             wire::encode(&message, &mut BytesMut::new()).expect("encodes");
                     }
                     let floor = matches!(message.body, PeerBody::Floor(_));
-                    if self.cuts.contains(&(id, to)) || (floor && self.lose_floor_messages) {
+                    let matches = self.lose.is_some_and(|(node, filter)| {
+                        (node == id || node == to) && filter(&message)
+                    });
+                    if self.cuts.contains(&(id, to))
+                        || matches
+                        || (floor && self.lose_floor_messages)
+                    {
                         self.lost.push((id, to, message));
-                    } else if self.delay > 0 {
+                    } else if self.delay > 0
+                        && !(self.delays_only_regions
+                            && self.peek(id).view.ring.same_region(id, to))
+                    {
                         let at = self.now.mono.plus(self.delay);
                         self.on_the_way.push_back((at, (id, to, message)));
                     } else {
@@ -551,6 +609,7 @@ pub fn member(id: u64) -> Member {
         weight: 100,
         peer: format!("h:{id}"),
         http: format!("h:{}", 100 + id),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     }
 }
 

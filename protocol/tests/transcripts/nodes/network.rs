@@ -27,6 +27,13 @@ impl Cluster {
         self.cuts.clear();
     }
 
+    /// Delivers the lost messages that match, late.
+    pub fn deliver_lost(&mut self, filter: super::Filter) {
+        let lost = self.lost.iter().filter(|(.., message)| filter(message));
+        self.inbox.extend(lost.cloned());
+        self.settle();
+    }
+
     /// Returns the node's requests that a network partition dropped.
     pub fn lost_requests(&self, id: NodeId) -> Vec<(NodeId, Request)> {
         let of = |(from, to, message): &(NodeId, NodeId, PeerMessage)| match &message.body {
@@ -69,7 +76,7 @@ impl Cluster {
         purpose: WritePurpose,
     ) -> Option<ReplyKind> {
         let ring = self.ring(to);
-        self.ask((to, from), ring, write_kind(key, record, purpose))
+        self.ask(to, from, ring, write_kind(key, record, purpose))
     }
 
     pub fn ask_write_at(
@@ -81,7 +88,8 @@ impl Cluster {
         record: Record,
     ) -> Option<ReplyKind> {
         self.ask(
-            (to, from),
+            to,
+            from,
             ring,
             write_kind(key, record, WritePurpose::Client),
         )
@@ -91,7 +99,8 @@ impl Cluster {
     pub fn ask_stand_in(
         &mut self,
         to: NodeId,
-        (from, target): (NodeId, NodeId),
+        from: NodeId,
+        target: NodeId,
         key: &[u8],
         record: Record,
     ) -> Option<ReplyKind> {
@@ -101,12 +110,13 @@ impl Cluster {
             key: record_key(key),
             record,
         };
-        self.ask((to, from), ring, kind)
+        self.ask(to, from, ring, kind)
     }
 
     fn ask(
         &mut self,
-        (to, from): (NodeId, NodeId),
+        to: NodeId,
+        from: NodeId,
         ring: RingVersion,
         kind: RequestKind,
     ) -> Option<ReplyKind> {

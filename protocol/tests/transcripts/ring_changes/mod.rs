@@ -9,6 +9,7 @@ mod joining;
 mod leaving;
 mod plans;
 mod recovery;
+mod regions;
 mod stale;
 mod storms;
 mod upgrade;

@@ -239,6 +239,38 @@ fn future_version_blocks_key_until_offset_raise() {
 }
 
 #[test]
+fn write_in_flight_during_offset_raise_does_not_succeed_in_vain() {
+    let mut cluster = Cluster::new(3);
+    let future = receive_version_from(&mut cluster, YEAR);
+    cluster.plant_behind_the_back(B, KEY, Record::tombstone(future));
+    cluster.isolate(A);
+    let [in_vain, other] = [KEY, b"other"].map(|key| cluster.client(A, put(key, b"v")));
+    cluster.settle();
+    assert_eq!((cluster.reply(in_vain), cluster.reply(other)), (None, None));
+
+    cluster.heal();
+    let config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
+    let ordering = future.hlc.micros() + SECOND;
+    let raised = View::new(config.with_ordering_time(ordering, cluster.now.wall.0));
+    for node in cluster.ids() {
+        cluster.apply_view(node, &raised);
+    }
+    cluster.advance(SECOND);
+    let reply = cluster.reply(in_vain);
+    let is_unknown = matches!(
+        reply,
+        Some(ClientReply::Failed(ClientError::Quorum {
+            maybe_applied: true,
+            ..
+        }))
+    );
+    assert!(is_unknown, "{reply:?}");
+    assert!(stored(cluster.reply(other)).is_some());
+    cluster.write(A, KEY, b"now");
+    assert_eq!(cluster.value(B, KEY), Some("now".into()));
+}
+
+#[test]
 fn drift_and_impossible_versions_raise_no_offset() {
     for ahead in [119 * SECOND, 70 * YEAR] {
         let mut cluster = Cluster::new(1);

@@ -118,6 +118,8 @@ fn read_hedges_past_a_slow_replica() {
         "the read hedges if and only if the first replica is slow"
     );
     assert!(waited, "B is asked before C: equal latency, lower id");
+    let overdue = Event::Overdue(read, vec![B]);
+    assert!(cluster.events(A).contains(&overdue));
 }
 
 #[test]

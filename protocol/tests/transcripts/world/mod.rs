@@ -99,6 +99,9 @@ pub(crate) enum Flags {
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) name: String,
+    pub(crate) region: String,
+    /// The last round trips given to its shards.
+    pub(crate) round_trips: Vec<(NodeId, u64)>,
     pub(crate) flags: Flags,
     pub(crate) disk: BTreeMap<StateKey, Bytes>,
     pub(crate) machine: Option<Cluster>,
@@ -152,6 +155,8 @@ pub(crate) struct World {
     next_admin: u64,
     /// Maximum duration of a transfer or recovery, in microseconds.
     pub(crate) cover_delay: u64,
+    /// The extra delay of a message between regions, in microseconds.
+    pub(crate) wan_delay: u64,
     pub(crate) bootstrap_version: torc_ring::ClusterVersion,
     #[cfg(feature = "mutants")]
     pub(crate) mutant: Option<torc_protocol::mutant::Mutant>,
@@ -165,6 +170,7 @@ pub(crate) fn member(index: usize) -> Member {
         weight: WEIGHT_DEFAULT,
         peer: format!("127.0.0.1:{}", 7000 + index),
         http: format!("127.0.0.1:{}", 8000 + index),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     }
 }
 
@@ -184,6 +190,7 @@ impl World {
             replies: BTreeMap::new(),
             next_admin: 0,
             cover_delay: 300 * MS,
+            wan_delay: 0,
             bootstrap_version: torc_ring::ClusterVersion::LATEST,
             #[cfg(feature = "mutants")]
             mutant: None,
@@ -223,6 +230,8 @@ impl World {
         self.nodes.push(Node {
             id: own.id,
             name: own.name,
+            region: own.region,
+            round_trips: Vec::new(),
             flags,
             disk: BTreeMap::new(),
             machine: None,
@@ -283,6 +292,7 @@ impl World {
         let mut own = member(index);
         own.id = self.nodes[index].id;
         own.name.clone_from(&self.nodes[index].name);
+        own.region.clone_from(&self.nodes[index].region);
         let seed = self.rng.next_u64();
         let node = &mut self.nodes[index];
         if node.machine.is_some()
@@ -668,6 +678,7 @@ impl World {
                 node.served.extend(node.ring);
             }
             ClusterOutput::Recovered => node.lost = false,
+            ClusterOutput::RoundTrips(round_trips) => node.round_trips = round_trips,
             ClusterOutput::MajorityTime(time) => node.expiry_time = Some(time.wall),
             ClusterOutput::ClockConfirmed(confirmed) => node.confirmed = confirmed,
             ClusterOutput::ClockTrusted(trusted) => node.trusted = trusted,
@@ -754,7 +765,9 @@ impl World {
         }
         let copies = 1 + u64::from(self.one_in(self.weather.double));
         for _ in 0..copies {
-            let delay = self.rng.between(MS / 10, self.weather.delay);
+            let crosses = self.nodes[from].region != self.nodes[index].region;
+            let delay =
+                self.rng.between(MS / 10, self.weather.delay) + u64::from(crosses) * self.wan_delay;
             let frame = frame.clone();
             self.after(
                 delay,

@@ -15,6 +15,7 @@ pub(crate) fn member(id: u64, weight: u32, zone: usize) -> Member {
         weight,
         peer: format!("n{id}:7001"),
         http: format!("n{id}:8081"),
+        region: torc_ring::DEFAULT_REGION.to_owned(),
     }
 }
 

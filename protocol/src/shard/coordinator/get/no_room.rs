@@ -22,10 +22,10 @@ impl Phase {
 }
 
 impl Get {
-    /// Whether reading all replicas is valid: the partition is not moving, and no replica may have lost records.
+    /// Whether reading all replicas is valid: the quorum is one count, and no replica may have lost records.
     pub(super) fn may_ask_all(&self, merged: Option<&Record>) -> bool {
         let (need, all) = (&self.plan.need, self.plan.repair_need.nodes());
-        !need.is_joint()
+        need.is_single_count()
             && need.nodes().len() == all.len()
             && merged.is_none_or(conflict::greatest_wins)
     }

@@ -4,12 +4,13 @@
 //! request arrived. A ballot carries one proposal; after any failure the next round prepares again.
 
 use bytes::Bytes;
-use torc_ring::NodeId;
+use torc_ring::{Feature, NodeId};
 
 use super::cache::Chosen;
-use super::mutants;
-use crate::conflict::register::{Action, RoundContext, State, first_ballot, next_ballot};
+use super::{mutants, replies};
+use crate::conflict::register::{KeyedReceipt, RoundContext, State, first_ballot, next_ballot};
 use crate::io::shard::Event;
+use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
 use crate::shard::coordinator::put::RETRY_OLDER;
 use crate::shard::effects::{Owner, RequestHeader};
@@ -25,7 +26,7 @@ use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
 /// Silent acceptors get the request again after this many microseconds.
 const RESEND: u64 = 250 * MS;
 /// Timeout of a request to an acceptor, in microseconds. One round serves clients with different deadlines.
-const ACCEPTOR_TIMEOUT: u64 = 2 * SECOND;
+pub(super) const ACCEPTOR_TIMEOUT: u64 = 2 * SECOND;
 /// Maximum number of times that the backoff after a conflict doubles, starting from one millisecond.
 const BACKOFF_DOUBLINGS: u32 = 8;
 /// Memory of a waiting request besides its payload, in bytes.
@@ -38,7 +39,7 @@ pub(super) struct Waiter {
     op: OpId,
     deadline: Mono,
     request: ProposerRequest,
-    /// The reply if the current round succeeds; `None` if the request came too late for it.
+    /// The reply if the current round succeeds; `None` if the request must wait for the next one.
     reply: Option<RegisterReply>,
 }
 
@@ -58,14 +59,20 @@ pub(super) struct Proposal {
     chosen: Option<Chosen>,
     /// The next ballot must be above this.
     highest_ballot: Hlc,
+    /// A ballot that an acceptor has promised, learned after its round had a majority.
+    outbid: Option<Version>,
     conflicts: u32,
     phase: Phase,
     /// Has a new operation id in each phase.
-    ask: RequestHeader,
+    header: RequestHeader,
     acceptors: Need,
     tally: Tally,
+    /// The acceptors that were asked to pass the last accept on within their regions.
+    relays: Vec<NodeId>,
     /// The floor and the register of each acceptor that has promised.
     promises: Vec<(Hlc, Option<Record>)>,
+    /// While the archive is consulted: the state to continue from, and the receipts found so far.
+    archiving: Option<(State, Vec<KeyedReceipt>)>,
     disk_full: bool,
     wake: Option<Mono>,
 }
@@ -85,9 +92,10 @@ impl Waiter {
         WAITER_BYTES + self.request.weight()
     }
 
-    fn action(&self) -> Option<Action> {
+    fn idempotency_key(&self) -> Option<u64> {
         match &self.request {
-            ProposerRequest::Update(_, update) => Some(update.action),
+            ProposerRequest::Update(_, update) => update.idempotency_key,
+            ProposerRequest::Transaction(request) => request.idempotency_key(),
             ProposerRequest::Read | ProposerRequest::Probe => None,
         }
     }
@@ -106,9 +114,10 @@ impl Proposal {
             queued_bytes: 0,
             chosen,
             highest_ballot: Hlc(0),
+            outbid: None,
             conflicts: 0,
             phase: Phase::Idle,
-            ask: RequestHeader {
+            header: RequestHeader {
                 op: OpId(0),
                 ring: cx.topo.ring_version(),
                 deadline: cx.now.mono,
@@ -116,7 +125,9 @@ impl Proposal {
             },
             acceptors: Need::default(),
             tally: Tally::default(),
+            relays: Vec::new(),
             promises: Vec::new(),
+            archiving: None,
             disk_full: false,
             wake: None,
         }
@@ -128,7 +139,7 @@ impl Proposal {
 
     /// Returns the id of the current phase, or `None` if no request is waiting.
     pub(super) fn current_op(&self) -> Option<OpId> {
-        (!matches!(self.phase, Phase::Idle)).then_some(self.ask.op)
+        (!matches!(self.phase, Phase::Idle)).then_some(self.header.op)
     }
 
     pub(super) fn queued_bytes(&self) -> usize {
@@ -136,7 +147,13 @@ impl Proposal {
     }
 
     pub(super) fn take_chosen(&mut self) -> Option<Chosen> {
-        self.chosen.take()
+        self.chosen
+            .take()
+            .filter(|chosen| Some(chosen.record.version()) > self.outbid)
+    }
+
+    pub(super) fn on_outbid(&mut self, rival: Version) {
+        self.outbid = self.outbid.max(Some(rival));
     }
 
     pub(super) fn serves(&self, node: NodeId, op: OpId) -> bool {
@@ -168,20 +185,21 @@ impl Proposal {
         if !self.has_waiters(cx) {
             return;
         }
-        if let Some(chosen) = self.chosen.take()
+        if let Some(chosen) = self.take_chosen()
             && let Some(state) = State::decode(&chosen.record)
         {
             let ballot = chosen.record.version();
             self.acceptors = chosen.acceptors.clone();
-            if self.waiters.iter().all(|waiter| waiter.action().is_none())
-                && !state.has_expired(cx.topo.physical.0)
-            {
+            let changes_nothing = self.waiters.iter_mut().all(|waiter| {
+                waiter.reply = replies::peek(cx.topo, &state, &waiter.request);
+                waiter.reply.is_some()
+            });
+            if changes_nothing {
                 self.chosen = Some(chosen);
-                self.stage_reads(&state);
                 return self.broadcast(cx, "confirm", AcceptorRequest::Confirm(ballot));
             }
             if let Some(next) = next_ballot(ballot) {
-                return self.propose(cx, next, state);
+                return self.continue_from(cx, next, state, true);
             }
         }
         // The clock may have jumped while the requests waited, and a ballot would keep its time.
@@ -197,7 +215,7 @@ impl Proposal {
         let for_deletion = self
             .waiters
             .iter()
-            .all(|waiter| matches!(waiter.action(), None | Some(Action::Delete)));
+            .all(|waiter| !replies::stores_value(&waiter.request));
         self.broadcast(
             cx,
             "prepare",
@@ -207,6 +225,23 @@ impl Proposal {
                 clock,
             },
         );
+    }
+
+    /// Proposes a successor of `state`, after a visit to the archive if its idempotency keys need one.
+    fn continue_from(&mut self, cx: &mut OpCx<'_>, ballot: Version, state: State, is_chosen: bool) {
+        let keys = self.waiters.iter().filter_map(Waiter::idempotency_key);
+        let request =
+            inline_receipts_max(cx).and_then(|max| state.archive_request(keys, is_chosen, max));
+        let Some(request) = request else {
+            return self.propose(cx, ballot, state);
+        };
+        self.archiving = Some((state, Vec::new()));
+        let request = AcceptorRequest::Archive {
+            ballot,
+            clock: cx.fx.clock.peek(cx.now.wall),
+            request: Box::new(request),
+        };
+        self.broadcast(cx, "archive", request);
     }
 
     /// Applies all waiting updates to `state`, and asks the acceptors to accept the result.
@@ -230,41 +265,47 @@ impl Proposal {
                 .bucket(self.key.bucket)
                 .and_then(|bucket| bucket.ttl_ms),
         };
+        if cx.topo.has(Mutant::ExpiryIgnoresIntent) {
+            state.delete_expired(&context);
+        }
         state.expire(&context);
+        if cx.topo.is_read_only(self.key.bucket) && !cx.topo.has(Mutant::ProposerIgnoresReadOnly) {
+            state.refuse_writes();
+        }
+        let is_transaction = |it: &Waiter| matches!(it.request, ProposerRequest::Transaction(_));
+        if self.waiters.iter().any(is_transaction) {
+            // Intents are resolved first, and then the oldest request gets the key.
+            self.waiters.sort_by_key(|waiter| waiter.request.priority());
+        }
+        let inline_max = inline_receipts_max(cx);
         for waiter in &mut self.waiters {
-            if let ProposerRequest::Update(id, update) = &waiter.request {
-                let outcome = mutants::apply_again(cx.topo, &mut state, update, &context)
-                    .or_else(|| state.apply(*id, update, &context));
-                waiter.reply = Some(RegisterReply::Outcome(outcome));
+            if let Some((key, max)) = waiter.idempotency_key().zip(inline_max)
+                && !state.can_apply(key, max)
+            {
+                waiter.reply = None;
+            } else {
+                waiter.reply = replies::apply(cx.topo, &mut state, &waiter.request, &context);
             }
         }
-        self.stage_reads(&state);
-        let record = state.to_record(ballot);
-        self.broadcast(cx, "accept", AcceptorRequest::Accept { record, clock });
-    }
-
-    fn stage_reads(&mut self, state: &State) {
-        for waiter in self
-            .waiters
-            .iter_mut()
-            .filter(|waiter| waiter.action().is_none())
-        {
-            waiter.reply = Some(RegisterReply::Value(state.current().cloned()));
+        for waiter in self.waiters.iter_mut().filter(|it| it.request.is_read()) {
+            waiter.reply = Some(replies::read(cx.topo, &state, &waiter.request));
         }
+        let record = state.to_record_with(ballot, cx.topo.has(Mutant::CollectsUnsettled));
+        self.broadcast(cx, "accept", AcceptorRequest::Accept { record, clock });
     }
 
     fn broadcast(&mut self, cx: &mut OpCx<'_>, step: &'static str, request: AcceptorRequest) {
         cx.fx.event(Event::Consensus { step });
         self.set_timer(cx, None);
-        self.ask.op = cx.fx.new_op();
+        self.header.op = cx.fx.new_op();
         self.phase = Phase::Asking(request);
         self.tally = self.acceptors.tally();
         self.disk_full = false;
-        self.send(cx);
+        self.send(cx, true);
     }
 
-    /// Sends the current request to the acceptors that have not replied.
-    fn send(&mut self, cx: &mut OpCx<'_>) {
+    /// Sends the current request to the acceptors that have not replied. A value is relayed only the first time.
+    fn send(&mut self, cx: &mut OpCx<'_>, is_first: bool) {
         let Phase::Asking(request) = &self.phase else {
             return;
         };
@@ -275,22 +316,36 @@ impl Proposal {
         if self.tally.verdict() == Verdict::Unreachable || self.tally.nodes().is_empty() {
             return self.give_up(cx);
         }
-        self.ask.deadline = cx.now.mono.plus(ACCEPTOR_TIMEOUT);
-        for node in self.tally.silent() {
-            let kind = RequestKind::Acceptor {
-                key: self.key.clone(),
-                request: request.clone(),
-            };
-            cx.fx.request(cx.now, node, &self.ask, kind);
+        self.header.deadline = cx.now.mono.plus(ACCEPTOR_TIMEOUT);
+        let kind = || RequestKind::Acceptor {
+            key: self.key.clone(),
+            request: request.clone(),
+        };
+        let relays = is_first && matches!(request, AcceptorRequest::Accept { .. });
+        let mut remote = Vec::new();
+        let mut nodes: Vec<NodeId> = self.tally.silent().collect();
+        if !is_first {
+            cx.limit_resend(&mut nodes, request.weight());
         }
-        self.set_timer(cx, Some(cx.now.mono.plus(RESEND)));
+        for node in nodes {
+            if relays && cx.topo.is_remote(node) {
+                remote.push(node);
+            } else {
+                cx.fx.request(cx.now, node, &self.header, kind());
+            }
+        }
+        if !remote.is_empty() {
+            self.relays = cx.relay(remote, &self.header, &kind(), request.weight());
+        }
+        let pause = RESEND + cx.latency.crossing(self.tally.silent(), request.weight());
+        self.set_timer(cx, Some(cx.now.mono.plus(pause)));
     }
 
     pub(super) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {
         let Phase::Asking(request) = &self.phase else {
             return;
         };
-        if reply.ring != self.ask.ring || !self.tally.missing().any(|node| node == from) {
+        if reply.ring != self.header.ring || !self.tally.missing().any(|node| node == from) {
             return;
         }
         match (
@@ -302,6 +357,15 @@ impl Proposal {
                 self.tally.ack(from);
             }
             (ReplyKind::Register(RegisterReply::Accepted), false) => _ = self.tally.ack(from),
+            (ReplyKind::Register(RegisterReply::Archived(receipts)), false) => {
+                if let Some((_, found)) = &mut self.archiving {
+                    if cx.topo.has(Mutant::ArchiveReadsLastReply) {
+                        found.clear();
+                    }
+                    found.extend(receipts);
+                }
+                self.tally.ack(from);
+            }
             (ReplyKind::Register(RegisterReply::Rejected(ballot)), _) => {
                 return self.on_conflict(cx, ballot.hlc);
             }
@@ -323,10 +387,20 @@ impl Proposal {
     fn on_majority(&mut self, cx: &mut OpCx<'_>) {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Asking(AcceptorRequest::Prepare { ballot, .. }) => {
-                return match latest_state(&std::mem::take(&mut self.promises)) {
-                    Some(state) => self.propose(cx, ballot, state),
+                return match latest_state(cx, &std::mem::take(&mut self.promises)) {
+                    Some(state) => {
+                        let is_chosen = cx.topo.has(Mutant::UnchosenReceiptsArchived);
+                        self.continue_from(cx, ballot, state, is_chosen);
+                    }
                     None => self.give_up(cx),
                 };
+            }
+            Phase::Asking(AcceptorRequest::Archive {
+                ballot, request, ..
+            }) => {
+                let (mut state, found) = self.archiving.take().expect("set with the request");
+                state.on_archived(&request, &found);
+                return self.propose(cx, ballot, state);
             }
             Phase::Asking(AcceptorRequest::Accept { record, .. }) => {
                 if let Some(tombstone) = record.client_digest().filter(|_| record.is_deletion()) {
@@ -347,7 +421,7 @@ impl Proposal {
             cx.fx.answer(
                 waiter.node,
                 waiter.op,
-                self.ask.ring,
+                self.header.ring,
                 ReplyKind::Register(reply),
             );
             false
@@ -368,7 +442,12 @@ impl Proposal {
             return self.start_round(cx);
         }
         self.phase = Phase::Backoff;
-        let pause = Rng::new(self.ask.op.0).between(1, MS << self.conflicts.min(BACKOFF_DOUBLINGS));
+        // A rival in another region needs two round trips to finish.
+        let crossing = cx
+            .latency
+            .crossing(self.acceptors.nodes().iter().copied(), 0);
+        let longest = (MS << self.conflicts.min(BACKOFF_DOUBLINGS)) + crossing;
+        let pause = Rng::new(self.header.op.0).between(1, longest);
         self.set_timer(cx, Some(cx.now.mono.plus(pause)));
     }
 
@@ -377,7 +456,14 @@ impl Proposal {
         if matches!(self.phase, Phase::Backoff) {
             self.start_round(cx);
         } else if self.has_waiters(cx) {
-            self.send(cx);
+            for relay in self
+                .tally
+                .silent()
+                .filter(|node| self.relays.contains(node))
+            {
+                cx.latency.mark_silent(relay);
+            }
+            self.send(cx, false);
         }
     }
 
@@ -393,7 +479,7 @@ impl Proposal {
     pub(super) fn abort(&mut self, cx: &mut OpCx<'_>, reply: &ReplyKind) {
         for waiter in self.waiters.drain(..) {
             cx.fx
-                .answer(waiter.node, waiter.op, self.ask.ring, reply.clone());
+                .answer(waiter.node, waiter.op, self.header.ring, reply.clone());
         }
         self.chosen = None;
         self.has_waiters(cx);
@@ -402,16 +488,23 @@ impl Proposal {
     fn set_timer(&mut self, cx: &mut OpCx<'_>, at: Option<Mono>) {
         cx.fx.set_timer(
             Owner::Proposer,
-            self.ask.op,
+            self.header.op,
             std::mem::replace(&mut self.wake, at),
             at,
         );
     }
 }
 
+/// Returns the number of receipts beyond which a register archives them; `None` if the cluster cannot yet.
+fn inline_receipts_max(cx: &OpCx<'_>) -> Option<usize> {
+    let view = cx.topo.view.as_ref()?;
+    let is_supported = view.config.supports(Feature::ReceiptArchive);
+    is_supported.then_some(cx.topo.settings.inline_receipts_max)
+}
+
 /// Returns the state with the highest ballot, or `None` if that cannot be decoded. At or below the highest
 /// floor, only acceptors with that floor count: the others' records there may have been deleted.
-fn latest_state(promises: &[(Hlc, Option<Record>)]) -> Option<State> {
+fn latest_state(cx: &OpCx<'_>, promises: &[(Hlc, Option<Record>)]) -> Option<State> {
     let highest = promises.iter().map(|(floor, _)| *floor).max()?;
     let valid = promises.iter().filter_map(|(floor, record)| {
         record
@@ -420,6 +513,7 @@ fn latest_state(promises: &[(Hlc, Option<Record>)]) -> Option<State> {
     });
     match valid.max_by_key(|record| record.version()) {
         Some(record) => State::decode(record),
+        None if cx.topo.has(Mutant::CollectionForgetsIds) => Some(State::absent(Hlc(0))),
         None => Some(State::absent(highest)),
     }
 }

@@ -1,5 +1,7 @@
 //! Deliberate bugs of the write coordinator.
 
+use torc_ring::NodeId;
+
 use crate::shard::coordinator::OpCx;
 use crate::shard::coordinator::put::Put;
 use crate::types::record::{Parts, Record};
@@ -21,6 +23,15 @@ impl Put {
                 value: &value,
             };
             self.record = Record::value(parts);
+        }
+    }
+
+    /// Credits a relay's ack to all replicas of its region.
+    pub(super) fn ack_region(&mut self, cx: &OpCx<'_>, relay: NodeId) {
+        for node in self.tally.nodes().to_vec() {
+            if cx.topo.same_region(relay, node) {
+                self.tally.ack(node);
+            }
         }
     }
 

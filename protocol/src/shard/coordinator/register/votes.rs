@@ -8,6 +8,7 @@ use torc_ring::NodeId;
 use crate::io::shard::Event;
 use crate::shard::coordinator::OpCx;
 use crate::shard::effects::RequestHeader;
+use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
@@ -26,6 +27,8 @@ pub(super) struct Votes {
     ballots: Vec<(Option<Version>, Tally)>,
     values: Vec<(Option<Version>, Option<Record>)>,
     replied: Tally,
+    /// The highest floor of an acceptor that has no register.
+    floor: Hlc,
     /// Requests without a reply, and when each was sent.
     pending: Vec<(NodeId, Mono)>,
     /// The number of rounds sent to all acceptors after the first majority did not suffice.
@@ -33,10 +36,22 @@ pub(super) struct Votes {
     pub(super) due: Mono,
 }
 
+/// Identifies a state without a value or tombstone. Two reads with equal results had no write between them, not
+/// even one that is collected by now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::shard::coordinator) enum Absence {
+    /// The register of this ballot was never written. The floor would not do here, because the proposer may have
+    /// started it from another acceptor's higher floor.
+    Ballot(Version),
+    /// There is no register, and this is the voters' highest floor.
+    Floor(Hlc),
+}
+
 /// The result of a read so far.
 pub(super) enum Count {
     Pending,
-    Chosen(Option<Record>),
+    Chosen(Record),
+    Absent(Absence),
     /// A Paxos round is needed to decide.
     Undecided,
 }
@@ -45,7 +60,7 @@ impl Votes {
     /// Asks the nearest majority, and only the first of them for the value.
     pub(super) fn start(
         cx: &mut OpCx<'_>,
-        ask: &RequestHeader,
+        header: &RequestHeader,
         key: &RecordKey,
         acceptors: &Need,
     ) -> Self {
@@ -54,6 +69,7 @@ impl Votes {
             ballots: Vec::new(),
             values: Vec::new(),
             replied: acceptors.tally(),
+            floor: Hlc(0),
             pending: Vec::new(),
             retries: 0,
             due: cx.now.mono,
@@ -61,7 +77,7 @@ impl Votes {
         let mut asked = acceptors.tally();
         for node in cx.best_first(acceptors) {
             if asked.helps(node) {
-                votes.send(cx, ask, key, node, !asked.any());
+                votes.send(cx, header, key, node, !asked.any());
                 votes.due = votes
                     .due
                     .max(cx.now.mono.plus(cx.latency.hedge_after(node)));
@@ -74,7 +90,7 @@ impl Votes {
     fn send(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &RequestHeader,
+        header: &RequestHeader,
         key: &RecordKey,
         node: NodeId,
         with_value: bool,
@@ -83,16 +99,17 @@ impl Votes {
             key: key.clone(),
             request: AcceptorRequest::Read { with_value },
         };
-        cx.fx.request(cx.now, node, ask, kind);
+        cx.fx.request(cx.now, node, header, kind);
         self.pending.push((node, cx.now.mono));
     }
 
     pub(super) fn on_reply(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &RequestHeader,
+        header: &RequestHeader,
         key: &RecordKey,
         from: NodeId,
+        floor: Hlc,
         reply: ReplyKind,
     ) -> Count {
         if let Some(at) = self.pending.iter().position(|&(node, _)| node == from) {
@@ -107,6 +124,9 @@ impl Votes {
             value,
         }) = reply
         {
+            if ballot.is_none() {
+                self.floor = self.floor.max(floor);
+            }
             if with_value || ballot.is_none() {
                 self.values.push((ballot, value));
             }
@@ -120,12 +140,13 @@ impl Votes {
             if voters.verdict() == Verdict::Met
                 && let Some((_, value)) = self.values.iter().find(|(of, _)| *of == ballot)
             {
-                return Count::Chosen(value.clone());
+                let absence = ballot.map_or(Absence::Floor(self.floor), Absence::Ballot);
+                return value.clone().map_or(Count::Absent(absence), Count::Chosen);
             }
         }
         match (self.pending.is_empty(), self.retries) {
             (false, _) => Count::Pending,
-            (true, 0) => self.ask_the_rest(cx, ask, key),
+            (true, 0) => self.ask_the_rest(cx, header, key),
             (true, _) => Count::Undecided,
         }
     }
@@ -133,7 +154,7 @@ impl Votes {
     pub(super) fn on_timer(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &RequestHeader,
+        header: &RequestHeader,
         key: &RecordKey,
     ) -> Count {
         if self.retries == 0 {
@@ -146,23 +167,38 @@ impl Votes {
         } else {
             self.pending.clear();
         }
-        self.ask_the_rest(cx, ask, key)
+        self.ask_the_rest(cx, header, key)
     }
 
-    fn ask_the_rest(&mut self, cx: &mut OpCx<'_>, ask: &RequestHeader, key: &RecordKey) -> Count {
+    fn ask_the_rest(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        header: &RequestHeader,
+        key: &RecordKey,
+    ) -> Count {
         for node in self.replied.clone().missing() {
             if !cx.topo.dead.contains(&node) && self.pending.iter().all(|&(asked, _)| asked != node)
             {
-                self.send(cx, ask, key, node, true);
+                self.send(cx, header, key, node, true);
             }
         }
-        self.due = cx.now.mono.plus(STRAGGLERS << self.retries.min(3));
+        let round_trip = cx
+            .latency
+            .farthest(self.pending.iter().map(|&(node, _)| node));
+        self.due = cx
+            .now
+            .mono
+            .plus((STRAGGLERS << self.retries.min(3)) + round_trip);
         self.retries += 1;
         if self.pending.is_empty() {
             Count::Undecided
         } else {
             Count::Pending
         }
+    }
+
+    pub(super) fn awaited(&self) -> Vec<NodeId> {
+        self.pending.iter().map(|&(node, _)| node).collect()
     }
 
     pub(super) fn received(&self) -> u8 {

@@ -32,7 +32,7 @@ pub(super) struct Gather {
     pub(super) answered: Vec<NodeId>,
     /// Nodes that were not asked yet, best first.
     unasked: Vec<NodeId>,
-    pending: Vec<NodeId>,
+    pub(super) pending: Vec<NodeId>,
     refused: Vec<NodeId>,
     /// Nodes with an older config, which are asked again at `retry_at`.
     behind: Vec<NodeId>,
@@ -46,7 +46,7 @@ pub(super) struct Gather {
 impl Gather {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
-        ask: &RequestHeader,
+        header: &RequestHeader,
         request: ScanRequest,
         quorums: Quorums,
     ) -> Self {
@@ -70,7 +70,8 @@ impl Gather {
             hedge_at: cx.now.mono.plus(HEDGE),
             hedges: 0,
         };
-        gather.ask_enough(cx, ask, true);
+        gather.ask_enough(cx, header, true);
+        gather.allow_crossing(cx);
         gather
     }
 
@@ -78,7 +79,7 @@ impl Gather {
     fn ask_enough(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &RequestHeader,
+        header: &RequestHeader,
         expects_pending: bool,
     ) -> bool {
         let mut expected = self.answered.clone();
@@ -92,7 +93,7 @@ impl Gather {
             }
             // One replica of each partition sends values, and so does every substitute.
             let values = !is_first || tallies.iter().any(|it| it.helps(node) && !it.any());
-            self.send(cx, ask, node, values);
+            self.send(cx, header, node, values);
             self.pending.push(node);
             for tally in &mut tallies {
                 tally.ack(node);
@@ -101,19 +102,19 @@ impl Gather {
         self.unasked.len() < before
     }
 
-    fn send(&self, cx: &mut OpCx<'_>, ask: &RequestHeader, node: NodeId, values: bool) {
+    fn send(&self, cx: &mut OpCx<'_>, header: &RequestHeader, node: NodeId, values: bool) {
         let request = ScanRequest {
             values: values && self.request.values,
             ..self.request.clone()
         };
         cx.fx
-            .request(cx.now, node, ask, RequestKind::Scan(Box::new(request)));
+            .request(cx.now, node, header, RequestKind::Scan(Box::new(request)));
     }
 
     pub(super) fn on_reply(
         &mut self,
         cx: &mut OpCx<'_>,
-        ask: &RequestHeader,
+        header: &RequestHeader,
         from: NodeId,
         kind: ReplyKind,
     ) -> Gathered {
@@ -142,7 +143,7 @@ impl Gather {
         }
         self.pending.retain(|&node| node != from);
         if self.refused.last() == Some(&from) {
-            self.ask_enough(cx, ask, true);
+            self.ask_enough(cx, header, true);
         }
         let tallies = self.quorums.tallies(&self.answered, &self.refused);
         if tallies.iter().all(|tally| tally.verdict() == Verdict::Met) {
@@ -161,11 +162,11 @@ impl Gather {
         self.hedge_at.min(self.retry_at.unwrap_or(self.hedge_at))
     }
 
-    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>, ask: &RequestHeader) {
+    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) {
         let now = cx.now.mono;
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             for node in std::mem::take(&mut self.behind) {
-                self.send(cx, ask, node, true);
+                self.send(cx, header, node, true);
             }
         }
         if now < self.hedge_at {
@@ -173,11 +174,17 @@ impl Gather {
         }
         self.hedges += 1;
         self.hedge_at = now.plus(HEDGE << self.hedges.min(3));
-        if !self.ask_enough(cx, ask, false) {
+        if !self.ask_enough(cx, header, false) {
             for &node in &self.pending {
-                self.send(cx, ask, node, true);
+                self.send(cx, header, node, true);
             }
         }
+        self.allow_crossing(cx);
+    }
+
+    fn allow_crossing(&mut self, cx: &OpCx<'_>) {
+        let crossing = cx.latency.crossing(self.pending.iter().copied(), 0);
+        self.hedge_at = self.hedge_at.plus(crossing);
     }
 
     pub(super) fn required(&self) -> u8 {

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use torc_ring::{Bucket, ConfigVersion, NodeId, PartitionId, Quorum};
+use torc_ring::{Bucket, ConfigVersion, NodeId, PartitionId, Quorum, Replicas};
 
 use crate::io::shard::View;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
+use crate::shard::topology::placement_key;
 use crate::types::quorum::{Need, Tally};
 
 /// Partitions grouped by their replicas. A small cluster has few groups, however many partitions it has.
@@ -43,11 +44,11 @@ impl Groups {
     }
 }
 
-/// The groups under one config, by a bucket's current and target `n`.
+/// The groups under one config, by a bucket's current and target replica settings.
 #[derive(Debug, Default)]
 pub(crate) struct QuorumCache {
     version: ConfigVersion,
-    groups: BTreeMap<(u8, u8), Arc<Groups>>,
+    groups: BTreeMap<(u8, u8, Replicas, Replicas), Arc<Groups>>,
 }
 
 impl QuorumCache {
@@ -55,22 +56,24 @@ impl QuorumCache {
         if std::mem::replace(&mut self.version, view.config.version) != view.config.version {
             self.groups.clear();
         }
-        let n = (bucket.n, view.config.target_replicas(bucket));
-        let groups = self.groups.entry(n);
+        let (n, target_n, current, target) = placement_key(&view.config, bucket);
+        let groups = self
+            .groups
+            .entry((n, target_n, current.clone(), target.clone()));
         Arc::clone(groups.or_insert_with(|| Arc::new(Groups::new(view, bucket))))
     }
 }
 
 /// One read quorum for each group of partitions.
 #[derive(Debug)]
-pub(super) struct Quorums {
+pub(crate) struct Quorums {
     needs: Vec<Need>,
     /// `None` if all keys of the range are in one partition.
     groups: Option<Arc<Groups>>,
 }
 
 impl Quorums {
-    pub(super) fn new(
+    pub(crate) fn new(
         cx: &OpCx<'_>,
         cache: &mut QuorumCache,
         view: &View,
@@ -97,7 +100,7 @@ impl Quorums {
         }
     }
 
-    pub(super) fn needs(&self) -> &[Need] {
+    pub(crate) fn needs(&self) -> &[Need] {
         &self.needs
     }
 
@@ -107,7 +110,7 @@ impl Quorums {
     }
 
     /// Returns each quorum's tally of these responses and refusals.
-    pub(super) fn tallies(&self, acked: &[NodeId], failed: &[NodeId]) -> Vec<Tally> {
+    pub(crate) fn tallies(&self, acked: &[NodeId], failed: &[NodeId]) -> Vec<Tally> {
         let tally = |need: &Need| {
             let mut tally = need.tally();
             for &node in need.nodes() {

@@ -1,0 +1,62 @@
+//! `torc auth`.
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::support::args::AdminArgs;
+use crate::support::confirm::confirm;
+use crate::support::connect;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AuthCommand {
+    /// Require a token on every node
+    Enable(AdminArgs),
+    /// Stop requiring tokens
+    Disable {
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Show whether tokens are required, and which one is in use
+    Status(AdminArgs),
+}
+
+pub(crate) async fn run(command: AuthCommand) -> anyhow::Result<ExitCode> {
+    let state = |enabled| {
+        if enabled {
+            "authentication is enabled"
+        } else {
+            "authentication is disabled"
+        }
+    };
+    let (admin, enabled) = match command {
+        AuthCommand::Enable(admin) => (admin, true),
+        AuthCommand::Disable { yes, admin } => {
+            confirm(
+                yes,
+                "this opens the cluster to anyone who can reach it",
+                "Disable authentication?",
+            )?;
+            (admin, false)
+        }
+        AuthCommand::Status(admin) => {
+            let status = connect::cluster(&admin)?.auth().await?;
+            let token = status
+                .token
+                .as_ref()
+                .map(|token| format!("; using the {} token {}", token.role, token.name));
+            let text = format!("{}{}", state(status.enabled), token.unwrap_or_default());
+            admin.output.print(&status, text)?;
+            return Ok(ExitCode::SUCCESS);
+        }
+    };
+    connect::cluster(&admin)?.set_auth(enabled).await?;
+    admin
+        .output
+        .print(&json!({"enabled": enabled}), state(enabled))?;
+    Ok(ExitCode::SUCCESS)
+}

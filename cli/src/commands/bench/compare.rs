@@ -1,0 +1,84 @@
+//! `torc bench compare`: the same workload against several targets, one after the other.
+
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::bail;
+use serde::Serialize;
+use torc_loadtest::report::{Environment, Page, RUN_COLUMNS, RunResult, notes, run_rows};
+
+use super::args::{CompareArgs, plan, workload};
+use super::report::report;
+use super::run::{load, measure, probe, target};
+use crate::support::args::DATA_DEFAULT;
+use crate::support::errors::Usage;
+use crate::support::output;
+use crate::support::signals::Stops;
+
+/// Targets of one comparison.
+const TARGETS_MAX: usize = 16;
+
+/// Its JSON is an interface.
+#[derive(Debug, Serialize)]
+struct Compared {
+    targets: Vec<RunResult>,
+}
+
+pub(crate) async fn run(args: &CompareArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
+    let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
+    plan.check()?;
+    if args.target.len() > TARGETS_MAX {
+        bail!(Usage(format!(
+            "at most {TARGETS_MAX} targets can be compared"
+        )));
+    }
+    let mut targets = args
+        .target
+        .iter()
+        .map(|spec| {
+            target(spec, &args.ask, &args.drive, || {
+                vec![DATA_DEFAULT.to_owned()]
+            })
+        })
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    // Nobody's load begins before all are known to be there.
+    for target in &mut targets {
+        target.server.durability.clone_from(&args.durability);
+        probe(target, &workload, &args.drive).await?;
+    }
+    let mut stops = Stops::new()?;
+    let mut compared = Compared {
+        targets: Vec::new(),
+    };
+    for target in &targets {
+        let loaded = if args.workload.no_load {
+            None
+        } else {
+            Some(load(&plan, target, &workload, &mut stops).await?)
+        };
+        let measured = measure(target.kind.name(), &plan, target, &workload, &mut stops).await?;
+        let result = RunResult::of((target, &workload, &plan), loaded.as_ref(), &measured);
+        let stopped = result.stopped;
+        compared.targets.push(result);
+        if stopped {
+            break;
+        }
+    }
+    let title = format!("torc bench: {} side by side", workload.name);
+    let page = || Page::of_runs(&title, environment, &compared.targets);
+    let print = || print(&compared.targets);
+    report(&args.report, environment, &compared, page, print)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print(results: &[RunResult]) -> anyhow::Result<()> {
+    let rows = results.iter().flat_map(run_rows);
+    output::line(output::table(&RUN_COLUMNS, rows))?;
+    for line in results.iter().flat_map(notes) {
+        output::line(line)?;
+    }
+    for result in results {
+        output::line(format!("{}: {}", result.target.name(), result.server))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,26 @@
+//! `torc bench`: the load generator of `torc-loadtest`, its progress and its reports.
+
+pub(crate) mod args;
+mod buckets;
+mod compare;
+mod nodes;
+mod report;
+mod run;
+mod sweep;
+mod watch;
+
+use std::process::ExitCode;
+
+use torc_loadtest::report::Environment;
+
+use self::args::{BenchArgs, BenchCommand};
+use crate::support::VERSION;
+
+pub(crate) async fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
+    let environment = Environment::capture(VERSION);
+    match args.command {
+        BenchCommand::Run(args) => run::run(&args, &environment).await,
+        BenchCommand::Sweep(args) => sweep::run(&args, &environment).await,
+        BenchCommand::Compare(args) => compare::run(&args, &environment).await,
+    }
+}

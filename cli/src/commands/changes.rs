@@ -1,0 +1,184 @@
+//! `torc changes`: prints a bucket's keys and then its changes, as lines for `torc batch`.
+//!
+//! Invariant: the cursor file never covers a line that has not been written to standard output.
+
+mod cursor_file;
+mod line_output;
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::bail;
+use bytes::Bytes;
+use clap::Args;
+use torc_client::{BatchLine, BatchOp, Client, FollowEvent, FollowOptions, Follower, KeyChange};
+
+use self::cursor_file::CursorFile;
+use self::line_output::LineOutput;
+use crate::support::args::DataArgs;
+use crate::support::errors::is_read_enough;
+use crate::support::{connect, output};
+
+/// The default timeout of a request, which reads up to 1,000 keys.
+const DEADLINE: Duration = Duration::from_secs(10);
+/// Without `--follow`, an outage of this length ends the command.
+const RETRY_FOR: Duration = Duration::from_secs(30);
+/// Lines are written at the end of each page, or at this many bytes.
+const BUFFER_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Args)]
+pub(crate) struct ChangesArgs {
+    /// Only keys with this prefix
+    #[arg(long, value_name = "PREFIX")]
+    prefix: Option<OsString>,
+    /// Keep waiting for changes, and reconnect after outages
+    #[arg(long, short)]
+    follow: bool,
+    /// Resume from the cursor in this file, and update it after each page is printed; if it is missing or empty,
+    /// begin with all keys
+    #[arg(long, value_name = "FILE")]
+    cursor_file: Option<PathBuf>,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
+    let out = LineOutput::open()?;
+    args.data.deadline.get_or_insert(DEADLINE);
+    let client = connect::data(&args.data)?;
+    let prefix = args.prefix.as_deref().unwrap_or_default().as_bytes();
+    let file = args.cursor_file.as_deref();
+    let file = file.map(|path| CursorFile::open(path, prefix));
+    let mut printer = Printer {
+        out,
+        file: file.transpose()?,
+        lines: Vec::new(),
+    };
+    let mut options = FollowOptions::prefix(Bytes::copy_from_slice(prefix));
+    options.retry_for = (!args.follow).then_some(RETRY_FOR);
+    let saved = printer.file.as_ref().and_then(CursorFile::cursor);
+    options.cursor = Some(match saved {
+        Some(cursor) => cursor,
+        None => printer.scan(&client, &args.data.bucket, &options).await?,
+    });
+    let mut follower = client.follow(&args.data.bucket, options);
+    loop {
+        match printer.next(&mut follower).await? {
+            // Printing all keys again would not delete those that have vanished.
+            FollowEvent::ScanStart => bail!(
+                "the change log no longer reaches back to the cursor (cursor-gap), so deletions may have been missed; \
+                 empty the copy, remove the cursor file and start again, perhaps with a larger `changes` setting"
+            ),
+            FollowEvent::Checkpoint {
+                cursor,
+                is_caught_up,
+            } => {
+                printer.checkpoint(&cursor)?;
+                if is_caught_up && !args.follow {
+                    return Ok(ExitCode::SUCCESS);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+struct Printer {
+    out: LineOutput,
+    file: Option<CursorFile>,
+    lines: Vec<u8>,
+}
+
+impl Printer {
+    /// Prints all keys, and returns the cursor to follow. That is the cursor of an interrupted scan if there was
+    /// one, because keys that it printed may have been deleted since.
+    async fn scan(
+        &mut self,
+        client: &Client,
+        bucket: &str,
+        options: &FollowOptions,
+    ) -> anyhow::Result<String> {
+        let cursor = match self.file.as_ref().and_then(CursorFile::scan_cursor) {
+            Some(cursor) => cursor,
+            None => {
+                client
+                    .changes(bucket, options, Duration::ZERO)
+                    .await?
+                    .cursor
+            }
+        };
+        if let Some(file) = &self.file {
+            file.begin_scan(&cursor)?;
+        }
+        let mut follower = client.follow(bucket, options.clone());
+        while !matches!(self.next(&mut follower).await?, FollowEvent::ScanEnd) {}
+        self.checkpoint(&cursor)?;
+        Ok(cursor)
+    }
+
+    /// Prints changes and outages, and returns the next other event.
+    async fn next(&mut self, follower: &mut Follower) -> anyhow::Result<FollowEvent> {
+        loop {
+            match follower.next().await? {
+                FollowEvent::Change(change) => {
+                    for line in batch_lines(change) {
+                        self.lines.extend_from_slice(line.text().as_bytes());
+                        self.lines.push(b'\n');
+                    }
+                    if self.lines.len() >= BUFFER_BYTES {
+                        self.flush()?;
+                    }
+                }
+                FollowEvent::Reconnecting(error) => {
+                    let reason = error.to_string().replace(char::is_control, " ");
+                    output::note(format!("torc: reconnecting: {reason}"));
+                }
+                other => return Ok(other),
+            }
+        }
+    }
+
+    fn checkpoint(&mut self, cursor: &str) -> anyhow::Result<()> {
+        self.flush()?;
+        match &mut self.file {
+            Some(file) if file.cursor().as_deref() != Some(cursor) => {
+                self.out.sync()?;
+                file.save(cursor)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn flush(&mut self) -> anyhow::Result<()> {
+        match self.out.write(&std::mem::take(&mut self.lines)) {
+            Err(error) if is_read_enough(&error) && self.file.is_some() => bail!(
+                "the reader of standard output has exited; the cursor file may cover lines that it never processed"
+            ),
+            written => written,
+        }
+    }
+}
+
+/// Returns the operations that give a key this state in a bucket of the same conflict mode.
+fn batch_lines(change: KeyChange) -> Vec<BatchLine> {
+    let delete = |key| BatchLine::from(BatchOp::Delete { key });
+    let state = match change {
+        KeyChange::Put(state) => state,
+        KeyChange::Delete(key) => return vec![delete(key)],
+    };
+    let key = state.key;
+    // In a `siblings` bucket a put only adds a value.
+    let clear = state.context.map(|_| delete(key.clone()));
+    let puts = state.values.into_iter().map(|value| {
+        let (key, meta, value) = (key.clone(), value.meta, value.bytes);
+        let put = BatchLine::from(BatchOp::Put { key, value }).expires_ms(meta.expires_ms);
+        match meta.content_type {
+            Some(content_type) => put.content_type(&content_type),
+            None => put,
+        }
+    });
+    clear.into_iter().chain(puts).collect()
+}

@@ -1,0 +1,162 @@
+//! The file of `torc changes --cursor-file`: the cursor, and a line `prefix HEX` if it covers only a prefix.
+//!
+//! While the first scan runs, its cursor is in `FILE.scan` instead. Both files are replaced atomically.
+
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use tempfile::NamedTempFile;
+
+/// More than the cursor of the largest cluster and the longest prefix.
+const BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Debug)]
+pub(super) struct CursorFile {
+    path: PathBuf,
+    prefix_hex: String,
+    cursor: Option<String>,
+    scan_cursor: Option<String>,
+}
+
+impl CursorFile {
+    /// Reads the file, if it exists, and checks that it can be replaced.
+    pub(super) fn open(path: &Path, prefix: &[u8]) -> anyhow::Result<Self> {
+        let mut file = Self {
+            // Replace the target of a symbolic link, not the link.
+            path: fs::canonicalize(path).or_else(|_| std::path::absolute(path))?,
+            prefix_hex: prefix.iter().fold(String::new(), |mut hex, byte| {
+                let _ = write!(hex, "{byte:02x}");
+                hex
+            }),
+            cursor: None,
+            scan_cursor: None,
+        };
+        file.cursor = file.read(&file.path)?;
+        file.scan_cursor = file.read(&file.scan_path())?;
+        NamedTempFile::new_in(file.directory())
+            .with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(file)
+    }
+
+    pub(super) fn cursor(&self) -> Option<String> {
+        self.cursor.clone()
+    }
+
+    /// Returns the cursor from before a scan that did not complete.
+    pub(super) fn scan_cursor(&self) -> Option<String> {
+        self.scan_cursor.clone()
+    }
+
+    pub(super) fn begin_scan(&self, cursor: &str) -> anyhow::Result<()> {
+        self.write(&self.scan_path(), cursor)
+    }
+
+    pub(super) fn save(&mut self, cursor: &str) -> anyhow::Result<()> {
+        self.write(&self.path, cursor)?;
+        self.cursor = Some(cursor.to_owned());
+        match fs::remove_file(self.scan_path()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(error).with_context(|| format!("cannot remove {}", self.scan_path().display()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn scan_path(&self) -> PathBuf {
+        let mut path = self.path.clone().into_os_string();
+        path.push(".scan");
+        path.into()
+    }
+
+    fn directory(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
+    }
+
+    fn read(&self, path: &Path) -> anyhow::Result<Option<String>> {
+        let read = || {
+            match fs::metadata(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                metadata => ensure!(metadata?.is_file(), "it is not a regular file"),
+            }
+            let mut bytes = Vec::new();
+            File::open(path)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
+            parse(&String::from_utf8_lossy(&bytes), &self.prefix_hex)
+        };
+        read().with_context(|| format!("cannot use the cursor file {}", path.display()))
+    }
+
+    fn write(&self, path: &Path, cursor: &str) -> anyhow::Result<()> {
+        let write = || {
+            let mut file = NamedTempFile::new_in(self.directory())?;
+            writeln!(file, "{cursor}")?;
+            if !self.prefix_hex.is_empty() {
+                writeln!(file, "prefix {}", self.prefix_hex)?;
+            }
+            file.as_file().sync_data()?;
+            file.persist(path)?;
+            File::open(self.directory())?.sync_all()
+        };
+        write().with_context(|| format!("cannot write {}", path.display()))
+    }
+}
+
+/// Returns the cursor, or `None` for an empty file. A node checks whether it is intact.
+fn parse(text: &str, prefix_hex: &str) -> anyhow::Result<Option<String>> {
+    let words = text.trim_start_matches('\u{feff}').split_whitespace();
+    let is_cursor = |word: &str| {
+        let mut bytes = word.bytes();
+        bytes.all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+    };
+    let (cursor, covered) = match words.collect::<Vec<_>>()[..] {
+        [] => return Ok(None),
+        [cursor] if is_cursor(cursor) => (cursor, ""),
+        [cursor, "prefix", hex] if is_cursor(cursor) => (cursor, hex),
+        _ => bail!("it does not hold a cursor as UTF-8 text; name another file to start again"),
+    };
+    ensure!(
+        prefix_hex.starts_with(covered),
+        "it was written with another --prefix, so its cursor has skipped changes of this one"
+    );
+    Ok(Some(cursor.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursor_is_kept_for_the_same_or_a_longer_prefix() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cursor");
+        let open = |prefix: &str| CursorFile::open(&path, prefix.as_bytes());
+        open("a/").unwrap().begin_scan("first").unwrap();
+        let mut file = open("a/").unwrap();
+        assert_eq!(
+            (file.cursor(), file.scan_cursor()),
+            (None, Some("first".into()))
+        );
+        file.save("second").unwrap();
+        let file = open("a/b").unwrap();
+        assert_eq!(
+            (file.cursor(), file.scan_cursor()),
+            (Some("second".into()), None)
+        );
+        assert!(open("a").is_err() && open("b/").is_err());
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+        assert!(CursorFile::open(directory.path(), b"").is_err());
+        assert!(CursorFile::open(&directory.path().join("no/file"), b"").is_err());
+    }
+
+    #[test]
+    fn edited_files_are_read_or_refused() {
+        assert_eq!(parse(" \r\n", "").unwrap(), None);
+        let cursor = parse("\u{feff}A-_1\r\nprefix 61\r\n\r\n", "61").unwrap();
+        assert_eq!(cursor.as_deref(), Some("A-_1"));
+        for text in ["{\"op\":\"put\"}", "A B", "A\0B\0", "A\nprefix"] {
+            assert!(parse(text, "").is_err(), "{text:?}");
+        }
+    }
+}

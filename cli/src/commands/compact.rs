@@ -1,0 +1,87 @@
+//! `torc compact`: frees the disk space of deleted and overwritten data.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use torc_client::api::{Compaction, CompactionState};
+use torc_node::config::format_duration;
+
+use crate::support::args::{AdminArgs, time};
+use crate::support::connect;
+use crate::support::errors::Unreachable;
+use crate::support::output::{self, Output};
+use crate::support::progress::Progress;
+
+const POLL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Values that were deleted or overwritten before the command are then in no file of these nodes. \
+    Compaction does not free expired values until they have been collected. Each partition is \
+    checked about every floor.interval (30m by default), or every 10 s while a member's disk is full."
+)]
+#[command(mut_arg("admin", |arg| arg.help("Admin addresses of the nodes to compact, one at a time, separated by commas")))]
+pub(crate) struct CompactArgs {
+    /// Compact only this bucket
+    #[arg(long, value_name = "NAME")]
+    bucket: Option<String>,
+    /// Start the compactions without waiting
+    #[arg(long)]
+    no_wait: bool,
+    /// Maximum time to wait for each node
+    #[arg(long, value_name = "TIME", value_parser = time, default_value = "1h")]
+    timeout: Duration,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+pub(crate) async fn run(mut args: CompactArgs) -> anyhow::Result<ExitCode> {
+    let mut nodes = Vec::new();
+    for address in std::mem::take(&mut args.admin.admin) {
+        args.admin.admin = vec![address];
+        nodes.push(compact(&args).await?);
+    }
+    if args.admin.output == Output::Json {
+        output::json(&serde_json::json!({ "nodes": nodes }))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn compact(args: &CompactArgs) -> anyhow::Result<Compaction> {
+    let admin = connect::cluster(&args.admin)?;
+    let mut status = admin.compact(args.bucket.as_deref()).await?;
+    let (node, before) = (status.node.clone(), output::size(status.disk_bytes));
+    let (started, mut progress) = (Instant::now(), Progress::new());
+    while !args.no_wait && status.state == CompactionState::Running {
+        if started.elapsed() >= args.timeout {
+            let waited = format_duration(args.timeout);
+            bail!(Unreachable(format!(
+                "timed out after {waited}; {node} continues compacting"
+            )));
+        }
+        progress.say(&format!("{node}: compacting {before}"));
+        tokio::time::sleep(POLL).await;
+        status = admin.compaction().await?;
+    }
+    progress.finish();
+    let (after, free) = (
+        output::size(status.disk_bytes),
+        output::size(status.free_bytes),
+    );
+    let summary = match status.state {
+        CompactionState::Running => format!("{node}: compaction started"),
+        CompactionState::Done => format!("{node}: compacted {before} to {after}; {free} free"),
+        CompactionState::Idle => {
+            bail!("{node} restarted during the compaction; run the command again")
+        }
+        CompactionState::Failed => bail!(
+            "compaction failed on {node}: {}. The disk has {free} free; to free more, enlarge it or run `torc bucket delete`",
+            status.error.unwrap_or_default()
+        ),
+    };
+    if args.admin.output == Output::Text {
+        output::line(summary)?;
+    }
+    Ok(status)
+}

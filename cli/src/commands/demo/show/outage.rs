@@ -1,0 +1,85 @@
+//! `torc demo region-outage`: every region serves its own clients while one is cut off, and afterwards each must hold
+//! the writes of all.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+
+use super::load::Load;
+use super::{Picture, Show, Until, Verdict, judge, order, stage};
+use crate::commands::demo::args::OutageArgs;
+use crate::support::errors::Usage;
+use crate::support::local::cluster::Cluster;
+use crate::support::local::control::Request;
+use crate::support::local::node::Node;
+use crate::support::local::ports::address;
+
+/// Time for the last writes to reach every region after the load has stopped.
+const CATCH_UP_MAX: Duration = Duration::from_secs(120);
+
+pub(crate) async fn run(args: &OutageArgs) -> anyhow::Result<ExitCode> {
+    let show = &args.show;
+    let regions = args.wan.region_of_each_node(show.nodes)?;
+    let mut names = regions.clone();
+    names.dedup();
+    let [_, .., last] = &names[..] else {
+        bail!(Usage("--regions needs at least two regions".to_owned()));
+    };
+    let victim = args.cut.as_ref().unwrap_or(last);
+    if !names.contains(victim) {
+        let names = names.join(", ");
+        bail!(Usage(format!(
+            "--cut {victim:?} is not one of the regions: {names}"
+        )));
+    }
+    let mut cluster = Cluster::plan(regions.len() as u16, show.base_port, &show.durability, None)?;
+    cluster.plan_regions(&regions, args.wan.link())?;
+    let scenario = async |cluster: &mut Cluster| play(cluster, args, &names, victim).await;
+    stage(cluster, &[("default", "lww")], show.output, scenario).await
+}
+
+async fn play(
+    cluster: &mut Cluster,
+    args: &OutageArgs,
+    regions: &[String],
+    victim: &str,
+) -> anyhow::Result<Verdict> {
+    let began = Instant::now();
+    let addresses_in = |region: &String| {
+        let nodes = cluster
+            .members()
+            .filter(|node| node.region() == Some(region.as_str()));
+        nodes
+            .map(|node| address(node.ports.http).to_string())
+            .collect()
+    };
+    let addresses: Vec<Vec<String>> = regions.iter().map(addresses_in).collect();
+    let mut show = Show {
+        load: Load::start(&addresses, args.show.keys, args.show.value_bytes)?,
+        picture: Picture::new(args.show.output),
+        steps: Vec::new(),
+    };
+    let pause = || Until::Time(Duration::from_secs(args.show.pause));
+    show.step("all regions connected", cluster, pause()).await?;
+
+    let side = |is_cut: bool| {
+        let on_side = |node: &&Node| (node.region() == Some(victim)) == is_cut;
+        let nodes = cluster.members().filter(on_side);
+        nodes.map(|node| node.number as u16).collect()
+    };
+    let groups = vec![side(true), side(false)];
+    order(cluster, &Request::Partition { groups }).await?;
+    show.step(&format!("{victim} is cut off"), cluster, Until::Split)
+        .await?;
+    show.step("both sides keep serving", cluster, pause())
+        .await?;
+
+    order(cluster, &Request::Partition { groups: Vec::new() }).await?;
+    show.step(&format!("{victim} reconnects"), cluster, Until::Connected)
+        .await?;
+    show.step("regions catch up", cluster, pause()).await?;
+    show.picture.finish();
+    let counts = show.load.finish(CATCH_UP_MAX).await?;
+    Ok(judge(&counts, show.steps, began.elapsed()))
+}

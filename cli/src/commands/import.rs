@@ -1,0 +1,315 @@
+//! `torc import`.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use clap::{Args, ValueEnum};
+use torc_client::plural;
+use torc_import::{
+    Checked, ColumnType, Columns, Format, Import, JsonLayout, Options, Progress, Summary,
+};
+
+use crate::support::args::DataArgs;
+use crate::support::errors::{REFUSED, Usage};
+use crate::support::output::{self, Output};
+use crate::support::{connect, progress};
+
+/// How long a batch is tried while the cluster is away or has no quorum.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Time for one batch, unless --deadline names another.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "To resume an interrupted import, run the same command again. Import before \
+        clients write to the same keys: each record overwrites its key."
+)]
+pub(crate) struct ImportArgs {
+    /// The export: CSV, JSON or a SQL dump, optionally gzipped; - for standard input
+    export: PathBuf,
+    /// Format of the export [default: detected from the content]
+    #[arg(long, value_enum)]
+    format: Option<Form>,
+    /// How a JSON export holds its keys and values [default: detected from the content]
+    #[arg(long, value_enum, value_name = "LAYOUT")]
+    json_layout: Option<Layout>,
+    /// Table of a SQL dump, as NAME or SCHEMA.NAME; separate several with commas [default: the only table
+    /// with the key and value columns, or else kv]
+    #[arg(long, value_name = "NAME")]
+    table: Option<String>,
+    /// Name of the key column
+    #[arg(long, value_name = "NAME", default_value = "key")]
+    key_column: String,
+    /// Name of the value column
+    #[arg(long, value_name = "NAME", default_value = "value")]
+    value_column: String,
+    /// Type of the key column in SQL or CSV [default: as the dump declares]
+    #[arg(long, value_enum, value_name = "TYPE")]
+    key_type: Option<Type>,
+    /// Type of the value column in SQL or CSV [default: as the dump declares]
+    #[arg(long, value_enum, value_name = "TYPE")]
+    value_type: Option<Type>,
+    /// Character encoding to convert from, such as windows-1252 [default: UTF-8, UTF-16, or as the dump declares]
+    #[arg(long, value_name = "NAME")]
+    encoding: Option<String>,
+    /// CSV field delimiter [default: comma, semicolon, tab or |, as in the header]
+    #[arg(long, value_name = "CHAR", value_parser = delimiter)]
+    delimiter: Option<u8>,
+    /// Remove whitespace around CSV fields
+    #[arg(long)]
+    trim: bool,
+    /// Skip records whose value is NULL
+    #[arg(long)]
+    skip_nulls: bool,
+    /// Check the export and show what it holds; needs no cluster
+    #[arg(long, conflicts_with = "verify_only")]
+    dry_run: bool,
+    /// Checkpoint file for resuming [default: the export's name plus .checkpoint]
+    #[arg(long, value_name = "FILE")]
+    checkpoint: Option<PathBuf>,
+    /// Only compare the cluster with the export; write nothing
+    #[arg(long)]
+    verify_only: bool,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Form {
+    #[value(alias = "tsv")]
+    Csv,
+    #[value(alias = "json")]
+    Jsonl,
+    Sql,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Layout {
+    Records,
+    Consul,
+    Map,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Type {
+    Text,
+    Bytea,
+}
+
+fn delimiter(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("expected one ASCII character other than a quote, or `tab`"),
+    }
+}
+
+fn options(args: &ImportArgs) -> Options {
+    let column_type = |kind| match kind {
+        Type::Text => ColumnType::Text,
+        Type::Bytea => ColumnType::Bytea,
+    };
+    let mut options = Options::default();
+    options.detect_format = args.format.is_none();
+    options.encoding.clone_from(&args.encoding);
+    options.delimiter = args.delimiter;
+    options.json_layout = args.json_layout.map(|layout| match layout {
+        Layout::Records => JsonLayout::Records,
+        Layout::Consul => JsonLayout::Consul,
+        Layout::Map => JsonLayout::Map,
+    });
+    options.trim = args.trim;
+    options.skip_nulls = args.skip_nulls;
+    options.key_type = args.key_type.map(column_type);
+    options.value_type = args.value_type.map(column_type);
+    options
+}
+
+pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
+    if args.json_layout.is_some() && matches!(args.format, Some(Form::Csv | Form::Sql)) {
+        bail!(Usage("--json-layout is only for JSON exports".to_owned()));
+    }
+    let format = match args.format {
+        Some(Form::Csv) => Format::Csv,
+        Some(Form::Jsonl) => Format::JsonLines,
+        Some(Form::Sql) => Format::Sql,
+        None => by_name(&args.export).unwrap_or(Format::Csv),
+    };
+    let options = options(&args);
+    let scratch;
+    let checkpoint = match args.checkpoint {
+        Some(path) => path,
+        None if args.export.is_file() && args.export != Path::new("/dev/stdin") => {
+            let mut name = args.export.clone().into_os_string();
+            name.push(".checkpoint");
+            name.into()
+        }
+        // A pipe has no name under which a later run could find its checkpoint.
+        None => {
+            scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
+            scratch.path().join("checkpoint")
+        }
+    };
+    let import = Import {
+        export: args.export,
+        format,
+        columns: Columns {
+            table: args.table.unwrap_or_default(),
+            key: args.key_column,
+            value: args.value_column,
+        },
+        bucket: args.data.bucket,
+        checkpoint,
+        verify_only: args.verify_only,
+        patience: PATIENCE,
+    };
+    let failed = || format!("cannot import {}", import.export.display());
+    let export = Checked::new(&import, &options).with_context(failed)?;
+    output::warnings(&export.contents().warnings);
+    if args.dry_run {
+        match args.output {
+            Output::Json => output::json(export.contents())?,
+            Output::Text => output::line(preview(&export)?)?,
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    let mut config = connect::in_turn(&args.data.node, args.data.deadline.or(Some(DEADLINE)));
+    // Storing the same record twice leaves the same value.
+    config.retry_unknown = true;
+    let client = connect::client(config)?;
+    let mut said = progress::Progress::new();
+    let mut skipped = 0;
+    let summary = torc_import::run_checked(&export, &client, &mut |step| {
+        said.say(&match step {
+            Progress::Resumed(records) => {
+                skipped = records;
+                format!(
+                    "resuming: an earlier run stored {}",
+                    plural(records, "record")
+                )
+            }
+            Progress::Stored(records) => format!("{} stored", plural(records, "record")),
+            Progress::Verified(done, keys) => format!("{done} of {} verified", plural(keys, "key")),
+        });
+    })
+    .await
+    .with_context(failed)?;
+    said.finish();
+    args.output.print(&summary, text(&summary))?;
+    if summary.is_equal() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    if skipped > 0 {
+        output::warnings(&[format!(
+            "skipped {} that an earlier run stored; to store every record again, remove the checkpoint {} and repeat the command",
+            plural(skipped, "record"),
+            import.checkpoint.display()
+        )]);
+    }
+    Ok(ExitCode::from(REFUSED))
+}
+
+/// Describes an export and shows the start of its first records.
+fn preview(export: &Checked) -> anyhow::Result<String> {
+    let contents = export.contents();
+    let mut lines = vec![format!("format    {}", contents.format)];
+    lines.extend(
+        contents
+            .tables
+            .iter()
+            .map(|table| format!("table     {}", table.escape_debug())),
+    );
+    lines.push(format!(
+        "records   {}\nkeys      {}\n{}checksum  {} (export)",
+        contents.records,
+        contents.keys,
+        expired_line(contents.expired),
+        contents.checksum_export
+    ));
+    let show = |bytes: &[u8]| {
+        let start = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]);
+        format!("{start:?}{}", if bytes.len() > 60 { "..." } else { "" })
+    };
+    let mut reader = export.reader()?;
+    for _ in 0..3 {
+        let Some(entry) = reader.next_entry()? else {
+            break;
+        };
+        lines.push(format!(
+            "sample    {} = {}",
+            show(&entry.key),
+            show(&entry.values[0].bytes)
+        ));
+    }
+    lines.push("dry run: nothing was stored".to_owned());
+    Ok(lines.join("\n"))
+}
+
+fn by_name(export: &Path) -> Option<Format> {
+    match export.extension()?.to_ascii_lowercase().to_str()? {
+        "csv" => Some(Format::Csv),
+        "json" | "jsonl" | "ndjson" => Some(Format::JsonLines),
+        "sql" => Some(Format::Sql),
+        _ => None,
+    }
+}
+
+fn expired_line(keys: u64) -> String {
+    match keys {
+        0 => String::new(),
+        _ => format!("expired   {keys}\n"),
+    }
+}
+
+fn text(summary: &Summary) -> String {
+    let Summary {
+        records,
+        keys,
+        equal,
+        missing,
+        different,
+        ..
+    } = summary;
+    let verdict = if summary.is_equal() {
+        let unexpired = if summary.expired > 0 {
+            "unexpired "
+        } else {
+            ""
+        };
+        format!("EQUAL: the cluster holds every {unexpired}key of the export with its value")
+    } else {
+        format!(
+            "NOT EQUAL: {} missing, {different} with a different value; first examples: {}",
+            plural(missing, "key"),
+            summary.examples.join(", ")
+        )
+    };
+    format!(
+        "records   {records}\nkeys      {keys}\nequal     {equal}\n{}checksum  {} (export)\n          {} (cluster)\n{verdict}",
+        expired_line(summary.expired),
+        summary.checksum_export,
+        summary.checksum_cluster
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_export_says_its_form_by_its_name() {
+        for (name, format) in [
+            ("a.csv", Format::Csv),
+            ("b.NDJSON", Format::JsonLines),
+            ("/x/c.sql", Format::Sql),
+        ] {
+            assert_eq!(by_name(Path::new(name)).expect(name), format);
+        }
+        assert!(by_name(Path::new("dump")).is_none());
+    }
+}

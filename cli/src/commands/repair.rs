@@ -1,0 +1,81 @@
+//! `torc repair`: has a node compare its copies with their other owners' now.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use clap::Args;
+use torc_client::{Admin, Agreement, plural};
+
+use crate::support::args::{AdminArgs, time};
+use crate::support::connect;
+use crate::support::errors::Unreachable;
+use crate::support::progress::Progress;
+
+const PAUSE: Duration = Duration::from_millis(500);
+const DEADLINE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Args)]
+pub(crate) struct RepairArgs {
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Start the repair without waiting
+    #[arg(long)]
+    no_wait: bool,
+    /// Maximum time to wait
+    #[arg(long, value_name = "TIME", value_parser = time, default_value = "10m")]
+    timeout: Duration,
+}
+
+pub(crate) async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
+    // The same node must be asked all the time.
+    let mut error = None;
+    for address in &args.admin.admin {
+        let admin = connect::admin(vec![address.clone()], DEADLINE)?;
+        match admin.repair().await {
+            Ok(first) => return follow(&admin, address, first, &args).await,
+            Err(other) => error = Some(other),
+        }
+    }
+    match error {
+        Some(error) => Err(error.into()),
+        None => Err(Unreachable("no admin address was given".to_owned()).into()),
+    }
+}
+
+async fn follow(
+    admin: &Admin,
+    address: &str,
+    mut now: Agreement,
+    args: &RepairArgs,
+) -> anyhow::Result<ExitCode> {
+    let end = Instant::now() + args.timeout;
+
+    let mut progress = Progress::new();
+    while !args.no_wait && now.doubts > 0 {
+        progress.say(&format!(
+            "repairing: {} of {} left",
+            now.doubts,
+            plural(now.pairs, "replica pair")
+        ));
+        if Instant::now() >= end {
+            let left = now.doubts;
+            let waited = torc_node::config::format_duration(args.timeout);
+            bail!(Unreachable(format!(
+                "timed out after {waited} with {} left; the repair continues on the node. Is another replica down?",
+                plural(left, "replica pair")
+            )));
+        }
+        tokio::time::sleep(PAUSE).await;
+        now = admin.agreement().await?;
+    }
+    progress.finish();
+    let pairs = plural(now.pairs, "replica pair");
+    let text = if args.no_wait {
+        format!("repair started for {pairs}")
+    } else {
+        format!("repair complete on {address}: {pairs} in sync")
+    };
+    args.admin.output.print(&now, text)?;
+    Ok(ExitCode::SUCCESS)
+}

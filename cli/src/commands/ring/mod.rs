@@ -1,0 +1,306 @@
+//! `torc ring`: inspects and changes the ring.
+
+mod recover;
+mod show;
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+use std::process::ExitCode;
+
+use anyhow::bail;
+use clap::{Args, Subcommand};
+use torc_client::api::RingEdit;
+use torc_client::{Change, ChangeView};
+
+use crate::support::args::{AdminArgs, ChangeArgs};
+use crate::support::confirm::confirm;
+use crate::support::connect;
+use crate::support::errors::Usage;
+use crate::support::output::{self, Output};
+use crate::support::ring_change::{CHANGES_RING, agree, follow, show_report};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RingCommand {
+    /// Show the members and their shares of the ring
+    Show(AdminArgs),
+    /// Preview the data movement of ring changes without applying them
+    Plan(PlanArgs),
+    /// Apply several ring changes at once
+    Commit {
+        /// Changes, such as leave:node-3 reweigh:node-1=200; see `torc ring plan --help`
+        #[arg(required = true, value_name = "CHANGE")]
+        changes: Vec<String>,
+        #[command(flatten)]
+        how: ChangeArgs,
+    },
+    /// Abort the running ring change
+    Abort {
+        #[command(flatten)]
+        how: ChangeArgs,
+    },
+    /// Show the progress of the running ring change until it ends
+    Follow(AdminArgs),
+    /// Decommission a node: it transfers its data, leaves the ring and exits
+    Leave {
+        /// Name or id of the node
+        node: String,
+        #[command(flatten)]
+        how: ChangeArgs,
+    },
+    /// Remove a node that is permanently down
+    Remove {
+        /// Name or id of the node
+        node: String,
+        /// Accept the loss of data that only this node holds
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        how: ChangeArgs,
+    },
+    /// Continue with the surviving members after a majority is permanently lost
+    Recover(recover::RecoverArgs),
+    /// Replace a dead node with one that is waiting to join
+    Replace {
+        /// Name or id of the dead node
+        dead: String,
+        /// Name or id of the new node, started with --join
+        by: String,
+        #[command(flatten)]
+        how: ChangeArgs,
+    },
+    /// Change a node's weight (its share of the ring)
+    Reweigh {
+        /// Name or id of the node
+        node: String,
+        /// Relative share, 1 to 10,000; nodes default to 100
+        weight: u32,
+        #[command(flatten)]
+        how: ChangeArgs,
+    },
+    /// Move a node to another zone (failure domain)
+    Rezone {
+        /// Name or id of the node
+        node: String,
+        /// New zone
+        zone: String,
+        #[command(flatten)]
+        how: ChangeArgs,
+    },
+    /// List the replicas of a key, in order of preference
+    Owners {
+        /// Key (arbitrary bytes)
+        key: OsString,
+        /// Bucket name
+        #[arg(long, short, value_name = "NAME", default_value = "default")]
+        bucket: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Changes: join:NODE, leave:NODE, remove:NODE, replace:DEAD=NEW, \
+        reweigh:NODE=WEIGHT,\n\
+        rezone:NODE=ZONE, replicas:BUCKET=N, replicas:BUCKET=REGION=N[,REGION=N...].\n\
+        Several changes are applied together, so data moves only once."
+)]
+pub(crate) struct PlanArgs {
+    /// Changes, such as leave:node-3 reweigh:node-1=200
+    #[arg(required = true, value_name = "CHANGE")]
+    changes: Vec<String>,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
+    match command {
+        RingCommand::Plan(PlanArgs { changes, admin }) => {
+            let plan = connect::cluster(&admin)?
+                .plan_edits(&parse(&changes)?)
+                .await?;
+            admin.output.print(&plan, show_report(&plan))?;
+            Ok(ExitCode::SUCCESS)
+        }
+        RingCommand::Commit { changes, how } => make(parse(&changes)?, &how).await,
+        RingCommand::Leave { node, how } => make(vec![Change::Leave { node }], &how).await,
+        RingCommand::Remove { node, force, how } => {
+            if !force {
+                bail!(Usage(format!(
+                    "`remove` drops a dead node without transferring its data: whatever only it \
+                     holds is lost. If {node} is alive, use `torc ring leave {node}`; if it is \
+                     permanently down, add --force"
+                )));
+            }
+            make(vec![Change::Remove { node }], &how).await
+        }
+        RingCommand::Replace { dead, by, how } => {
+            make(vec![Change::Replace { dead, by }], &how).await
+        }
+        RingCommand::Reweigh { node, weight, how } => {
+            make(vec![Change::Reweigh { node, weight }], &how).await
+        }
+        RingCommand::Rezone { node, zone, how } => {
+            make(vec![Change::Rezone { node, zone }], &how).await
+        }
+        RingCommand::Recover(args) => recover::run(args).await,
+        RingCommand::Abort { how } => abort(&how).await,
+        RingCommand::Follow(admin) => {
+            let connection = connect::cluster(&admin)?;
+            let seen = connection.change().await?;
+            follow(&connection, seen.ring_version, admin.output).await
+        }
+        RingCommand::Show(admin) => show::ring(&admin).await,
+        RingCommand::Owners { key, bucket, admin } => {
+            show::owners(&admin, &bucket, key.as_bytes()).await
+        }
+    }
+}
+
+/// Shows what would move, asks, commits, and follows.
+async fn make(changes: Vec<impl Into<RingEdit>>, how: &ChangeArgs) -> anyhow::Result<ExitCode> {
+    let changes: Vec<RingEdit> = changes.into_iter().map(Into::into).collect();
+    let admin = connect::cluster(&how.admin)?;
+    let plan = agree(&admin, &changes, how.yes, how.admin.output).await?;
+    let decided = admin
+        .commit_edits(&changes, Some(plan.config_version))
+        .await?;
+    if !how.no_wait {
+        return follow(&admin, decided.ring_version, how.admin.output).await;
+    }
+    let text = format!(
+        "started as ring version {}; `torc ring follow` shows its progress, `torc ring abort` aborts it",
+        decided.ring_version
+    );
+    how.admin.output.print(&decided, text)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn abort(how: &ChangeArgs) -> anyhow::Result<ExitCode> {
+    let admin = connect::cluster(&how.admin)?;
+    let seen = admin.change().await?;
+    if how.admin.output == Output::Text {
+        output::line(show_change(&seen))?;
+    }
+    confirm(how.yes, CHANGES_RING, "Abort this change?")?;
+    let decided = admin.abort().await?;
+    how.admin.output.print(
+        &decided,
+        format!(
+            "aborted by config version {}; transferred data is discarded",
+            decided.config_version
+        ),
+    )?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn show_change(seen: &ChangeView) -> String {
+    let rows = seen.nodes.iter().map(|node| {
+        let progress = node.progress.unwrap_or_default();
+        vec![
+            node.name.clone(),
+            node.role.clone(),
+            format!("{} of {}", progress.done, progress.total),
+            output::size(progress.bytes),
+            if progress.covered { "complete" } else { "-" }.to_owned(),
+        ]
+    });
+    format!(
+        "ring version {}: {}\n\n{}",
+        seen.ring_version,
+        seen.phase,
+        output::table(
+            &["NODE", "ROLE", "BUCKET PARTITIONS", "RECEIVED", "STATE"],
+            rows
+        )
+    )
+}
+
+/// Reads changes: `leave:NODE`, `remove:NODE`, `replace:DEAD=NEW`, `reweigh:NODE=WEIGHT`, `rezone:NODE=ZONE`,
+/// `replicas:BUCKET=N`, `replicas:BUCKET=REGION=N,...`, `join:NODE`.
+fn parse(words: &[String]) -> Result<Vec<RingEdit>, Usage> {
+    words.iter().map(|word| parse_one(word)).collect()
+}
+
+fn parse_one(word: &str) -> Result<RingEdit, Usage> {
+    let refused = || {
+        Usage(format!(
+            "invalid change `{word}`: expected leave:NODE, remove:NODE, replace:DEAD=NEW, \
+             reweigh:NODE=WEIGHT, rezone:NODE=ZONE, replicas:BUCKET=N, \
+             replicas:BUCKET=REGION=N[,REGION=N...] or join:NODE"
+        ))
+    };
+    let parts = word.split_once(':').filter(|(_, rest)| !rest.is_empty());
+    let (kind, rest) = parts.ok_or_else(refused)?;
+    let node = rest.to_owned();
+    let pair = rest
+        .split_once('=')
+        .map(|(a, b)| (a.to_owned(), b.to_owned()));
+    let change = match (kind, pair) {
+        ("join", _) => Change::Join { node },
+        ("leave", _) => Change::Leave { node },
+        ("remove", _) => Change::Remove { node },
+        ("replace", Some((dead, by))) => Change::Replace { dead, by },
+        ("rezone", Some((node, zone))) => Change::Rezone { node, zone },
+        ("reweigh", Some((node, weight))) => Change::Reweigh {
+            node,
+            weight: weight.parse().map_err(|_| refused())?,
+        },
+        ("replicas", Some((bucket, counts))) if counts.contains('=') => {
+            let replicas = counts
+                .parse()
+                .map_err(|error| Usage(format!("invalid change `{word}`: {error}")))?;
+            return Ok(RingEdit::replicas(bucket, replicas));
+        }
+        ("replicas", Some((bucket, n))) => Change::Replicas {
+            bucket,
+            n: n.parse().map_err(|_| refused())?,
+        },
+        _ => return Err(refused()),
+    };
+    Ok(change.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_read_and_what_is_none_is_refused() {
+        let words = ["leave:node-3", "reweigh:node-1=200", "replicas:default=5"];
+        let words: Vec<String> = words.iter().map(|w| (*w).to_owned()).collect();
+        assert_eq!(
+            parse(&words).expect("changes"),
+            [
+                Change::Leave {
+                    node: "node-3".into()
+                },
+                Change::Reweigh {
+                    node: "node-1".into(),
+                    weight: 200
+                },
+                Change::Replicas {
+                    bucket: "default".into(),
+                    n: 5
+                },
+            ]
+            .map(RingEdit::from)
+        );
+        let replicas = [("us", 3), ("eu", 2)].into_iter().collect();
+        assert_eq!(
+            parse_one("replicas:b=us=3,eu=2").ok(),
+            Some(RingEdit::replicas("b", replicas))
+        );
+        for bad in [
+            "",
+            "leave",
+            "leave:",
+            "reweigh:a",
+            "reweigh:a=b",
+            "grow:a",
+            "replicas:b=eu=",
+        ] {
+            assert!(parse_one(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! `torc serve`: runs a node with the settings of its file, environment and flags.
+
+mod runtime;
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use tokio::sync::{oneshot, watch};
+use torc_node::config::SettingsError;
+use torc_node::node::Cuts;
+
+use crate::support::daemon;
+
+/// Time that an orphan has to stop in order before it is ended.
+const ORPHAN_STOP_MAX: Duration = Duration::from_secs(12);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "A restart needs neither --bootstrap nor --join: the data directory records the \
+        cluster.\n`torc config default` lists all settings. Each is also an environment variable, \
+        such as TORC_NAME.\nFor verbose logs, set TORC_LOG=debug or TORC_LOG=torc_node=debug,info."
+)]
+pub(crate) struct ServeArgs {
+    /// Node name, unique in the cluster
+    #[arg(long)]
+    name: Option<String>,
+    /// Data directory
+    #[arg(long, value_name = "DIR")]
+    data: Option<String>,
+    /// Listen address of the data API
+    #[arg(long, value_name = "IP:PORT")]
+    http: Option<String>,
+    /// Listen address of the admin API
+    #[arg(long, value_name = "IP:PORT")]
+    admin: Option<String>,
+    /// Listen address for other nodes (QUIC over UDP)
+    #[arg(long, value_name = "IP:PORT")]
+    peer: Option<String>,
+    /// Listen address for Redis clients; off by default
+    #[arg(long, value_name = "IP:PORT")]
+    resp: Option<String>,
+    /// Buckets of the Redis database numbers 0, 1 and so on [default: default]
+    #[arg(long, value_name = "BUCKET[,...]")]
+    resp_buckets: Option<String>,
+    /// Address of --http to advertise to clients
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise_http: Option<String>,
+    /// Address of --peer to advertise to other nodes
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise_peer: Option<String>,
+    /// Create a new cluster with this node as its first member
+    #[arg(long, conflicts_with = "join")]
+    bootstrap: bool,
+    /// Join an existing cluster through these peer addresses
+    #[arg(long, value_name = "HOST:PORT[,...]")]
+    join: Option<String>,
+    /// Replace this dead member (name or id); requires --join
+    #[arg(long, value_name = "NODE", conflicts_with = "bootstrap")]
+    replace: Option<String>,
+    /// The site that this node runs in; fixed when it joins [default: default]
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// Failure domain
+    #[arg(long)]
+    zone: Option<String>,
+    /// Relative share of the ring
+    #[arg(long)]
+    weight: Option<String>,
+    /// Directory with the cluster's CA certificate and this node's certificate and key
+    #[arg(long, value_name = "DIR")]
+    pki: Option<String>,
+    /// When a write counts as durable: fsync, interval or os
+    #[arg(long, value_name = "WHEN")]
+    durability: Option<String>,
+    /// File with the secret of an admin token; at bootstrap it enables authentication
+    #[arg(long, value_name = "FILE")]
+    admin_token_file: Option<String>,
+    /// Certificate chain for TLS on the HTTP and Redis listeners; reloaded when it changes
+    #[arg(long, value_name = "FILE")]
+    tls_cert: Option<String>,
+    /// Private key of --tls-cert
+    #[arg(long, value_name = "FILE")]
+    tls_key: Option<String>,
+    /// Allow non-loopback listeners while authentication is disabled
+    #[arg(long)]
+    insecure: bool,
+    /// Serve the legacy API's responses; this allows web pages of any origin
+    #[arg(long)]
+    legacy_api: bool,
+    /// Configuration file
+    #[arg(long, value_name = "FILE", env = "TORC_CONFIG")]
+    config: Option<PathBuf>,
+    /// Any other setting, such as limits.value_bytes=4MiB
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Exit when standard input closes, which means that the parent process has exited
+    #[arg(long, hide = true)]
+    parent_pipe: bool,
+}
+
+pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
+    let mut layers = daemon::layers(args.config.as_deref())?;
+    layers.flags(flags(args)?)?;
+    let settings = layers.settings()?;
+    daemon::start_logs()?;
+    torc_node::logs::settings_passed_by(layers.warnings());
+    let (parent, cuts) = match args.parent_pipe.then(watch_parent).transpose()? {
+        Some((parent, cuts)) => (Some(parent), Some(cuts)),
+        None => (None, None),
+    };
+    let runtime = runtime::start(settings.durability).context("cannot start the runtime")?;
+    runtime.block_on(async {
+        let stop = daemon::stop(parent)?;
+        torc_node::node::run(settings, stop, cuts).await?;
+        anyhow::Ok(())
+    })?;
+    // Whatever still blocks a thread has had its time.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn flags(args: &ServeArgs) -> Result<Vec<(&str, String, String)>, SettingsError> {
+    let yes = |given: bool| given.then(|| "true".to_owned());
+    let named = [
+        ("name", args.name.clone()),
+        ("data", args.data.clone()),
+        ("http", args.http.clone()),
+        ("admin", args.admin.clone()),
+        ("peer", args.peer.clone()),
+        ("resp", args.resp.clone()),
+        ("resp_buckets", args.resp_buckets.clone()),
+        ("advertise_http", args.advertise_http.clone()),
+        ("advertise_peer", args.advertise_peer.clone()),
+        ("bootstrap", yes(args.bootstrap)),
+        ("join", args.join.clone()),
+        ("replace", args.replace.clone()),
+        ("region", args.region.clone()),
+        ("zone", args.zone.clone()),
+        ("weight", args.weight.clone()),
+        ("pki", args.pki.clone()),
+        ("durability", args.durability.clone()),
+        ("admin_token_file", args.admin_token_file.clone()),
+        ("tls.cert", args.tls_cert.clone()),
+        ("tls.key", args.tls_key.clone()),
+        ("insecure", yes(args.insecure)),
+        ("legacy_api", yes(args.legacy_api)),
+    ];
+    let mut flags: Vec<_> = named
+        .into_iter()
+        .filter_map(|(key, value)| {
+            Some((key, value?, format!("--{}", key.replace(['_', '.'], "-"))))
+        })
+        .collect();
+    flags.extend(daemon::assignments(&args.set)?);
+    Ok(flags)
+}
+
+/// Tells when standard input ends, which whoever started this node holds open as long as it lives, and
+/// what it says there: `cut NAME...` cuts this node off from those nodes and from no others.
+fn watch_parent() -> anyhow::Result<(oneshot::Receiver<()>, Cuts)> {
+    let (gone, parent) = oneshot::channel();
+    let (cut, cuts) = watch::channel(BTreeSet::new());
+    thread::Builder::new()
+        .name("parent".to_owned())
+        .spawn(move || {
+            // Other lines mean nothing; an error means the same as the end.
+            for line in io::stdin().lock().lines().map_while(Result::ok) {
+                let mut words = line.split_ascii_whitespace().map(str::to_owned);
+                if words.next().as_deref() == Some("cut") {
+                    cut.send_replace(words.collect());
+                }
+            }
+            let _ = gone.send(());
+            thread::sleep(ORPHAN_STOP_MAX);
+            std::process::exit(1);
+        })
+        .context("cannot start a thread")?;
+    Ok((parent, cuts))
+}

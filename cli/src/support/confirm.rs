@@ -1,0 +1,26 @@
+//! Confirmation of actions that cannot be undone.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use anyhow::bail;
+
+use crate::support::errors::Usage;
+
+/// What cannot simply be taken back is asked for on a terminal; elsewhere it needs --yes.
+pub(crate) fn confirm(yes: bool, what: &str, question: &str) -> anyhow::Result<()> {
+    if yes {
+        return Ok(());
+    }
+    if !io::stdin().is_terminal() {
+        bail!(Usage(format!("{what}: confirm with --yes")));
+    }
+    write!(io::stderr(), "{question} [y/N] ")?;
+    io::stderr().flush()?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    if matches!(answer.trim(), "y" | "Y" | "yes") {
+        Ok(())
+    } else {
+        bail!("nothing was changed")
+    }
+}

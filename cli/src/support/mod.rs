@@ -1,0 +1,23 @@
+//! What several commands share.
+
+pub(crate) mod args;
+pub(crate) mod confirm;
+pub(crate) mod connect;
+pub(crate) mod contexts;
+pub(crate) mod daemon;
+pub(crate) mod errors;
+pub(crate) mod escape;
+pub(crate) mod local;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod records;
+pub(crate) mod ring_change;
+pub(crate) mod runtime;
+pub(crate) mod signals;
+pub(crate) mod tokens;
+pub(crate) mod transfer;
+pub(crate) mod writes;
+
+/// The release and the commit.
+pub(crate) const VERSION: &str =
+    concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ")");

@@ -1,0 +1,82 @@
+//! `torc changes` leaves whole lines when it is stopped, and when its output file cannot grow.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Child, Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// More than a pipe holds.
+const LARGE: usize = 2 << 20;
+
+/// Starts a stub node whose first page has a short value and a large one. Returns its address.
+fn stub_node() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("address").to_string();
+    let put = |size| json!({"op": "put", "key": "k", "etag": "e", "size": size, "value": "v".repeat(size)});
+    let page = json!({"changes": [put(1), put(LARGE)], "cursor": "second", "more": false});
+    let page = page.to_string();
+    std::thread::spawn(move || {
+        let mut stream = BufReader::new(listener.accept().expect("accept").0);
+        stream.skip_until(b'}').expect("request");
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", page.len());
+        let response = head + &page;
+        stream
+            .get_mut()
+            .write_all(response.as_bytes())
+            .expect("response");
+        // Further requests wait until the client exits.
+        let _ = stream.read_to_end(&mut Vec::new());
+    });
+    address
+}
+
+/// Runs a shell script in which `"$@"` is `torc changes` with the cursor file `cursor`.
+fn start(script: &str) -> (TempDir, Child) {
+    let directory = tempfile::tempdir().expect("directory");
+    fs::write(directory.path().join("cursor"), "first").expect("write");
+    let child = Command::new("/bin/sh")
+        .args(["-c", script, "sh", env!("CARGO_BIN_EXE_torc"), "changes"])
+        .args(["--cursor-file", "cursor", "--deadline", "30s", "--node"])
+        .arg(stub_node())
+        .env_clear()
+        .current_dir(directory.path())
+        .stdout(Stdio::piped())
+        .spawn();
+    (directory, child.expect("run torc"))
+}
+
+fn value_lengths(text: &str) -> Vec<usize> {
+    let length = |line: &str| {
+        let line: Value = serde_json::from_str(line).expect("a whole line");
+        line["value"].as_str().expect("value").len()
+    };
+    text.lines().map(length).collect()
+}
+
+#[test]
+fn a_stop_signal_waits_for_the_end_of_the_line() {
+    let (_directory, mut child) = start(r#"exec "$@" --follow"#);
+    let mut stdout = BufReader::new(child.stdout.take().unwrap());
+    let mut text = String::new();
+    // Both lines are in one write, which now waits for this reader.
+    stdout.read_line(&mut text).unwrap();
+    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM).unwrap();
+    stdout.read_to_string(&mut text).unwrap();
+    assert_eq!(child.wait().unwrap().signal(), Some(Signal::SIGTERM as i32));
+    assert_eq!(value_lengths(&text), [1, LARGE]);
+}
+
+#[test]
+fn a_full_file_keeps_whole_lines_and_the_old_cursor() {
+    let (directory, mut child) = start(r#"trap '' XFSZ; ulimit -f 64; exec "$@" >> lines"#);
+    assert_eq!(child.wait().unwrap().code(), Some(1));
+    let read = |name| fs::read_to_string(directory.path().join(name)).unwrap();
+    assert_eq!(value_lengths(&read("lines")), [1]);
+    assert_eq!(read("cursor"), "first");
+}

@@ -1,6 +1,0 @@
-//! The manual: its commands run, its references resolve, and its generated pages are current.
-
-mod guides;
-mod links;
-mod reference;
-mod setup;

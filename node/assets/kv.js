@@ -1,0 +1,86 @@
+// Reading and writing one key. `at` is `{ bucket, key }`, with the key as bytes; a reply has the shape of a batch result.
+
+import { Refused, refusal, request } from "./api.js";
+import { base64, decoded, readable } from "./format.js";
+import { bucketNamed } from "./session.js";
+
+export function escaped(key) {
+  return Array.from(key, (byte) => {
+    const letter = String.fromCharCode(byte);
+    return /[A-Za-z0-9_~-]/.test(letter) ? letter : `%${byte.toString(16).toUpperCase().padStart(2, "0")}`;
+  }).join("");
+}
+
+export const bucketPath = (bucket) => `/kv/${encodeURIComponent(bucket)}`;
+export const keyPath = ({ bucket, key }) => `${bucketPath(bucket)}/${escaped(key)}`;
+export const isLinearizable = (bucket) => bucketNamed(bucket)?.conflict === "linearizable";
+
+/** Browsers resolve these keys as directories, even when escaped. A batch names them in its body. */
+const isDots = (key) => [".", ".."].includes(readable(key));
+
+async function byBatch({ bucket, key }, line) {
+  const response = await request(`${bucketPath(bucket)}/_batch`, {
+    method: "POST", headers: { "Content-Type": "application/x-ndjson" },
+    body: JSON.stringify({ ...line, key: base64(key), encoding: "base64" }),
+  });
+  if (!response.ok) throw await refusal(response);
+  const reply = await response.json();
+  reply.etag &&= `"${reply.etag}"`;
+  reply.error &&= new Refused(reply.error.title, reply.error.detail, reply.status, reply.error);
+  if (reply.status === 200) reply.bytes = decoded(reply, "value");
+  return reply;
+}
+
+async function byPath(path, options) {
+  const response = await request(path, options);
+  const header = (name) => response.headers.get(name) ?? undefined;
+  const reply = {
+    status: response.status, etag: header("ETag"), context: header("X-Torc-Context"), location: header("Location"),
+    revision: header("X-Torc-Revision"), content_type: header("Content-Type"), written: header("Last-Modified"),
+    expires_ms: Number(header("X-Torc-Expires") ?? 0), superseded: header("X-Torc-Superseded") === "true",
+  };
+  if (response.status === 300) return { ...reply, ...await response.json() };
+  if (!response.ok) return { ...reply, error: await refusal(response) };
+  return { ...reply, bytes: new Uint8Array(await response.arrayBuffer()) };
+}
+
+/** Reads a key. The reply's `exists` is false if the key is absent; other failures throw. */
+export async function read(at, fromOne = false) {
+  const reply = await (isDots(at.key) ? byBatch(at, { op: "get" })
+    : byPath(keyPath(at) + (fromOne ? "?r=one" : ""), { headers: { Accept: "application/json" } }));
+  if (reply.status === 404 && !reply.error?.facts.type?.endsWith(":no-such-bucket")) return { exists: false, context: reply.context };
+  if (reply.error) throw reply.error;
+  return { ...reply, exists: true, expires_ms: reply.expires_ms ?? 0 };
+}
+
+/**
+ * Stores `value`, or deletes the key if there is none. `known` is the key's state as last seen. In a linearizable bucket
+ * the write succeeds only in that state, and a key that was never seen must be absent. `expires` keeps an expiry.
+ */
+export async function write(at, known, value, { ttl = "", expires, queued = false } = {}) {
+  const isConditional = isLinearizable(at.bucket);
+  const ifMatch = isConditional && known.exists ? known.etag : undefined;
+  const ifNoneMatch = isConditional && !ifMatch ? "*" : undefined;
+  let reply;
+  // Only a batch can set an absolute expiry.
+  if (isDots(at.key) || ttl === "never" || (expires && !queued)) {
+    const expiry = ttl === "never" ? { expires_ms: 0 } : { ttl: ttl || undefined, expires_ms: expires };
+    const line = value ? { op: "put", value: base64(value.bytes), content_type: value.type, ...expiry } : { op: "delete" };
+    const context = bucketNamed(at.bucket)?.conflict === "siblings" ? known.context : undefined;
+    reply = await byBatch(at, { ...line, if_match: ifMatch, if_none_match: ifNoneMatch, context });
+  } else {
+    const lifetime = expires ? `${expires - Date.now()}ms` : ttl;
+    const headers = Object.entries({
+      "Content-Type": value?.type, "X-Torc-Context": known.context, "If-Match": ifMatch, "If-None-Match": ifNoneMatch, Prefer: queued && "respond-async",
+    });
+    reply = await byPath(keyPath(at) + (lifetime && `?ttl=${encodeURIComponent(lifetime)}`),
+      { method: value ? "PUT" : "DELETE", headers: headers.filter(([, text]) => text), body: value?.bytes });
+  }
+  if (reply.error) throw reply.error;
+  if (value && !reply.context && !isConditional) {
+    // Without a new context, the next Put would add a sibling. It may cover only the value just written.
+    const now = await read(at).catch(() => ({}));
+    if (now.status === 200 && now.etag === reply.etag) reply.context = now.context;
+  }
+  return reply;
+}

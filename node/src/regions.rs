@@ -1,0 +1,127 @@
+//! Warnings about the layout of regions. They describe the cluster after any running ring change.
+
+use std::collections::BTreeMap;
+
+use torc_client::plural;
+use torc_ring::{Bucket, Config, ConflictMode, DEFAULT_REGION};
+
+/// Returns whether responses mention regions. They do once any member has one.
+pub(crate) fn are_named(config: &Config) -> bool {
+    config
+        .all_members()
+        .any(|member| member.region != DEFAULT_REGION)
+}
+
+/// Returns a warning if the loss of one region would leave the members without a majority.
+pub(crate) fn majority_warning(config: &Config) -> Option<String> {
+    let members = config.target.as_ref().unwrap_or(&config.current);
+    let mut regions = config.regions();
+    regions.retain(|region| {
+        let count = members.iter().filter(|it| it.region == *region).count();
+        count < members.len() && 2 * count >= members.len()
+    });
+    let (subject, remedy) = match regions[..] {
+        [] => return None,
+        [one] => (
+            format!("Region {one} holds half of the members or more"),
+            "add members in other regions until none holds half",
+        ),
+        _ => (
+            format!(
+                "Regions {} each hold half of the members",
+                regions.join(" and ")
+            ),
+            "add a member in a third region, which needs no replicas",
+        ),
+    };
+    Some(format!(
+        "{subject}. While such a region is cut off, the other members cannot change buckets, tokens or the ring: {remedy}."
+    ))
+}
+
+/// Returns a warning if a region has fewer members than a bucket has replicas there.
+pub(crate) fn shortage_warning(config: &Config) -> Option<String> {
+    if !are_named(config) {
+        return None;
+    }
+    let members = config.target.as_ref().unwrap_or(&config.current);
+    let count = |region| members.iter().filter(|it| it.region == region).count();
+    let sizes: Vec<_> = config
+        .regions()
+        .into_iter()
+        .map(|it| (it, count(it)))
+        .collect();
+    config.buckets.iter().find_map(|bucket| {
+        let (name, replicas) = (&bucket.name, config.target_placement(bucket));
+        let is_short = |(region, nodes): &&(&str, usize)| *nodes < usize::from(replicas.get(region));
+        let &(region, nodes) = sizes.iter().find(is_short)?;
+        Some(format!(
+            "Bucket `{name}` needs {} in region {region}, which has {}: add nodes there, or run `torc bucket update {name} --replicas REGION=COUNT,...`.",
+            plural(replicas.get(region), "replica"),
+            plural(nodes, "node")
+        ))
+    })
+}
+
+/// Returns warnings about acknowledged writes that would be lost with the members that `joint` removes as dead.
+pub(crate) fn loss_warnings(joint: &Config) -> Vec<String> {
+    if !are_named(joint) {
+        return Vec::new();
+    }
+    let members = |region: &str| {
+        joint
+            .current
+            .iter()
+            .filter(|it| it.region == region)
+            .count()
+    };
+    let removed = |region: &str| {
+        let dead = joint
+            .current
+            .iter()
+            .filter(|it| joint.abandoned.contains(&it.id));
+        dead.filter(|it| it.region == region).count()
+    };
+    let (mut warnings, mut exposed) = (Vec::new(), BTreeMap::<String, Vec<&str>>::new());
+    for bucket in &joint.buckets {
+        let (name, replicas) = (&bucket.name, joint.placement(bucket));
+        if replicas.iter().all(|(it, _)| removed(it) == members(it)) {
+            warnings.push(format!(
+                "Bucket `{name}` would lose all of its keys, and restart empty with the replicas {}. If it must not be stored there, delete it first.",
+                joint.target_placement(bucket)
+            ));
+        } else if bucket.spans_regions() && bucket.conflict != ConflictMode::Linearizable {
+            for (region, count) in replicas.iter() {
+                if removed(region) > usize::from(count).min(members(region)) / 2 {
+                    exposed.entry(region.to_owned()).or_default().push(name);
+                }
+            }
+        }
+    }
+    warnings.extend(exposed.iter().map(|(region, buckets)| {
+        format!(
+            "Writes that region {region} acknowledged with `local` would be lost if only the removed nodes have them (buckets: {}). If those nodes are only cut off, they are still acknowledging writes: wait for them, or stop them first.",
+            buckets.join(", ")
+        )
+    }));
+    warnings
+}
+
+/// Returns a warning if a `linearizable` bucket pays for several regions, but depends on one of them.
+pub(crate) fn consensus_warning(bucket: &Bucket) -> Option<String> {
+    if bucket.conflict != ConflictMode::Linearizable || !bucket.spans_regions() {
+        return None;
+    }
+    let decisive = bucket
+        .replicas
+        .iter()
+        .filter(|(_, count)| 2 * count >= bucket.n);
+    let regions: Vec<&str> = decisive.map(|(region, _)| region).collect();
+    (!regions.is_empty()).then(|| {
+        format!(
+            "Bucket `{}` is linearizable, and is unavailable without region {}. To survive the loss of any region, keep less than half of its replicas in each, such as 2+2+1.",
+            bucket.name,
+            regions.join(" or ")
+        )
+    })
+}

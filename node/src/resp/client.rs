@@ -1,0 +1,195 @@
+//! Commands that set up a connection: `HELLO`, `AUTH`, `SELECT`, `PING` and `CLIENT`.
+
+use bytes::Bytes;
+use torc_protocol::cluster::Freshness;
+
+use super::error::{Error, quoted};
+use super::info::REDIS_VERSION;
+use super::parse::{integer, is};
+use super::reply::{Protocol, Reply};
+use super::session::Session;
+use crate::status::NotReady;
+
+/// Maximum length of a client's name, library name and library version.
+const LABEL_BYTES_MAX: usize = 1_024;
+
+/// The names that a client gave itself.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ClientInfo {
+    name: String,
+    library: String,
+    version: String,
+}
+
+impl ClientInfo {
+    pub(super) fn without_name(&self) -> Self {
+        Self {
+            name: String::new(),
+            ..self.clone()
+        }
+    }
+}
+
+pub(super) fn ping(args: &[Bytes]) -> Result<Reply, Error> {
+    match args {
+        [] => Ok(Reply::Status("PONG")),
+        [message] => Ok(Reply::Bulk(message.clone())),
+        _ => Err(Error::arity("ping")),
+    }
+}
+
+pub(super) fn select(session: &mut Session, args: &[Bytes]) -> Result<Reply, Error> {
+    let count = session.keys().settings().resp_buckets.len();
+    let index = usize::try_from(integer(&args[0])?).ok();
+    let out_of_range = Error::fixed("ERR DB index is out of range");
+    session.database = index.filter(|index| *index < count).ok_or(out_of_range)?;
+    Ok(Reply::OK)
+}
+
+pub(super) fn auth(session: &mut Session, args: &[Bytes]) -> Result<Reply, Error> {
+    match args {
+        [secret] => log_in(session, None, secret)?,
+        [user, secret] => log_in(session, Some(user), secret)?,
+        _ => return Err(Error::SYNTAX),
+    }
+    Ok(Reply::OK)
+}
+
+/// A valid token is accepted with any user name. A failure keeps the connection's earlier identity.
+fn log_in(session: &mut Session, user: Option<&[u8]>, secret: &[u8]) -> Result<(), Error> {
+    let caller = session
+        .keys()
+        .identify(Some(secret), session.shared.address);
+    if !caller.has_policy {
+        return Err(NotReady::NoConfig.into());
+    }
+    if caller.freshness == Freshness::CatchingUp {
+        return Err(NotReady::StartCheck.into());
+    }
+    match (caller.token(), caller.enforced, user) {
+        (Some(_), ..) => {
+            (session.caller, session.has_token) = (caller, true);
+            Ok(())
+        }
+        // Like a Redis without a password.
+        (None, false, Some(b"default")) => Ok(()),
+        (None, false, None) => Err(Error::invalid(
+            "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
+        )),
+        _ => Err(Error::new(
+            401,
+            "WRONGPASS",
+            "invalid username-password pair or user is disabled.",
+        )),
+    }
+}
+
+pub(super) fn hello(session: &mut Session, args: &[Bytes]) -> Result<Reply, Error> {
+    let protocol = match args.first().map(|version| integer(version)) {
+        None => session.protocol,
+        Some(Ok(2)) => Protocol::Resp2,
+        Some(Ok(3)) => Protocol::Resp3,
+        Some(Ok(_)) => return Err(Error::fixed("NOPROTO unsupported protocol version")),
+        Some(Err(_)) => {
+            return Err(Error::invalid(
+                "Protocol version is not an integer or out of range",
+            ));
+        }
+    };
+    let (mut options, mut login, mut name) = (args.get(1..).unwrap_or_default(), None, None);
+    loop {
+        options = match options {
+            [] => break,
+            [option, user, secret, rest @ ..] if is(option, "auth") => {
+                login = Some((user, secret));
+                rest
+            }
+            [option, given, rest @ ..] if is(option, "setname") => {
+                name = Some(label("Client names", given)?);
+                rest
+            }
+            [option, ..] => {
+                let message = format!("Syntax error in HELLO option '{}'", quoted(option));
+                return Err(Error::invalid(message));
+            }
+        };
+    }
+    if let Some((user, secret)) = login {
+        log_in(session, Some(user), secret)?;
+    }
+    session.caller.authenticate()?;
+    if let Some(name) = name {
+        session.client.name = name;
+    }
+    session.protocol = protocol;
+    let fields = [
+        ("server", Reply::bulk("redis")),
+        ("version", Reply::bulk(REDIS_VERSION)),
+        ("proto", Reply::Integer(protocol as i64)),
+        ("id", Reply::count(session.id)),
+        ("mode", Reply::bulk("standalone")),
+        ("role", Reply::bulk("master")),
+        ("modules", Reply::Array(Vec::new())),
+    ];
+    Ok(Reply::Map(
+        fields.map(|(name, value)| (name.into(), value)).into(),
+    ))
+}
+
+pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Result<Reply, Error> {
+    let subcommand = args[0].to_ascii_lowercase();
+    let client = &mut session.client;
+    match (&subcommand[..], &args[1..]) {
+        (b"id", []) => return Ok(Reply::count(session.id)),
+        (b"getname", []) if client.name.is_empty() => return Ok(Reply::Null),
+        (b"getname", []) => return Ok(Reply::bulk(client.name.clone())),
+        (b"info", []) => return Ok(describe(session)),
+        (b"setname", [name]) => client.name = label("Client names", name)?,
+        (b"setinfo", [field, value]) if is(field, "lib-name") => {
+            client.library = label("lib-name", value)?;
+        }
+        (b"setinfo", [field, value]) if is(field, "lib-ver") => {
+            client.version = label("lib-ver", value)?;
+        }
+        (b"setinfo", [field, _]) => {
+            let message = format!("Unrecognized option '{}'", quoted(field));
+            return Err(Error::invalid(message));
+        }
+        (b"id" | b"getname" | b"info" | b"setname" | b"setinfo", _) => {
+            return Err(Error::arity(&format!("client|{}", quoted(&subcommand))));
+        }
+        _ => {
+            let known = "CLIENT ID, INFO, GETNAME, SETNAME and SETINFO";
+            return Err(Error::subcommand(&args[0], known));
+        }
+    }
+    Ok(Reply::OK)
+}
+
+fn describe(session: &Session) -> Reply {
+    let ClientInfo {
+        name,
+        library,
+        version,
+    } = &session.client;
+    let user = session
+        .caller
+        .token()
+        .map_or("default", |token| &token.name);
+    Reply::Text(format!(
+        "id={} addr={} laddr={} name={name} db={} user={user} resp={} lib-name={library} lib-ver={version}\n",
+        session.id, session.peer, session.shared.address, session.database, session.protocol as u8,
+    ))
+}
+
+fn label(what: &str, given: &[u8]) -> Result<String, Error> {
+    if !given.iter().all(u8::is_ascii_graphic) {
+        let message = format!("{what} cannot contain spaces, newlines or special characters.");
+        return Err(Error::invalid(message));
+    }
+    if given.len() > LABEL_BYTES_MAX {
+        let message = format!("{what} cannot exceed {LABEL_BYTES_MAX} bytes");
+        return Err(Error::invalid(message));
+    }
+    Ok(String::from_utf8_lossy(given).into_owned())
+}

@@ -1,0 +1,162 @@
+//! Runs key commands outside `MULTI`. A command that is one operation of [`crate::service::Keys`] runs as that;
+//! the others are evaluated on a draft.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use torc_protocol::register::{Expiry, Outcome, Tags};
+
+use super::commands::{Command, Kind};
+use super::error::Error;
+use super::op::{ExpireIf, Guard, Op, Query, Returns, Set};
+use super::reply::Reply;
+use super::session::Session;
+use crate::service::keys::{
+    Access, Change, KeyError, KeySet, OpenBucket, WriteOptions, Written, check_key,
+};
+
+/// Consecutive reads of single keys in a pipeline, which run concurrently.
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    keys: Vec<Bytes>,
+    queries: Vec<(&'static Command, Query)>,
+}
+
+impl Reads {
+    pub(super) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Adds a command, and returns true, if it is a valid read of one key. `args` starts with its name.
+    pub(super) fn push(&mut self, args: &[Bytes]) -> bool {
+        let Some(command) = Command::find(&args[0]) else {
+            return false;
+        };
+        let Kind::Key(Access::Read, parse) = command.kind else {
+            return false;
+        };
+        let args = &args[1..];
+        match command.check_arity(args).and_then(|()| parse(args)) {
+            Ok(Op::Read(key, query)) if check_key(&key).is_ok() => {
+                self.keys.push(key);
+                self.queries.push((command, query));
+                true
+            }
+            _ => false,
+        }
+    }
+}
+
+impl Session {
+    /// Runs and removes the first reads, as many as the node has room for, and passes their replies to `send` in order.
+    pub(super) async fn read(&self, reads: &mut Reads, mut send: impl FnMut(Reply)) {
+        let began = Instant::now();
+        let wanted = reads.len().min(self.keys().spare_slots().max(1));
+        let mut slots = Vec::with_capacity(wanted);
+        let mut refusal = None;
+        while slots.len() < wanted && refusal.is_none() {
+            match self.admit(Access::Read) {
+                Ok(slot) => slots.push(slot),
+                Err(error) => refusal = Some(error),
+            }
+        }
+        let (admitted, taken) = (slots.len(), slots.len() + usize::from(refusal.is_some()));
+        let mut queries = reads.queries.drain(..taken);
+        let mut finish = |reply_to: &dyn Fn(Query) -> Reply| {
+            if let Some((command, query)) = queries.next() {
+                let reply = reply_to(query);
+                self.record(Some(command), &reply, Some(began));
+                send(reply);
+            }
+        };
+        match self.bucket().await {
+            Ok(bucket) => {
+                let keys = &reads.keys[..admitted];
+                for found in self
+                    .keys()
+                    .get_in_order(self.request(), &bucket, keys)
+                    .await
+                {
+                    let found = found.map_err(Error::from);
+                    finish(&|query| match &found {
+                        Ok(found) => query.reply(found.entry().as_ref(), found.now_micros / 1_000),
+                        Err(error) => error.clone().into(),
+                    });
+                }
+            }
+            Err(error) => (0..admitted).for_each(|_| finish(&|_| error.clone().into())),
+        }
+        if let Some(error) = refusal {
+            finish(&|_| error.clone().into());
+        }
+        reads.keys.drain(..taken);
+    }
+
+    pub(super) async fn run(&self, access: Access, op: Op) -> Result<Reply, Error> {
+        let _slot = self.admit(access)?;
+        let bucket = &self.bucket().await?;
+        match op {
+            Op::Set(set)
+                if set.returns != Returns::OldValue
+                    && !matches!(set.guard, Guard::Compare { .. }) =>
+            {
+                let returns = set.returns;
+                let written = self.write(bucket, put(set)).await?;
+                Ok(returns.reply(written.is_some(), None))
+            }
+            Op::Incr(key, by) => {
+                let change = Change::Increment { by, ttl: None };
+                match self
+                    .write(bucket, (key, change, WriteOptions::default()))
+                    .await?
+                {
+                    Some(Written::Counted { value, .. }) => Ok(Reply::Integer(value)),
+                    _ => Err(KeyError::Internal.into()),
+                }
+            }
+            Op::Expire(key, expiry @ Expiry::After(_), only) if only == ExpireIf::default() => {
+                let write = (key, Change::Expire(expiry), WriteOptions::default());
+                Ok(Reply::count(self.write(bucket, write).await?.is_some()))
+            }
+            other => Box::pin(self.evaluate(bucket, other)).await,
+        }
+    }
+
+    /// Returns `None` if the key's state rules the write out.
+    async fn write(
+        &self,
+        bucket: &OpenBucket,
+        (key, change, options): (Bytes, Change, WriteOptions),
+    ) -> Result<Option<Written>, KeyError> {
+        let write = bucket.prepare(key, change, options)?;
+        match self.keys().write(self.request(), bucket, write).await {
+            Err(KeyError::NotApplied(Outcome::ConditionFailed(_) | Outcome::Absent)) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    async fn evaluate(&self, bucket: &OpenBucket, op: Op) -> Result<Reply, Error> {
+        let (keys, request) = (self.keys(), self.request());
+        if let Op::Delete(deleted) = &op {
+            return Ok(Reply::count(
+                keys.delete_many(request, bucket, deleted).await?,
+            ));
+        }
+        let mut set = KeySet::default();
+        op.add_keys(&mut set);
+        Ok(match set.access() {
+            Access::Read => op.apply(&mut keys.get_many(request, bucket, &set).await?)?,
+            Access::Write => keys.modify(request, bucket, set, |it| op.apply(it)).await?,
+        })
+    }
+}
+
+fn put(set: Set) -> (Bytes, Change, WriteOptions) {
+    let mut options = WriteOptions::default();
+    let condition = &mut options.precondition.condition;
+    condition.if_match = (set.guard == Guard::Present).then_some(Tags::Any);
+    condition.if_none_match = (set.guard == Guard::Absent).then_some(Tags::Any);
+    options.keep_ttl = matches!(set.expiry, Expiry::Keep(_));
+    let change = Change::put(set.value, Bytes::new(), set.expiry);
+    (set.key, change, options)
+}

@@ -1,0 +1,50 @@
+//! The Redis protocol: a front end that parses commands for [`Keys`] and renders the results. `docs/redis.md` is its
+//! specification.
+//!
+//! `server` accepts connections, `connection` runs each one's loop over a `socket`, and `session` dispatches by the
+//! table in `commands`. Key commands become an `op` in `parse`, and run in `execute` or as part of a `transaction`.
+
+mod client;
+mod commands;
+mod connection;
+mod error;
+mod execute;
+mod float;
+mod glob;
+mod info;
+mod keyspace;
+mod op;
+mod parse;
+mod reply;
+mod request;
+mod server;
+mod session;
+mod socket;
+mod transaction;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+pub(crate) use self::server::Listener;
+use crate::log_rate_limiter::LogRateLimiter;
+use crate::memory_budget::{BATCH_BYTES_MAX, SMALL};
+use crate::metrics::{Metrics, RouteCounts};
+use crate::service::Keys;
+
+/// State shared by all connections.
+struct Shared {
+    keys: Keys,
+    metrics: Arc<Metrics>,
+    route: Arc<RouteCounts>,
+    address: SocketAddr,
+    started: Instant,
+    warnings: LogRateLimiter,
+}
+
+impl Shared {
+    /// Returns the maximum size of a command, or of a transaction. `SET` with `IFEQ` has two values.
+    fn command_bytes_max(&self) -> usize {
+        BATCH_BYTES_MAX.max(2 * self.keys.settings().limits.value_bytes + SMALL)
+    }
+}

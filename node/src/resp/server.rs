@@ -1,0 +1,183 @@
+//! The listener, its connection limit, TLS, and graceful shutdown.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use super::error::Error;
+use super::reply::Protocol;
+use super::request::TLS_HANDSHAKE;
+use super::session::Session;
+use super::socket::{LINGER, Socket, Stream};
+use super::{Shared, connection};
+use crate::config::Settings;
+use crate::error::HttpError;
+use crate::log_rate_limiter::LogRateLimiter;
+use crate::metrics::Shed;
+use crate::service::Handle;
+
+/// Maximum refused connections lingering at a time; further ones are dropped without a reply.
+const REFUSALS_MAX: usize = 64;
+/// Connections have no idle timeout, so TCP keepalive detects dead clients.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(120);
+const WARNINGS_PER_SECOND: u64 = 10;
+
+/// The bound listener. Connections wait in the backlog until [`Self::serve`] runs.
+pub(crate) struct Listener {
+    socket: TcpListener,
+    address: SocketAddr,
+    tls: Option<TlsAcceptor>,
+}
+
+impl Listener {
+    /// Listens on the `resp` address, if there is one.
+    pub(crate) async fn bind(
+        settings: &Settings,
+        tls: Option<TlsAcceptor>,
+    ) -> Result<Option<Self>, HttpError> {
+        let Some(address) = settings.resp else {
+            return Ok(None);
+        };
+        if tls.is_none() && !settings.insecure && !address.ip().is_loopback() {
+            tracing::warn!(
+                "TLS is disabled: Redis clients send tokens and values unencrypted; set --tls-cert and --tls-key"
+            );
+        }
+        let bound = TcpListener::bind(address).await;
+        let socket = bound.map_err(|source| HttpError::Bind {
+            listener: "Redis protocol",
+            flag: "resp",
+            address,
+            source,
+        })?;
+        Ok(Some(Self {
+            socket,
+            address,
+            tls,
+        }))
+    }
+
+    /// Serves until `stop` is true or its sender is dropped. Then the commands already received get `limits.shutdown`
+    /// to finish.
+    pub(crate) async fn serve(self, handle: Handle, stop: watch::Receiver<bool>) {
+        let limits = &handle.settings().limits;
+        tracing::info!(resp = %self.address, "serving the Redis protocol");
+        let shared = Arc::new(Shared {
+            keys: handle.keys().clone(),
+            metrics: handle.shared_metrics(),
+            route: handle.metrics().route("resp"),
+            address: self.address,
+            started: Instant::now(),
+            warnings: LogRateLimiter::new(WARNINGS_PER_SECOND),
+        });
+        let open = Arc::new(Semaphore::new(limits.connections));
+        let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
+        let (mut tasks, mut id) = (JoinSet::new(), 0);
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                () = stopped(stop.clone()) => break,
+                Some(_) = tasks.join_next() => continue,
+                accepted = self.socket.accept() => accepted,
+            };
+            let (stream, peer) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection; pausing for 50 ms");
+                    sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            };
+            let (shared, tls, stop) = (Arc::clone(&shared), self.tls.clone(), stop.clone());
+            if let Ok(permit) = Arc::clone(&open).try_acquire_owned() {
+                id += 1;
+                tasks.spawn(async move {
+                    shared.metrics.on_resp_connections(1);
+                    accept(
+                        stream,
+                        tls,
+                        Session::new(Arc::clone(&shared), id, peer),
+                        stop,
+                    )
+                    .await;
+                    shared.metrics.on_resp_connections(-1);
+                    drop(permit);
+                });
+                continue;
+            }
+            shared.metrics.on_shed(Shed::Connections);
+            if let Ok(permit) = Arc::clone(&refusals).try_acquire_owned() {
+                tasks.spawn(async move {
+                    if let Ok(Some(stream)) = timeout(LINGER, handshake(stream, tls, &shared)).await
+                    {
+                        refuse(stream, &shared, "max number of clients reached").await;
+                    }
+                    drop(permit);
+                });
+            }
+        }
+        drop(self.socket);
+        let finished = async { while tasks.join_next().await.is_some() {} };
+        let _ = timeout(limits.shutdown, finished).await;
+    }
+}
+
+async fn stopped(mut stop: watch::Receiver<bool>) {
+    let _ = stop.wait_for(|stop| *stop).await;
+}
+
+async fn accept(
+    stream: TcpStream,
+    tls: Option<TlsAcceptor>,
+    session: Session,
+    stop: watch::Receiver<bool>,
+) {
+    // Without these options, a connection is only slower, or is noticed later when it dies.
+    let _ = stream.set_nodelay(true);
+    let _ =
+        SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
+    let time_max = session.keys().settings().limits.header_timeout;
+    let opened = tokio::select! {
+        () = stopped(stop.clone()) => return,
+        opened = timeout(time_max, handshake(stream, tls, &session.shared)) => opened,
+    };
+    if let Ok(Some(stream)) = opened {
+        let socket = Socket::new(stream, session.keys().clone());
+        connection::serve(session, socket, stopped(stop)).await;
+    }
+}
+
+/// Completes the TLS handshake, if there is one. Tells a client that sent plain text to use TLS.
+async fn handshake(
+    stream: TcpStream,
+    tls: Option<TlsAcceptor>,
+    shared: &Shared,
+) -> Option<Box<dyn Stream>> {
+    let Some(tls) = tls else {
+        return Some(Box::new(stream));
+    };
+    let mut first = [0];
+    stream.peek(&mut first).await.ok()?;
+    if first != [TLS_HANDSHAKE] {
+        let message = "this port serves only TLS: use a rediss:// URL, or redis-cli --tls";
+        refuse(Box::new(stream), shared, message).await;
+        return None;
+    }
+    let stream = Box::pin(tls.accept(stream)).await;
+    let stream = stream.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed"));
+    Some(Box::new(stream.ok()?))
+}
+
+async fn refuse(stream: Box<dyn Stream>, shared: &Shared, message: &str) {
+    let mut socket = Socket::new(stream, shared.keys.clone());
+    let error = Error::invalid(message);
+    socket.output.push(error.into(), Protocol::Resp2);
+    Box::pin(socket.close()).await;
+}

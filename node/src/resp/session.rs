@@ -1,0 +1,211 @@
+//! The state of one connection, and the checks and accounting that all commands share.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::Shared;
+use super::client::ClientInfo;
+use super::commands::{Command, Kind};
+use super::error::Error;
+use super::reply::{Protocol, Reply};
+use super::transaction::Transaction;
+use crate::service::Keys;
+use crate::service::audit::AuditEntry;
+use crate::service::auth::Caller;
+use crate::service::keys::{Access, OpenBucket, Request, Slot};
+
+pub(super) struct Session {
+    pub(super) shared: Arc<Shared>,
+    pub(super) id: u64,
+    pub(super) peer: SocketAddr,
+    pub(super) caller: Caller,
+    /// Whether `caller` presented a token that was valid then.
+    pub(super) has_token: bool,
+    pub(super) database: usize,
+    pub(super) protocol: Protocol,
+    pub(super) client: ClientInfo,
+    pub(super) transaction: Transaction,
+    /// Set by `QUIT`.
+    pub(super) is_done: bool,
+    /// The request id of all of its commands.
+    trace: Bytes,
+}
+
+impl Session {
+    pub(super) fn new(shared: Arc<Shared>, id: u64, peer: SocketAddr) -> Self {
+        Self {
+            id,
+            peer,
+            caller: shared.keys.identify(None, shared.address),
+            has_token: false,
+            database: 0,
+            protocol: Protocol::default(),
+            client: ClientInfo::default(),
+            transaction: Transaction::default(),
+            is_done: false,
+            trace: format!("resp-{id}").into(),
+            shared,
+        }
+    }
+
+    pub(super) fn keys(&self) -> &Keys {
+        &self.shared.keys
+    }
+
+    pub(super) fn request(&self) -> Request<'_> {
+        Request {
+            caller: &self.caller,
+            trace: &self.trace,
+            timeout: self.keys().settings().deadline,
+        }
+    }
+
+    /// Looks the token up again. Fails if it was revoked or has expired, which ends the connection.
+    pub(super) fn refresh(&mut self) -> Result<(), Error> {
+        self.caller = self.caller.refreshed(self.keys());
+        match self.caller.authenticate() {
+            Err(denial) if self.has_token => {
+                let error = Error::from(denial);
+                self.audit_denial("connection", &error);
+                Err(error)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn is_authenticated(&self) -> bool {
+        self.caller.authenticate().is_ok()
+    }
+
+    fn bucket_name(&self) -> &str {
+        &self.keys().settings().resp_buckets[self.database]
+    }
+
+    pub(super) fn admit(&self, access: Access) -> Result<Slot, Error> {
+        let slot = Slot::new(self.keys());
+        slot.admit(&self.caller, access)?;
+        Ok(slot)
+    }
+
+    /// Opens the bucket of the selected database.
+    pub(super) async fn bucket(&self) -> Result<OpenBucket, Error> {
+        let (name, mut timeout) = (self.bucket_name(), self.request().timeout);
+        let bucket = self.keys().await_bucket(name, &mut timeout).await?;
+        if bucket.keeps_siblings() {
+            return Err(Error::invalid(format!(
+                "bucket `{name}` keeps siblings, which Redis commands cannot return: name a linearizable or lww bucket in --resp-buckets"
+            )));
+        }
+        Ok(bucket)
+    }
+
+    /// Runs a command, or queues it inside `MULTI`. `args` starts with its name.
+    pub(super) async fn execute(&mut self, args: &[Bytes]) -> Reply {
+        let (began, command) = (Instant::now(), Command::find(&args[0]));
+        let was_queuing = self.transaction.is_open();
+        let result = match self.check(command, args) {
+            Ok(command) => self.dispatch(command, &args[1..]).await,
+            Err(error) => Err(self.transaction.refuse(command, error)),
+        };
+        let reply = result.unwrap_or_else(Reply::Error);
+        let is_queued = was_queuing && self.transaction.is_open();
+        self.record(command, &reply, (!is_queued).then_some(began));
+        reply
+    }
+
+    fn check(
+        &self,
+        command: Option<&'static Command>,
+        args: &[Bytes],
+    ) -> Result<&'static Command, Error> {
+        let command = command.ok_or_else(|| Command::unknown(&args[0]))?;
+        command.check_arity(&args[1..])?;
+        if command.needs_token() {
+            self.caller.authenticate()?;
+        }
+        Ok(command)
+    }
+
+    async fn dispatch(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, Error> {
+        // The rare futures are boxed, so that they do not enlarge every connection.
+        match command.kind {
+            Kind::Multi => self.transaction.open(),
+            Kind::Exec => Box::pin(self.exec()).await,
+            Kind::Discard => self.transaction.discard(),
+            Kind::Watch => Box::pin(self.watch(args)).await,
+            Kind::Reset => {
+                let client = self.client.without_name();
+                *self = Self::new(Arc::clone(&self.shared), self.id, self.peer);
+                self.client = client;
+                Ok(Reply::Status("RESET"))
+            }
+            Kind::Quit => {
+                self.is_done = true;
+                Ok(Reply::OK)
+            }
+            _ if self.transaction.is_open() => Box::pin(self.queue(command, args)).await,
+            Kind::Unwatch => {
+                self.transaction = Transaction::default();
+                Ok(Reply::OK)
+            }
+            Kind::Key(access, parse) => self.run(access, parse(args)?).await,
+            Kind::Pure(reply) => reply(args),
+            Kind::Local(run) => run(self, args),
+            Kind::Keyspace(which) => Box::pin(self.keyspace(which, args)).await,
+        }
+    }
+
+    /// Counts a command, and logs a denial or a failure. `began` is `None` if it was only queued.
+    pub(super) fn record(&self, command: Option<&Command>, reply: &Reply, began: Option<Instant>) {
+        let name = command.map_or("unknown", |command| command.name);
+        let error = match reply {
+            Reply::Error(error) => Some(error),
+            _ => None,
+        };
+        let metrics = &self.shared.metrics;
+        metrics.on_resp_command(name, error.map_or("ok", Error::outcome));
+        if let (Some(access), Some(began)) = (command.and_then(Command::access), began) {
+            let (status, took) = (error.map_or(200, |it| it.status), Some(began.elapsed()));
+            self.keys()
+                .record_request(&self.shared.route, access, status, took);
+        }
+        match error {
+            Some(error) if error.is_denial => self.audit_denial(name, error),
+            Some(error) if error.status >= 500 => {
+                self.warn(&format!("{name} failed: {}", error.text));
+            }
+            _ => {}
+        }
+    }
+
+    /// Logs a warning about this connection, up to a rate.
+    pub(super) fn warn(&self, problem: &str) {
+        if let Some(left_out) = self.shared.warnings.admits(self.keys().now_ms() / 1_000) {
+            let request_id = String::from_utf8_lossy(&self.trace);
+            tracing::warn!(%request_id, peer = %self.peer, problem, left_out, "Redis connection");
+        }
+    }
+
+    fn audit_denial(&self, name: &str, error: &Error) {
+        self.keys().audit_denial(|| AuditEntry {
+            reason: Some(error.message()),
+            ..self.audit_entry(name, error.status)
+        });
+    }
+
+    /// Describes a command without its arguments, which may be secrets.
+    pub(super) fn audit_entry(&self, name: &str, status: u16) -> AuditEntry<'_> {
+        AuditEntry {
+            caller: &self.caller,
+            source: self.peer,
+            trace: &self.trace,
+            action: format!("RESP {}", name.to_uppercase()),
+            subject: Some(self.bucket_name().to_owned()),
+            status: Some(status),
+            reason: None,
+        }
+    }
+}

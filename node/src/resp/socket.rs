@@ -1,0 +1,235 @@
+//! A connection's buffers, and the deadlines and memory limits on them.
+//!
+//! Many clients send a whole pipeline before they read. So while replies cannot be sent, input is still read, up to the
+//! size of one command, but none of it runs. Invariant: beyond a small allowance, whatever a connection holds while it
+//! waits for its client counts against `limits.bodies`.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::reply::Output;
+use super::request::{ParseError, Parser};
+use crate::memory_budget::{SMALL, Share};
+use crate::service::Keys;
+
+const READ_BYTES: usize = 16 << 10;
+/// The memory of a connection that does not count against the budget; `limits.connections` bounds its total.
+const ALLOWANCE_BYTES: usize = 4 * SMALL;
+/// How long a closing socket waits for its peer to read the last reply.
+pub(super) const LINGER: Duration = Duration::from_secs(1);
+/// How much input a closing socket discards at most, so that the sender of an oversized command gets its error.
+const LINGER_BYTES: u64 = 64 << 20;
+
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// The reason that a socket cannot be used any longer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SocketError {
+    Closed,
+    /// The client does not read its replies.
+    Unread,
+    OutOfMemory,
+}
+
+impl From<io::Error> for SocketError {
+    fn from(_: io::Error) -> Self {
+        Self::Closed
+    }
+}
+
+/// Input that arrived while replies could not be sent.
+///
+/// It is kept in blocks of [`READ_BYTES`]. One growing buffer would take several times its counted size, because the
+/// allocator keeps the memory of its earlier copies for a while.
+#[derive(Default)]
+struct Backlog(VecDeque<Vec<u8>>);
+
+impl Backlog {
+    /// Returns the bytes received. Every block but the last is full.
+    fn len(&self) -> usize {
+        let len = |last: &Vec<u8>| (self.0.len() - 1) * READ_BYTES + last.len();
+        self.0.back().map_or(0, len)
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.0.len() * READ_BYTES
+    }
+
+    /// Returns the block to read into, which is not full.
+    fn open_block(&mut self) -> &mut Vec<u8> {
+        if self.0.back().is_none_or(|last| last.len() >= READ_BYTES) {
+            self.0.push_back(Vec::with_capacity(READ_BYTES));
+        }
+        let last = self.0.len() - 1;
+        &mut self.0[last]
+    }
+}
+
+pub(super) struct Socket {
+    stream: Box<dyn Stream>,
+    keys: Keys,
+    input: Vec<u8>,
+    /// The length of the start of `input` that the parser has consumed.
+    consumed: usize,
+    /// Follows `input`.
+    backlog: Backlog,
+    is_at_end: bool,
+    parser: Parser,
+    pub(super) output: Output,
+    share: Option<Share>,
+}
+
+impl Socket {
+    pub(super) fn new(stream: Box<dyn Stream>, keys: Keys) -> Self {
+        Self {
+            stream,
+            keys,
+            input: Vec::new(),
+            consumed: 0,
+            backlog: Backlog::default(),
+            is_at_end: false,
+            parser: Parser::default(),
+            output: Output::default(),
+            share: None,
+        }
+    }
+
+    /// Returns the next command, if all of it has been received.
+    pub(super) fn command(&mut self, bytes_max: usize) -> Result<Option<Vec<Bytes>>, ParseError> {
+        loop {
+            let mut rest = &self.input[self.consumed..];
+            let command = self.parser.parse(&mut rest, bytes_max);
+            self.consumed = self.input.len() - rest.len();
+            if !matches!(command, Ok(None)) {
+                return command;
+            }
+            let Some(block) = self.backlog.0.pop_front() else {
+                return command;
+            };
+            self.input.drain(..std::mem::take(&mut self.consumed));
+            self.input.reserve_exact(block.len());
+            self.input.extend_from_slice(&block);
+        }
+    }
+
+    /// Returns whether part of a command has been received.
+    pub(super) fn is_in_command(&self) -> bool {
+        self.parser.is_in_command() || self.consumed < self.input.len()
+    }
+
+    /// Waits for more input. Call it after [`Self::flush`], when no command is complete. It is cancel safe.
+    pub(super) async fn receive(&mut self) -> Result<(), SocketError> {
+        self.input.drain(..std::mem::take(&mut self.consumed));
+        if self.input.len() < READ_BYTES / 2 {
+            self.input.shrink_to(READ_BYTES);
+        }
+        if self.input.capacity() - self.input.len() < READ_BYTES / 2 {
+            self.input.reserve_exact(READ_BYTES);
+        }
+        (self.backlog, self.share) = (Backlog::default(), None);
+        self.reserve()?;
+        if self.stream.read_buf(&mut self.input).await? == 0 {
+            return Err(SocketError::Closed);
+        }
+        Ok(())
+    }
+
+    /// Sends all replies. Meanwhile it buffers up to `input_bytes_max` of input.
+    pub(super) async fn flush(&mut self, input_bytes_max: usize) -> Result<(), SocketError> {
+        let is_large = self.output.len() > ALLOWANCE_BYTES / 2;
+        match poll_fn(|cx| self.poll_write(cx)).now_or_never() {
+            Some(sent) => sent?,
+            None => Box::pin(self.flush_slowly(input_bytes_max)).await?,
+        }
+        if is_large {
+            self.output = Output::default();
+        }
+        Ok(())
+    }
+
+    async fn flush_slowly(&mut self, input_bytes_max: usize) -> Result<(), SocketError> {
+        let limits = &self.keys.settings().limits;
+        let (stall_max, began) = (limits.header_timeout, Instant::now());
+        let (end, mut progressed) = (began + limits.body_timeout.max(stall_max), began);
+        loop {
+            self.reserve()?;
+            let unsent = self.output.len();
+            let step = poll_fn(|cx| {
+                if self.poll_write(cx)?.is_ready() {
+                    return Poll::Ready(Ok(true));
+                }
+                let has_room = !self.is_at_end && self.backlog.len() < input_bytes_max;
+                if self.output.len() < unsent || (has_room && self.poll_backlog(cx)?.is_ready()) {
+                    return Poll::Ready(io::Result::Ok(false));
+                }
+                Poll::Pending
+            });
+            let step = timeout_at(end.min(progressed + stall_max), step).await;
+            if step.map_err(|_| SocketError::Unread)?? {
+                return Ok(());
+            }
+            if self.output.len() < unsent {
+                progressed = Instant::now();
+            }
+        }
+    }
+
+    /// Sends the last replies and closes. Unread input would reset the connection and could discard them.
+    pub(super) async fn close(mut self) {
+        (self.input, self.parser) = (Vec::new(), Parser::default());
+        self.backlog = Backlog::default();
+        let close = async {
+            poll_fn(|cx| self.poll_write(cx)).await?;
+            self.share = None;
+            self.stream.shutdown().await?;
+            let mut rest = (&mut self.stream).take(LINGER_BYTES);
+            tokio::io::copy(&mut rest, &mut tokio::io::sink()).await
+        };
+        let _ = timeout(LINGER, close).await;
+    }
+
+    fn reserve(&mut self) -> Result<(), SocketError> {
+        let is_counted = |chunk: &Bytes| chunk.len() > SMALL && self.keys.is_budgeted(chunk);
+        let output = self.output.held_bytes(is_counted);
+        let input = self.input.capacity() + self.backlog.held_bytes();
+        let held = input + self.parser.held_bytes() + output;
+        let excess = held.saturating_sub(ALLOWANCE_BYTES);
+        let widened = self.keys.widen(&mut self.share, excess);
+        widened.map_err(|_| SocketError::OutOfMemory)
+    }
+
+    fn poll_backlog(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let read = ready!(pin!(self.stream.read_buf(self.backlog.open_block())).poll(cx));
+        self.is_at_end = read? == 0;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Writes until the output is empty.
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.output.len() > 0 {
+            let mut slices = [IoSlice::new(&[]); 64];
+            let used = self.output.unsent(&mut slices);
+            let stream = Pin::new(&mut self.stream);
+            let sent = match &slices[..used] {
+                [only] => ready!(stream.poll_write(cx, only))?,
+                several => ready!(stream.poll_write_vectored(cx, several))?,
+            };
+            if sent == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.output.advance(sent);
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+}

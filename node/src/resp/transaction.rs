@@ -1,0 +1,248 @@
+//! `MULTI`, `EXEC` and `WATCH`.
+//!
+//! Invariant: a pipelined transaction never runs in part or without its watches. `MULTI` itself cannot fail for lack of
+//! a bucket or a quorum, a refused command makes `EXEC` fail, and a refused `WATCH` counts as a changed key.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use torc_protocol::transaction::{InvalidTransaction, TXN_KEYS_MAX};
+use torc_ring::BucketId;
+
+use super::commands::{Command, Kind};
+use super::error::Error;
+use super::op::Op;
+use super::reply::Reply;
+use super::request::ARG_BYTES;
+use super::session::Session;
+use crate::memory_budget::{SMALL, Share};
+use crate::service::keys::{Access, Draft, KeySet, Observed};
+
+const COMMANDS_MAX: usize = 10_000;
+/// The memory that a queued command takes besides its arguments, in bytes.
+const COMMAND_BYTES: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
+    state: State,
+    watched: Vec<Observed>,
+    /// The bucket of the watched keys.
+    bucket: Option<BucketId>,
+    has_failed_watch: bool,
+    /// The memory of the queue and the watched keys.
+    bytes: usize,
+    share: Option<Share>,
+}
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Closed,
+    Queuing(Vec<Queued>),
+    /// A command was refused. The following ones are checked, and counted against the limit, but not kept.
+    Failed(usize),
+}
+
+#[derive(Debug)]
+enum Queued {
+    Op(Op),
+    Reply(Reply),
+}
+
+impl Transaction {
+    pub(super) fn is_open(&self) -> bool {
+        !matches!(self.state, State::Closed)
+    }
+
+    /// Returns whether it holds a part of the node's memory budget.
+    pub(super) fn is_large(&self) -> bool {
+        self.share.is_some()
+    }
+
+    pub(super) fn open(&mut self) -> Result<Reply, Error> {
+        if self.is_open() {
+            return Err(Error::fixed("ERR MULTI calls can not be nested"));
+        }
+        self.state = State::Queuing(Vec::new());
+        Ok(Reply::OK)
+    }
+
+    pub(super) fn discard(&mut self) -> Result<Reply, Error> {
+        if !self.is_open() {
+            return Err(Error::fixed("ERR DISCARD without MULTI"));
+        }
+        *self = Self::default();
+        Ok(Reply::OK)
+    }
+
+    /// Records that a command was refused before it could run or be queued, and returns the error to send.
+    pub(super) fn refuse(&mut self, command: Option<&Command>, error: Error) -> Error {
+        if command.is_some_and(|command| matches!(command.kind, Kind::Exec)) {
+            *self = Self::default();
+            let message = format!("Transaction discarded because of: {}", error.message());
+            return Error::new(error.status, "EXECABORT", message);
+        }
+        if self.is_open() {
+            *self = Self {
+                state: State::Failed(self.len() + 1),
+                ..Self::default()
+            };
+        }
+        error
+    }
+
+    fn len(&self) -> usize {
+        match &self.state {
+            State::Closed => 0,
+            State::Queuing(queue) => queue.len(),
+            State::Failed(count) => *count,
+        }
+    }
+}
+
+impl Session {
+    /// Reserves memory for a command that the transaction keeps.
+    fn reserve(&mut self, args: &[Bytes]) -> Result<(), Error> {
+        let (shared, transaction) = (&self.shared, &mut self.transaction);
+        let size: usize = args.iter().map(|arg| arg.len() + ARG_BYTES).sum();
+        let (bytes, bytes_max) = (
+            transaction.bytes + size + COMMAND_BYTES,
+            shared.command_bytes_max(),
+        );
+        if bytes > bytes_max || transaction.len() >= COMMANDS_MAX {
+            shared.metrics.on_shed_count("resp_transaction", 1);
+            let message = format!(
+                "a transaction may have at most {COMMANDS_MAX} commands and {bytes_max} bytes"
+            );
+            return Err(Error::new(413, "ERR", message));
+        }
+        if bytes > SMALL {
+            shared.keys.widen(&mut transaction.share, bytes)?;
+        }
+        transaction.bytes = bytes;
+        Ok(())
+    }
+
+    pub(super) async fn queue(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+    ) -> Result<Reply, Error> {
+        let queued = match self.reserve(args) {
+            Ok(()) => self.prepare(command, args).await,
+            Err(error) => Err(error),
+        };
+        let queued = queued.map_err(|error| self.transaction.refuse(Some(command), error))?;
+        match &mut self.transaction.state {
+            State::Queuing(queue) => queue.push(queued),
+            State::Failed(count) => {
+                *count += 1;
+                (self.transaction.bytes, self.transaction.share) = (0, None);
+            }
+            State::Closed => {}
+        }
+        Ok(Reply::Status("QUEUED"))
+    }
+
+    /// Checks what Redis checks when it queues a command. Other errors are replies inside that of `EXEC`.
+    async fn prepare(&self, command: &Command, args: &[Bytes]) -> Result<Queued, Error> {
+        let op = match command.kind {
+            Kind::Key(_, parse) => match parse(args) {
+                Ok(op) => op,
+                Err(error) => return Ok(Queued::Reply(error.into())),
+            },
+            // The reply of `COMMAND` is far larger than its request.
+            Kind::Pure(reply) if command.name != "command" => {
+                return Ok(Queued::Reply(reply(args).unwrap_or_else(Reply::Error)));
+            }
+            Kind::Unwatch => return Ok(Queued::Reply(Reply::OK)),
+            _ => return Err(Error::fixed("ERR Command not allowed inside a transaction")),
+        };
+        let (bucket, mut keys) = (self.bucket().await?, KeySet::default());
+        op.add_keys(&mut keys);
+        keys.authorize(self.request(), &bucket)?;
+        bucket.require_transactions()?;
+        Ok(Queued::Op(op))
+    }
+
+    pub(super) async fn watch(&mut self, args: &[Bytes]) -> Result<Reply, Error> {
+        if self.transaction.is_open() {
+            return Err(Error::fixed("ERR WATCH inside MULTI is not allowed"));
+        }
+        let result = self.add_watches(args).await;
+        self.transaction.has_failed_watch |= result.is_err();
+        result.map(|()| Reply::OK)
+    }
+
+    async fn add_watches(&mut self, args: &[Bytes]) -> Result<(), Error> {
+        let _slot = self.admit(Access::Read)?;
+        let bucket = self.bucket().await?;
+        self.transaction.check_bucket(bucket.id())?;
+        let mut new: BTreeSet<_> = args.iter().cloned().collect();
+        for earlier in &self.transaction.watched {
+            new.remove(&earlier.key);
+        }
+        if self.transaction.watched.len() + new.len() > TXN_KEYS_MAX {
+            return Err(Error::invalid(InvalidTransaction::TooManyKeys));
+        }
+        let new: Vec<_> = new.into_iter().collect();
+        if !new.is_empty() {
+            self.reserve(&new)?;
+        }
+        let observed = self.keys().observe(self.request(), &bucket, new).await?;
+        self.transaction.watched.extend(observed);
+        self.transaction.bucket = Some(bucket.id());
+        Ok(())
+    }
+
+    pub(super) async fn exec(&mut self) -> Result<Reply, Error> {
+        if !self.transaction.is_open() {
+            return Err(Error::fixed("ERR EXEC without MULTI"));
+        }
+        let transaction = std::mem::take(&mut self.transaction);
+        let State::Queuing(queue) = &transaction.state else {
+            return Err(Error::fixed(
+                "EXECABORT Transaction discarded because of previous errors.",
+            ));
+        };
+        if transaction.has_failed_watch {
+            return Ok(Reply::NullArray);
+        }
+        let (mut keys, mut replies) = (KeySet::default(), Vec::new());
+        for queued in queue {
+            match queued {
+                Queued::Op(op) => op.add_keys(&mut keys),
+                Queued::Reply(reply) => replies.push(reply.clone()),
+            }
+        }
+        if replies.len() == queue.len() && transaction.watched.is_empty() {
+            return Ok(Reply::Array(replies));
+        }
+        let _slot = self.admit(keys.access())?;
+        let bucket = self.bucket().await?;
+        transaction.check_bucket(bucket.id())?;
+        let evaluate = |draft: &mut Draft| {
+            let reply_to = |queued: &Queued| match queued {
+                Queued::Op(op) => op.apply(draft),
+                Queued::Reply(reply) => Ok(reply.clone()),
+            };
+            queue.iter().map(reply_to).collect()
+        };
+        let (request, watched) = (self.request(), &transaction.watched);
+        let replies = self
+            .keys()
+            .modify_unless_changed(request, &bucket, keys, watched, evaluate);
+        Ok(replies.await?.map_or(Reply::NullArray, Reply::Array))
+    }
+}
+
+impl Transaction {
+    fn check_bucket(&self, bucket: BucketId) -> Result<(), Error> {
+        if self.bucket.is_none_or(|watched| watched == bucket) {
+            return Ok(());
+        }
+        Err(Error::invalid(
+            "keys of another bucket are watched, and a transaction can use only one",
+        ))
+    }
+}

@@ -1,0 +1,148 @@
+//! Sends requests to the core, and decides which of them use the read cache.
+
+use std::sync::Arc;
+
+use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, MultiStepOp};
+use torc_protocol::siblings::Causal;
+use torc_ring::{Bucket, ConflictMode, Quorum};
+
+use super::Keys;
+use crate::runtime::shard_task::StepRunner;
+use crate::side::cache::{Cache, Written};
+
+impl Keys {
+    /// Executes a request, and returns whether the cache served it. With `prefers_cache`, a read may use the cache
+    /// regardless of its bucket's settings.
+    pub(in crate::service) async fn submit_with(
+        &self,
+        mut request: ClientRequest,
+        prefers_cache: bool,
+    ) -> (ClientReply, bool) {
+        let runtime = self.runtime();
+        runtime.count_keys(&request);
+        if matches!(request.op, ClientOp::Put { .. } | ClientOp::List { .. }) {
+            request.op = for_mode(request.op, runtime.conflict_mode(request.bucket));
+        }
+        match &self.side().cache {
+            None => (runtime.dispatch(request).await, false),
+            // Boxed, so that this future's size does not affect requests without a cache.
+            Some(cache) => Box::pin(self.submit_cached(cache, request, prefers_cache)).await,
+        }
+    }
+
+    /// Returns the function with which shards execute the steps of multi-step operations.
+    pub(crate) fn step_runner(&self) -> StepRunner {
+        let keys = self.clone();
+        Arc::new(move |request| {
+            let keys = keys.clone();
+            Box::pin(async move {
+                // A step's write invalidates the cache, but its read never uses it.
+                match &keys.side().cache {
+                    Some(cache) if !matches!(request.op, ClientOp::Get { .. }) => {
+                        keys.submit_cached(cache, request, false).await.0
+                    }
+                    _ => keys.runtime().dispatch(request).await,
+                }
+            })
+        })
+    }
+
+    async fn submit_cached(
+        &self,
+        cache: &Cache,
+        request: ClientRequest,
+        prefers_cache: bool,
+    ) -> (ClientReply, bool) {
+        let runtime = self.runtime();
+        let Some(view) = runtime.view() else {
+            return (runtime.dispatch(request).await, false);
+        };
+        let (bucket, begun) = (request.bucket, runtime.now().wall.0);
+        if let Some(written) = Written::of(&request) {
+            let write_guard = cache.write_guard(&view, &written);
+            let reply = runtime.dispatch(request).await;
+            cache.on_write(&view, (&written, begun), &reply).await;
+            write_guard.disarm();
+            return (reply, false);
+        }
+        let key = match &request.op {
+            ClientOp::Get { key, r } => view
+                .bucket(bucket)
+                .filter(|known| known.conflict == ConflictMode::Lww)
+                .filter(|_| runtime.is_clock_trusted())
+                .filter(|known| prefers_cache || cache.allows(known, *r))
+                .map(|known| (key.clone(), is_below_default(known, *r))),
+            _ => None,
+        };
+        let Some((key, below_default)) = key else {
+            return (runtime.dispatch(request).await, false);
+        };
+        if let Some(record) = cache
+            .find((&view, bucket), &key, (begun, below_default))
+            .await
+        {
+            let found = ClientReply::Found {
+                record: Some(record),
+                now_micros: begun,
+            };
+            return (found, true);
+        }
+        let reply = runtime.dispatch(request).await;
+        if let ClientReply::Found {
+            record: Some(record),
+            ..
+        } = &reply
+        {
+            cache.fill((&view, bucket), &key, record, (begun, below_default));
+        }
+        (reply, false)
+    }
+}
+
+/// Returns the operation that implements a put without a context, or a listing, in this conflict mode.
+fn for_mode(op: ClientOp, mode: Option<ConflictMode>) -> ClientOp {
+    match (op, mode) {
+        (
+            ClientOp::List {
+                partition,
+                after,
+                prefix,
+                limit,
+                r,
+            },
+            Some(ConflictMode::Siblings | ConflictMode::Linearizable),
+        ) => MultiStepOp::ListLive {
+            partition,
+            after,
+            prefix,
+            limit,
+            r,
+        }
+        .into(),
+        (
+            ClientOp::Put {
+                key,
+                value: None,
+                w,
+                sloppy,
+                fsync,
+                ..
+            },
+            Some(ConflictMode::Siblings),
+        ) => MultiStepOp::DeleteSiblings {
+            key,
+            w,
+            sloppy,
+            fsync,
+        }
+        .into(),
+        (op, Some(ConflictMode::Siblings)) => op.replacing(Causal::new()),
+        (op, _) => op,
+    }
+}
+
+/// Returns whether a read uses fewer replicas than the bucket's default `r`.
+fn is_below_default(bucket: &Bucket, r: Option<Quorum>) -> bool {
+    let required = |r: Quorum| r.required(usize::from(bucket.n));
+    r.is_some_and(|r| required(r) < required(bucket.r))
+}

@@ -1,0 +1,258 @@
+//! Writes to one key: the options that each conflict mode allows, and the operation that implements them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use torc_protocol::client::{ClientOp, ClientReply, Value, update_of};
+use torc_protocol::context::Context;
+use torc_protocol::register::{Action, Condition, Expiry, Outcome, Update};
+use torc_protocol::version::Digest;
+use torc_ring::Quorum;
+
+use super::{Access, KeyError, Keys, ModeError, OpenBucket, Request};
+
+/// The effect of a write.
+#[derive(Debug)]
+pub(crate) enum Change {
+    Put(Value),
+    Delete,
+    /// An absent key counts as 0. Without `ttl`, the counter keeps its expiry.
+    Increment {
+        by: i64,
+        ttl: Option<Duration>,
+    },
+    Expire(Expiry),
+}
+
+impl Change {
+    /// Returns a put with this expiry. [`Expiry::Keep`] also needs [`WriteOptions::keep_ttl`].
+    pub(crate) fn put(bytes: Bytes, content_type: Bytes, expiry: Expiry) -> Self {
+        let (ttl_ms, expires_ms) = match expiry {
+            Expiry::Default => (None, None),
+            Expiry::After(ttl_ms) => (Some(ttl_ms), None),
+            Expiry::At(at) => (None, Some(at)),
+            Expiry::Keep(ttl_ms) => (ttl_ms, None),
+        };
+        Self::Put(Value {
+            bytes,
+            content_type,
+            ttl_ms,
+            expires_ms,
+        })
+    }
+}
+
+/// Whether a write goes through the queue. On a node without a queue, none does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    #[default]
+    Direct,
+    /// The client asked for the queue. Refused if the conflict mode rules that out, even without a queue.
+    Queued,
+    /// The legacy API's policy: the client did not ask, so a node without a queue refuses nothing.
+    QueuedIfConfigured,
+}
+
+/// The requirements of a write on the key's state and history. The default has none.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Precondition {
+    pub(crate) condition: Condition,
+    /// From [`Update::hash_key`].
+    pub(crate) idempotency_key: Option<u64>,
+}
+
+/// The options of a write. The defaults are the bucket's settings.
+#[derive(Debug, Default)]
+pub(crate) struct WriteOptions {
+    pub(crate) w: Option<Quorum>,
+    pub(crate) sloppy: Option<bool>,
+    pub(crate) fsync: bool,
+    pub(crate) keep_ttl: bool,
+    pub(crate) delivery: Delivery,
+    /// From [`OpenBucket::parse_context`].
+    pub(crate) context: Option<Context>,
+    pub(crate) precondition: Precondition,
+}
+
+/// A write that its bucket allows, from [`OpenBucket::prepare`].
+#[derive(Debug)]
+pub(crate) struct Write {
+    pub(super) key: Bytes,
+    pub(super) plan: Plan,
+}
+
+#[derive(Debug)]
+pub(super) enum Plan {
+    /// Independent of the key's state.
+    Blind(Option<Value>, WriteOptions),
+    Consensus(Box<Update>),
+}
+
+/// A successful write.
+#[derive(Debug)]
+pub(crate) enum Written {
+    Stored {
+        digest: Digest,
+        /// A newer version already existed.
+        superseded: bool,
+    },
+    Counted {
+        digest: Digest,
+        value: i64,
+    },
+    /// The queue has confirmed it; [`Keys::queued_status`] reports on `id`.
+    Queued {
+        digest: Digest,
+        id: String,
+    },
+}
+
+impl Write {
+    pub(crate) fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// Returns the value of a put; otherwise nothing.
+    pub(crate) fn value(&self) -> &[u8] {
+        match &self.plan {
+            Plan::Blind(value, _) => value.as_ref().map_or(&[], |value| &value.bytes),
+            Plan::Consensus(update) => &update.value,
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_consensus(&self) -> bool {
+        matches!(self.plan, Plan::Consensus(_))
+    }
+}
+
+impl OpenBucket {
+    /// Refuses the options that the bucket does not allow.
+    pub(crate) fn check_options(&self, options: &WriteOptions) -> Result<(), KeyError> {
+        self.check_quorum(Access::Write, options.w)?;
+        self.check_keep_ttl(options.keep_ttl)?;
+        self.check_precondition(&options.precondition)?;
+        let is_queued = options.delivery == Delivery::Queued;
+        let error = if self.supports_conditions() && options.sloppy == Some(true) {
+            ModeError::LinearizableSloppy
+        } else if self.supports_conditions() && is_queued {
+            ModeError::LinearizableQueued
+        } else if self.keeps_siblings() && is_queued {
+            ModeError::SiblingsQueued
+        } else {
+            return Ok(());
+        };
+        Err(error.into())
+    }
+
+    /// Validates a write without running it.
+    pub(crate) fn prepare(
+        &self,
+        key: Bytes,
+        change: Change,
+        options: WriteOptions,
+    ) -> Result<Write, KeyError> {
+        let with_expiry = |action, expiry| Update {
+            expiry,
+            ..Update::new(action)
+        };
+        let value = match change {
+            Change::Put(value) => Some(value),
+            Change::Delete => None,
+            Change::Increment { by, ttl } => {
+                self.require_linearizable("`incr`")?;
+                let after = |ttl: Duration| Expiry::After(ttl.as_millis() as u64);
+                let update = with_expiry(Action::Increment(by), ttl.map_or(Expiry::Default, after));
+                return self.prepare_update(key, update, options);
+            }
+            Change::Expire(expiry) => {
+                self.require_linearizable("`expire`")?;
+                return self.prepare_update(key, with_expiry(Action::Expire, expiry), options);
+            }
+        };
+        if self.supports_conditions() && options.delivery != Delivery::QueuedIfConfigured {
+            return self.prepare_update(key, update_of(value), options);
+        }
+        self.check_options(&options)?;
+        let plan = Plan::Blind(value, options);
+        Ok(Write { key, plan })
+    }
+
+    fn prepare_update(
+        &self,
+        key: Bytes,
+        mut update: Update,
+        options: WriteOptions,
+    ) -> Result<Write, KeyError> {
+        self.check_options(&options)?;
+        if options.keep_ttl {
+            update = update.keeping_ttl().ok_or(KeyError::MisplacedKeepTtl)?;
+        }
+        update.condition = options.precondition.condition;
+        update.idempotency_key = options.precondition.idempotency_key;
+        let plan = Plan::Consensus(Box::new(update));
+        Ok(Write { key, plan })
+    }
+}
+
+impl Keys {
+    /// Runs a put, delete, increment or expiry change that `bucket` has prepared.
+    pub(crate) async fn write(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        write: Write,
+    ) -> Result<Written, KeyError> {
+        bucket.authorize_key(request.caller, Access::Write, &write.key)?;
+        let limit = self.settings().limits.value_bytes;
+        if write.value().len() > limit {
+            return Err(KeyError::ValueTooLarge(limit));
+        }
+        let Write { key, plan } = write;
+        let each = match &plan {
+            Plan::Blind(_, options) => bucket.partition_if_each(Access::Write, options.w, &key),
+            Plan::Consensus(_) => None,
+        };
+        let op = match plan {
+            Plan::Consensus(update) => ClientOp::Update { key, update },
+            Plan::Blind(value, options)
+                if options.delivery != Delivery::Direct && self.side().queue.is_some() =>
+            {
+                // Boxed, so that this future's size does not affect direct writes.
+                return Box::pin(self.enqueue(request, bucket, key, value, options)).await;
+            }
+            Plan::Blind(value, options) => put_op(key, value, options),
+        };
+        self.written(self.run(request, bucket.id(), op).await)
+            .map_err(|error| self.name_regions(error, bucket, each))
+    }
+
+    pub(super) fn written(&self, reply: ClientReply) -> Result<Written, KeyError> {
+        match reply {
+            ClientReply::Stored { digest, superseded } => {
+                Ok(Written::Stored { digest, superseded })
+            }
+            ClientReply::Updated(Outcome::Counted(digest, value)) => {
+                Ok(Written::Counted { digest, value })
+            }
+            ClientReply::Updated(outcome) => Err(KeyError::NotApplied(outcome)),
+            other => Err(self.failure(&other, Access::Write)),
+        }
+    }
+}
+
+pub(super) fn put_op(key: Bytes, value: Option<Value>, options: WriteOptions) -> ClientOp {
+    let put = |context| ClientOp::Put {
+        key,
+        value,
+        w: options.w,
+        sloppy: options.sloppy,
+        fsync: options.fsync,
+        context,
+    };
+    match options.context {
+        None => put(None),
+        Some(Context::Version(version)) => put(Some(version)),
+        Some(Context::Dots(seen)) => put(None).replacing(seen),
+    }
+}

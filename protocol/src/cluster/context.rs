@@ -1,0 +1,175 @@
+//! The state that every protocol component borrows for a call, and the queries that they share.
+
+use std::sync::Arc;
+
+use torc_ring::{ClusterId, Config, Member, NodeId};
+
+use super::configs::Configs;
+use super::effects::Effects;
+use super::peers::Peers;
+use crate::io::cluster::{ClusterOutput, ClusterSettings};
+use crate::mutant::Mutant;
+use crate::types::hlc::Hlc;
+use crate::types::time::{MS, Mono, Now, SECOND, Wall};
+use crate::wire::cluster::{ClusterMessage, Standing};
+use crate::wire::{self, Blob};
+
+/// A node counts as alive this long after its last message, in microseconds.
+pub(super) const ALIVE: u64 = 5 * SECOND;
+/// Resend interval for unanswered messages, in microseconds.
+pub(super) const RESEND: u64 = 250 * MS;
+
+/// The node's lifecycle state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Neither config nor contacts.
+    Blank,
+    /// The first config is being persisted.
+    Bootstrapping,
+    /// Has no config yet, and is requesting to join.
+    Joining,
+    /// Has a config, and checks with the members that its disk was not rolled back.
+    Checking,
+    /// Votes, proposes, serves.
+    Serving,
+    /// No longer a member; waits until a majority of the members has stored that.
+    Leaving,
+    /// Removal is complete; still serves config fetches.
+    Removed,
+    /// The disk was rolled back; ignores all input.
+    Halted,
+}
+
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) node: NodeId,
+    pub(super) member: Member,
+    pub(super) settings: ClusterSettings,
+    /// The time of the input that is being handled.
+    pub(super) now: Now,
+    pub(super) phase: Phase,
+    /// Whether the wall clock may be used for ballots. Set by `trust`.
+    pub(super) clock_trusted: bool,
+    pub(super) configs: Configs,
+    pub(super) peers: Peers,
+    pub(super) fx: Effects,
+}
+
+impl Context {
+    pub(super) fn latest(&self) -> Option<&Arc<Config>> {
+        self.configs.latest()
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        self.phase == Phase::Serving
+    }
+
+    /// The newest config, when this node may act as one of its members.
+    pub(super) fn acting(&self) -> Option<Arc<Config>> {
+        let latest = self.configs.latest()?;
+        let may = self.is_serving() || self.fx.has(Mutant::VoteBeforeStartCheck);
+        (may && latest.is_current(self.node)).then(|| Arc::clone(latest))
+    }
+
+    /// Whether the member was heard from recently.
+    pub(super) fn is_alive(&self, node: NodeId) -> bool {
+        node == self.node || self.peers.heard_within(node, ALIVE, self.now.mono)
+    }
+
+    pub(super) fn reaches_majority(&self, config: &Config) -> bool {
+        let alive = config.voters().filter(|m| self.is_alive(m.id));
+        2 * alive.count() > config.voters().count()
+    }
+
+    /// Returns the measured round trips to the members in other regions, in microseconds.
+    fn remote_round_trips(&self) -> Vec<(NodeId, u64)> {
+        let Some(config) = self.latest() else {
+            return Vec::new();
+        };
+        let own = config.region_of(self.node);
+        let remote = config
+            .all_members()
+            .filter(|member| own.is_some_and(|own| member.region != own));
+        remote
+            .filter_map(|member| Some((member.id, self.peers.round_trip(member.id)?)))
+            .collect()
+    }
+
+    /// Returns the longest round trip to another region, in microseconds; 0 with one region.
+    pub(super) fn longest_round_trip(&self) -> u64 {
+        self.remote_round_trips()
+            .into_iter()
+            .map(|(_, micros)| micros)
+            .max()
+            .unwrap_or(0)
+    }
+
+    pub(super) fn report_round_trips(&mut self) {
+        let round_trips = self.remote_round_trips();
+        if !round_trips.is_empty() {
+            self.fx.output(ClusterOutput::RoundTrips(round_trips));
+        }
+    }
+
+    pub(super) fn clock_offset(&self) -> u64 {
+        self.latest()
+            .map_or(0, |config| config.extensions.clock.offset())
+    }
+
+    pub(super) fn ordering_time(&self, now: Now) -> Wall {
+        now.shifted(self.clock_offset()).wall
+    }
+
+    /// The highest known clock bound of any member.
+    pub(super) fn highest_bound(&self) -> Hlc {
+        self.fx.hlc.bound().max(self.peers.highest_bound())
+    }
+
+    /// Returns a random time between `low` and `high` microseconds from now.
+    pub(super) fn jitter(&mut self, low: u64, high: u64) -> Mono {
+        self.now.mono.plus(self.fx.rng.between(low, high))
+    }
+
+    /// Sends a decided config to one node.
+    pub(super) fn publish_to(&mut self, to: NodeId, config: &Config) {
+        if let Ok(config) = wire::encode_config(config).map(Blob) {
+            self.fx.send(to, ClusterMessage::Learn { config });
+        }
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        Standing {
+            cluster: self.configs.latest().map(|config| config.cluster),
+            decided: self.configs.latest_version(),
+            applied: self.configs.applied(),
+            bound: self.fx.hlc.bound(),
+        }
+    }
+
+    pub(super) fn ping(&mut self, to: NodeId) {
+        let (seq, standing) = (self.peers.start_ping(to, self.now.mono), self.standing());
+        self.fx.send(to, ClusterMessage::Ping { seq, standing });
+    }
+
+    /// Records what a ping or pong says of its sender. Returns `false` if it belongs to another cluster.
+    pub(super) fn record_standing(&mut self, from: NodeId, standing: Standing) -> bool {
+        if self.rejects_foreign(from, standing.cluster) {
+            return false;
+        }
+        self.peers.on_standing(from, standing);
+        self.configs.on_newer_version(from, standing.decided);
+        true
+    }
+
+    /// Whether the sender belongs to another cluster. If so, reports it and notifies the sender.
+    pub(super) fn rejects_foreign(&mut self, from: NodeId, theirs: Option<ClusterId>) -> bool {
+        let ours = self.latest().map(|config| config.cluster);
+        let Some((cluster, theirs)) = ours.zip(theirs).filter(|(ours, theirs)| ours != theirs)
+        else {
+            return false;
+        };
+        self.peers.report_foreign(&mut self.fx, from, theirs);
+        self.fx.send(from, ClusterMessage::Foreign { cluster });
+        true
+    }
+}

@@ -1,0 +1,259 @@
+//! The requests by which transactions use registers, and their results. `docs/protocol.md`, section 9, has the
+//! rules, and `state/intents.rs` applies them.
+
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{Condition, Update, UpdateId};
+use crate::types::hlc::Hlc;
+use crate::types::record::Record;
+use crate::types::version::Digest;
+
+/// Maximum total length of the values that a transaction's gets return, in bytes.
+pub const TXN_READ_BYTES_MAX: usize = 16 << 20;
+
+/// What a transaction does with a key. If a condition does not hold, the whole transaction fails.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub enum TxnAction {
+    /// Returns the value. An absent key is no failure, unless the condition requires a value.
+    Get(Condition),
+    /// Tests the condition, and returns no value. `if_none_match: Some(Tags::Any)` requires an absent key.
+    Check(Condition),
+    /// A put, delete, increment or expire, with the condition and expiry options of a single-key update. Its own
+    /// idempotency key is ignored.
+    Write(Update),
+}
+
+impl TxnAction {
+    /// Returns the update, if this is a write.
+    #[must_use]
+    pub fn update(&self) -> Option<&Update> {
+        match self {
+            Self::Write(update) => Some(update),
+            Self::Get(_) | Self::Check(_) => None,
+        }
+    }
+
+    /// Returns the action's condition.
+    #[must_use]
+    pub fn condition(&self) -> &Condition {
+        match self {
+            Self::Get(condition) | Self::Check(condition) => condition,
+            Self::Write(update) => &update.condition,
+        }
+    }
+
+    /// Runs a get or a check on a key's value.
+    pub(crate) fn read(&self, value: Option<&Record>) -> Result<TxnResult, FailureCause> {
+        let digest = value.map(Record::digest);
+        if !self.condition().holds(digest) {
+            return Err(FailureCause::ConditionFailed(digest));
+        }
+        Ok(TxnResult {
+            existed: value.is_some(),
+            digest,
+            expiry: value.and_then(Record::expiry),
+            number: None,
+            value: value.filter(|_| matches!(self, Self::Get(_))).cloned(),
+        })
+    }
+}
+
+/// The state of a key just after one operation of a committed transaction.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub struct TxnResult {
+    /// Whether the key had a value just before the operation.
+    pub existed: bool,
+    /// The ETag and [revision](crate::register::revision) of the value, or of the tombstone that a delete wrote.
+    /// `None` if a get or check found no value.
+    pub digest: Option<Digest>,
+    /// When the value expires, in microseconds since 1970.
+    pub expiry: Option<u64>,
+    /// The sum, for an increment.
+    pub number: Option<i64>,
+    /// The value, for a get that found one. It counts as visible, whatever its expiry.
+    pub value: Option<Record>,
+}
+
+/// The operation that made a transaction fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct TxnFailure {
+    /// Its index in the transaction.
+    pub index: u16,
+    /// Why it failed.
+    pub cause: FailureCause,
+}
+
+/// Why an operation of a transaction failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub enum FailureCause {
+    /// The condition did not hold for the value with this digest, or for an absent key.
+    ConditionFailed(Option<Digest>),
+    /// An increment found a value that is not a signed 64-bit decimal number.
+    NotANumber,
+    /// The sum does not fit in 64 bits.
+    Overflow,
+    /// An expire found no value.
+    Absent,
+    /// The gets exceed [`TXN_READ_BYTES_MAX`], or the key's old and new value together exceed
+    /// [`VALUE_LEN_MAX`](crate::types::record::VALUE_LEN_MAX).
+    TooLarge,
+}
+
+/// One attempt to commit a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct Attempt {
+    /// Unique to the attempt, and the same in all its registers.
+    pub id: UpdateId,
+    /// The timestamp of the transaction's first attempt. The lower one wins a conflict.
+    pub priority: Hlc,
+    /// The key whose register decides the attempt.
+    pub primary: Vec<u8>,
+}
+
+/// An operation on one register, and its index in the transaction.
+pub type IndexedAction = (u16, TxnAction);
+
+/// The update of the primary that commits an attempt, or records why it failed.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub struct Decide {
+    /// The attempt.
+    pub attempt: Attempt,
+    /// The operations on the primary; empty if the attempt has locked it instead.
+    pub ops: Vec<IndexedAction>,
+    /// The other keys, all locked.
+    pub locked: Vec<Vec<u8>>,
+    /// The transaction writes some key.
+    pub writes: bool,
+    /// An operation on a locked key has failed, so the attempt must not commit.
+    pub failure: Option<TxnFailure>,
+    /// The idempotency key, and the fingerprint of the transaction.
+    pub idempotency: Option<(u64, u32)>,
+}
+
+/// A request of a transaction, or about one. Each can be repeated. Needs [`torc_ring::Feature::Transactions`].
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub enum TxnRequest {
+    /// Run the operations, and hold their result in an intent.
+    Lock(Attempt, Vec<IndexedAction>),
+    /// Decide the attempt, on its primary.
+    Decide(Decide),
+    /// Abort the attempt unless it is decided, on its primary.
+    Abort(UpdateId),
+    /// Report whether the attempt is decided, on its primary.
+    Status(UpdateId),
+    /// Apply or drop the attempt's intent.
+    Resolve {
+        /// The attempt.
+        id: UpdateId,
+        /// Whether it committed.
+        commit: bool,
+    },
+    /// Remove the attempt's commit record, on its primary.
+    Forget(UpdateId),
+    /// Read the value under any intent.
+    ReadStored,
+}
+
+/// A register's reply to a [`TxnRequest`], or to another request that meets an intent.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[bincode(decode_context = "crate::wire::Frame")]
+pub enum TxnReply {
+    /// The intent is stored. There is one result per operation.
+    Locked(Vec<TxnResult>),
+    /// An operation failed, and the key is not locked.
+    LockFailed(TxnFailure),
+    /// The primary holds the attempt's commit record.
+    Committed {
+        /// The other keys.
+        locked: Vec<Vec<u8>>,
+        /// The results of [`Decide::ops`].
+        results: Vec<TxnResult>,
+    },
+    /// The register has no commit record of the attempt, and will never take its Lock or Decide. `None` if
+    /// the attempt is too old for the register to know why.
+    Ended(Option<Decision>),
+    /// The attempt may still commit.
+    Undecided,
+    /// The register no longer holds the intent or the commit record.
+    Removed {
+        /// This request removed an intent.
+        found: bool,
+    },
+    /// The request had no effect, and must wait until this attempt is settled.
+    Blocked(Attempt),
+    /// The value to read is this one if the attempt has committed.
+    Staged(Attempt, Record),
+}
+
+/// How an attempt ended, as its receipt records it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub enum Decision {
+    /// It committed.
+    Committed,
+    /// It was aborted.
+    Aborted,
+    /// An operation failed.
+    Failed(TxnFailure),
+    /// An earlier attempt with its idempotency key committed, or had this failure.
+    Replayed(Option<TxnFailure>),
+    /// Its idempotency key was used for a different request.
+    KeyReused,
+    /// The register cannot record another idempotency key yet.
+    TooManyKeys,
+    /// It writes, and the bucket is read-only.
+    ReadOnly,
+}
+
+impl TxnRequest {
+    /// Returns the priority with which the request competes for the key, if it does.
+    pub(crate) fn priority(&self) -> Option<Hlc> {
+        match self {
+            Self::Lock(attempt, _) | Self::Decide(Decide { attempt, .. }) => Some(attempt.priority),
+            _ => None,
+        }
+    }
+
+    /// Returns the idempotency key whose receipt the request needs.
+    pub(crate) fn idempotency_key(&self) -> Option<u64> {
+        match self {
+            Self::Decide(decide) => decide.idempotency.map(|(key, _)| key),
+            _ => None,
+        }
+    }
+
+    /// Returns the operations that the request runs.
+    fn ops(&self) -> &[IndexedAction] {
+        match self {
+            Self::Lock(_, ops) | Self::Decide(Decide { ops, .. }) => ops,
+            _ => &[],
+        }
+    }
+
+    /// Returns the size of the payload in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        let updates = self.ops().iter().filter_map(|(_, action)| action.update());
+        let values: usize = updates.map(|update| update.value.len()).sum();
+        let keys = match self {
+            Self::Decide(decide) => decide.locked.iter().map(Vec::len).sum(),
+            _ => 0,
+        };
+        size_of_val(self.ops()) + values + keys
+    }
+}
+
+/// Hashes a transaction's keys and actions, to detect an idempotency key that is reused for another request.
+pub(crate) fn fingerprint<'a>(ops: impl Iterator<Item = (&'a [u8], &'a TxnAction)>) -> u32 {
+    let mut hasher = Xxh3::new();
+    for (key, action) in ops {
+        hasher.update(&match action {
+            TxnAction::Get(condition) => super::state::encode(&(0_u8, key, condition)),
+            TxnAction::Check(condition) => super::state::encode(&(1_u8, key, condition)),
+            TxnAction::Write(update) => super::state::encode(&(2_u8, key, update.fingerprint())),
+        });
+    }
+    hasher.digest() as u32
+}

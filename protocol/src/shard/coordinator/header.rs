@@ -1,0 +1,148 @@
+//! The state that every coordinated operation has: its request header, its client and its timer.
+
+use torc_ring::BucketId;
+
+use crate::io::client::{ClientReply, RequestId};
+use crate::io::shard::Event;
+use crate::shard::coordinator::OpCx;
+use crate::shard::effects::{Notice, Owner, RequestHeader};
+use crate::types::time::Mono;
+
+/// The client request behind an operation, and its start time.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    /// `None` once the response is sent.
+    pub(crate) request: Option<RequestId>,
+    pub(crate) started: Mono,
+    /// `put`, `delete`, `prepare`, `store`, `get`, `watch`, `verify`, `list`.
+    pub(crate) op: &'static str,
+    /// The replicas differed, and were repaired before the response.
+    pub(crate) repaired: bool,
+    /// It may wait for another region, so its latency says nothing about the load here.
+    pub(crate) is_remote: bool,
+    /// It is a write that began while its bucket was writable.
+    pub(crate) may_write: bool,
+}
+
+/// The common part of all operations.
+#[derive(Debug)]
+pub(crate) struct OpHeader {
+    /// Sent with each request to a replica.
+    pub(crate) request: RequestHeader,
+    pub(crate) bucket: BucketId,
+    pub(crate) caller: Caller,
+    /// The time of the operation's single timer, if it is set.
+    pub(crate) wake: Option<Mono>,
+}
+
+impl OpHeader {
+    /// Returns the header of a read that no client waits for directly.
+    pub(crate) fn internal(request: RequestHeader, bucket: BucketId, started: Mono) -> Self {
+        let caller = Caller {
+            request: None,
+            started,
+            op: "get",
+            repaired: false,
+            is_remote: false,
+            may_write: false,
+        };
+        Self {
+            request,
+            bucket,
+            caller,
+            wake: None,
+        }
+    }
+
+    /// Returns whether a client still waits for the response.
+    pub(crate) fn has_client(&self) -> bool {
+        self.caller.request.is_some()
+    }
+
+    /// Sets the timer, replacing an earlier one.
+    pub(crate) fn arm(&mut self, cx: &mut OpCx<'_>, at: Mono) {
+        cx.fx.set_timer(
+            Owner::Coordinator,
+            self.request.op,
+            self.wake.replace(at),
+            Some(at),
+        );
+    }
+
+    /// Cancels the timer.
+    pub(crate) fn disarm(&mut self, cx: &mut OpCx<'_>) {
+        cx.fx
+            .set_timer(Owner::Coordinator, self.request.op, self.wake.take(), None);
+    }
+
+    /// Sends the response. Later calls do nothing.
+    pub(crate) fn answer(&mut self, cx: &mut OpCx<'_>, required: u8, reply: ClientReply) {
+        let Some(request) = self.caller.request.take() else {
+            return;
+        };
+        let outcome = outcome_of(&reply);
+        let micros = cx.now.mono.since(self.caller.started);
+        cx.fx.event(Event::Coordinated {
+            op: self.caller.op,
+            required,
+            outcome,
+            micros,
+            trace: self.request.trace.clone(),
+        });
+        // During a ring change new replicas lack data. Throttling the transfer for such reads would cause more of them.
+        let is_measure = !(self.caller.is_remote || (self.caller.repaired && cx.topo.is_moving()));
+        if is_measure
+            && matches!(
+                self.caller.op,
+                "put" | "delete" | "get" | "store" | "prepare" | "update" | "transact"
+            )
+        {
+            match outcome {
+                "ok" => cx.fx.notify(Notice::ClientLatency(micros)),
+                "quorum" | "overloaded" => cx.fx.notify(Notice::ClientLatency(u64::MAX)),
+                _ => {}
+            }
+        }
+        cx.fx.reply(request, reply);
+    }
+}
+
+fn outcome_of(reply: &ClientReply) -> &'static str {
+    use crate::io::client::ClientError as E;
+    match reply {
+        ClientReply::Failed(error) => match error {
+            E::Quorum { .. } | E::Refused { .. } => "quorum",
+            E::Unavailable { .. } => "unavailable",
+            E::QuorumTooLarge { .. }
+            | E::Mode
+            | E::NoBucket
+            | E::ReadOnly
+            | E::NotFinalized(_)
+            | E::InvalidTransaction(_)
+            | E::ContextFromFuture
+            | E::NoChangeLog
+            | E::ForeignCursor
+            | E::NotOrdered => "invalid",
+            E::DiskFull { .. } => "disk_full",
+            E::Contended { .. } => "contended",
+            E::TooManySiblings => "too_many_siblings",
+            E::CursorGap => "cursor_gap",
+            E::ClockDrift => "clock",
+            E::Overloaded => "overloaded",
+            E::NotReady | E::Indexing { .. } => "not_ready",
+        },
+        ClientReply::Stored { .. }
+        | ClientReply::Prepared { .. }
+        | ClientReply::Updated(_)
+        | ClientReply::Transacted(_)
+        | ClientReply::Found { .. }
+        | ClientReply::Verified { .. }
+        | ClientReply::Scanned { .. }
+        | ClientReply::Changed
+        | ClientReply::Deleted { .. }
+        | ClientReply::Resolved(_)
+        | ClientReply::Quiesced { .. }
+        | ClientReply::Changes(_)
+        | ClientReply::Listed { .. } => "ok",
+    }
+}

@@ -1,0 +1,41 @@
+//! Sends a request with a value to a partition's replicas, so that the value crosses to each other region once.
+//!
+//! One replica of the region passes it on and keeps no state. Every replica replies to the coordinator directly, so
+//! a relay that fails only delays the others until the request is resent to them, or they get hints.
+
+use torc_ring::NodeId;
+
+use crate::shard::coordinator::OpCx;
+use crate::shard::effects::RequestHeader;
+use crate::wire::message::{PeerBody, Relay, RequestKind, Route};
+
+impl OpCx<'_> {
+    /// Sends the request to `nodes`, which are live replicas in other regions. Returns the relays.
+    pub(super) fn relay(
+        &mut self,
+        mut nodes: Vec<NodeId>,
+        header: &RequestHeader,
+        kind: &RequestKind,
+        value_len: usize,
+    ) -> Vec<NodeId> {
+        let mut relays = Vec::new();
+        nodes.sort_by_key(|&node| self.latency.is_silent(node));
+        while !nodes.is_empty() {
+            let first = nodes.remove(0);
+            let onward: Vec<NodeId> = nodes
+                .extract_if(.., |node| self.topo.same_region(first, *node))
+                .collect();
+            self.latency.resends.earn(value_len);
+            let request = header.request(self.now, kind.clone());
+            if onward.is_empty() {
+                self.fx.send(first, PeerBody::Request(request));
+            } else {
+                let route = Route::Onward(onward);
+                self.fx
+                    .send(first, PeerBody::Relay(Box::new(Relay { route, request })));
+                relays.push(first);
+            }
+        }
+        relays
+    }
+}

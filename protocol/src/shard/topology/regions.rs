@@ -1,0 +1,110 @@
+//! Regional quorums, and which peers are in other regions.
+//!
+//! Invariant: a `local` quorum counts only this node's region in each ring in which that region has replicas, and a
+//! majority of all replicas in any other ring.
+
+use torc_ring::{Bucket, BucketId, NodeId, Owners, PartitionId, Quorum, Ring};
+
+use super::Topology;
+use crate::mutant::Mutant;
+use crate::types::quorum::Need;
+
+impl Topology {
+    /// Returns the ring if its members are in several regions.
+    pub(crate) fn regions(&self) -> Option<&Ring> {
+        let ring = &self.view.as_ref()?.ring;
+        ring.has_regions().then_some(ring)
+    }
+
+    pub(crate) fn same_region(&self, one: NodeId, other: NodeId) -> bool {
+        self.regions()
+            .is_none_or(|ring| ring.same_region(one, other))
+    }
+
+    /// Whether the node is in another region.
+    pub(crate) fn is_remote(&self, node: NodeId) -> bool {
+        !self.same_region(self.node(), node)
+    }
+
+    /// Whether `node` may act as the fallback for `owner`.
+    pub(crate) fn may_replace(&self, node: NodeId, owner: NodeId) -> bool {
+        self.same_region(node, owner) || self.has(Mutant::RemoteStandIn)
+    }
+
+    /// Whether the bucket is kept out of this node's region.
+    pub(crate) fn is_kept_out(&self, bucket: BucketId) -> bool {
+        self.view.as_ref().is_some_and(|view| {
+            let found = view.bucket(bucket).zip(self.region.as_deref());
+            found.is_some_and(|(bucket, region)| !view.config.is_stored_in(bucket, region))
+        })
+    }
+
+    /// Whether a request with this quorum may have to wait for another region.
+    pub(crate) fn may_cross_regions(&self, bucket: &Bucket, quorum: Quorum) -> bool {
+        self.regions().is_some_and(|ring| {
+            // All partitions have the same regions.
+            let owners = ring.owners_of(bucket, PartitionId(0));
+            let counted = if quorum == Quorum::LOCAL {
+                self.local_part(ring, owners)
+            } else {
+                owners
+            };
+            let mut nodes = counted
+                .current
+                .iter()
+                .chain(counted.target.unwrap_or_default());
+            nodes.any(|&node| self.is_remote(node))
+        })
+    }
+
+    /// Returns a regional quorum over all replicas. `None` if it is a plain count.
+    pub(super) fn regional_need(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        quorum: Quorum,
+    ) -> Option<Need> {
+        let ring = self.regions().filter(|_| quorum.is_regional())?;
+        let owners = ring.owners_of(bucket, partition);
+        let rings = std::iter::once(owners.current).chain(owners.target);
+        if quorum == Quorum::EACH {
+            let parts = rings.flat_map(|owners| {
+                let mut skips = self.has(Mutant::EachSkipsRegion)
+                    && !ring.same_region(owners[0], owners[owners.len() - 1]);
+                ring.by_region(owners).filter(move |part| {
+                    !(skips && self.is_remote(part[0]) && std::mem::take(&mut skips))
+                })
+            });
+            return Some(Need::majorities(owners, parts));
+        }
+        if self.has(Mutant::LocalCountsRemote) {
+            let local = ring.local_owners(self.node(), owners.current).len();
+            return Some(Need::new(owners, |n| local.min(n) / 2 + 1));
+        }
+        let parts = rings.map(|owners| ring.local_owners(self.node(), owners));
+        Some(Need::majorities(owners, parts))
+    }
+
+    /// Like [`Self::regional_need`], without the replicas that do not count.
+    pub(super) fn regional_read_need(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        r: Quorum,
+    ) -> Option<Need> {
+        if r != Quorum::LOCAL || self.has(Mutant::LocalCountsRemote) {
+            return self.regional_need(bucket, partition, r);
+        }
+        let ring = self.regions()?;
+        let local = self.local_part(ring, ring.owners_of(bucket, partition));
+        Some(Need::new(local, |n| r.required(n)))
+    }
+
+    fn local_part<'a>(&self, ring: &Ring, owners: Owners<'a>) -> Owners<'a> {
+        let local = |owners| ring.local_owners(self.node(), owners);
+        Owners {
+            current: local(owners.current),
+            target: owners.target.map(local),
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Turns a list of ring changes into a joint config.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{RingChange, StageError};
+use crate::config::{
+    Bucket, BucketId, Config, ConfigError, ConfigVersion, Member, NodeId, Quorum, RingVersion,
+};
+use crate::next_tables::target_tables;
+use crate::region::{Replicas, count_in};
+
+/// Returns the joint config that applies `changes` to `config`. `waiting` holds the nodes waiting to join.
+///
+/// # Errors
+/// Names the invalid change and the reason.
+pub fn stage(
+    config: &Config,
+    changes: &[RingChange],
+    waiting: &BTreeMap<NodeId, Member>,
+) -> Result<Config, StageError> {
+    if config.target.is_some() {
+        return Err(StageError::Running);
+    }
+    let mut staged = Staged {
+        members: config.current.iter().map(|m| (m.id, m.clone())).collect(),
+        named: BTreeSet::new(),
+        abandoned: BTreeSet::new(),
+        target_n: BTreeMap::new(),
+        target_regions: BTreeMap::new(),
+        buckets: config.buckets.clone(),
+    };
+    for change in changes {
+        staged.add(config, change, waiting)?;
+    }
+    let target: Vec<Member> = staged.members.values().cloned().collect();
+    if target.is_empty() {
+        return Err(StageError::NobodyLeft);
+    }
+    for joiner in target.iter().filter(|m| !config.is_current(m.id)) {
+        if target
+            .iter()
+            .any(|m| m.id != joiner.id && m.peer == joiner.peer)
+        {
+            let peer = joiner.peer.clone();
+            return Err(ConfigError::DuplicatePeer { peer }.into());
+        }
+    }
+    staged.settle_regions(config, &target)?;
+    if target == config.current && staged.target_n.is_empty() && staged.target_regions.is_empty() {
+        return Err(StageError::Nothing);
+    }
+    let version = ConfigVersion(config.version.0 + 1);
+    let mut joint = Config {
+        version,
+        ring_version: RingVersion(version.0),
+        target: Some(target),
+        target_n: staged.target_n.into_iter().collect(),
+        abandoned: staged.abandoned.into_iter().collect(),
+        target_regions: staged.target_regions.into_iter().collect(),
+        buckets: staged.buckets,
+        ..config.clone()
+    };
+    // Validate first too: computing the owners requires a valid config.
+    joint.validate()?;
+    joint.count_lost_logs();
+    joint.target_tables = target_tables(&joint);
+    joint.validate()?;
+    Ok(joint)
+}
+
+struct Staged {
+    members: BTreeMap<NodeId, Member>,
+    named: BTreeSet<NodeId>,
+    abandoned: BTreeSet<NodeId>,
+    target_n: BTreeMap<BucketId, u8>,
+    target_regions: BTreeMap<BucketId, Replicas>,
+    /// With the quorums that suit their target replicas.
+    buckets: Vec<Bucket>,
+}
+
+impl Staged {
+    fn add(
+        &mut self,
+        config: &Config,
+        change: &RingChange,
+        waiting: &BTreeMap<NodeId, Member>,
+    ) -> Result<(), StageError> {
+        match change {
+            RingChange::Join { node } => self.join(config, *node, waiting),
+            RingChange::Leave { node } => self.remove_member(*node),
+            RingChange::Remove { node } => self.remove(*node),
+            RingChange::Replace { dead, by } => {
+                self.remove(*dead)?;
+                self.join(config, *by, waiting)
+            }
+            RingChange::Reweigh { node, weight } => {
+                self.member(*node)?.weight = *weight;
+                Ok(())
+            }
+            RingChange::Rezone { node, zone } => {
+                self.member(*node)?.zone.clone_from(zone);
+                Ok(())
+            }
+            RingChange::Replicas { bucket, n } => self.replicas(config, bucket, *n),
+            RingChange::Regions {
+                bucket,
+                replicas,
+                r,
+                w,
+            } => self.regions(config, bucket, replicas, (*r, *w)),
+        }
+    }
+
+    fn name(&mut self, node: NodeId) -> Result<(), StageError> {
+        if self.named.insert(node) {
+            Ok(())
+        } else {
+            Err(StageError::Twice { node })
+        }
+    }
+
+    /// A member that stays; its weight and its zone may both change.
+    fn member(&mut self, node: NodeId) -> Result<&mut Member, StageError> {
+        self.members
+            .get_mut(&node)
+            .ok_or(StageError::NoMember { node })
+    }
+
+    fn join(
+        &mut self,
+        config: &Config,
+        node: NodeId,
+        waiting: &BTreeMap<NodeId, Member>,
+    ) -> Result<(), StageError> {
+        self.name(node)?;
+        if config.is_current(node) {
+            return Err(StageError::IsMember { node });
+        }
+        let member = waiting.get(&node).ok_or(StageError::NotWaiting { node })?;
+        self.members.insert(node, member.clone());
+        Ok(())
+    }
+
+    fn remove_member(&mut self, node: NodeId) -> Result<(), StageError> {
+        self.name(node)?;
+        match self.members.remove(&node) {
+            Some(_) => Ok(()),
+            None => Err(StageError::NoMember { node }),
+        }
+    }
+
+    fn remove(&mut self, node: NodeId) -> Result<(), StageError> {
+        self.remove_member(node)?;
+        self.abandoned.insert(node);
+        Ok(())
+    }
+
+    fn replicas(&mut self, config: &Config, name: &str, n: u8) -> Result<(), StageError> {
+        let bucket = config.bucket(name).ok_or_else(|| StageError::NoBucket {
+            bucket: name.to_owned(),
+        })?;
+        if n == 0 || n > crate::config::REPLICAS_MAX {
+            return Err(ConfigError::BadReplicas { n }.into());
+        }
+        if bucket.spans_regions() {
+            return Err(StageError::SpansRegions {
+                bucket: name.to_owned(),
+            });
+        }
+        if let Some((region, _)) = bucket.replicas.iter().next() {
+            return self.regions(
+                config,
+                name,
+                &Replicas::from_iter([(region, n)]),
+                (None, None),
+            );
+        }
+        if !bucket.r.fits(n) || !bucket.w.fits(n) {
+            return Err(StageError::QuorumAboveReplicas {
+                bucket: name.to_owned(),
+                n,
+            });
+        }
+        if n != bucket.n {
+            self.target_n.insert(bucket.id, n);
+        }
+        Ok(())
+    }
+
+    fn regions(
+        &mut self,
+        config: &Config,
+        name: &str,
+        replicas: &Replicas,
+        (r, w): (Option<Quorum>, Option<Quorum>),
+    ) -> Result<(), StageError> {
+        let bucket = name.to_owned();
+        let Some(at) = config.buckets.iter().position(|it| it.name == name) else {
+            return Err(StageError::NoBucket { bucket });
+        };
+        replicas.validate()?;
+        let (before, n) = (&config.buckets[at], replicas.total());
+        let defaults = before.quorums_with(replicas);
+        let (r, w) = (r.unwrap_or(defaults.0), w.unwrap_or(defaults.1));
+        // They apply to both rings.
+        if let Some(n) = [n, before.n]
+            .into_iter()
+            .find(|&n| !r.fits(n) || !w.fits(n))
+        {
+            return Err(StageError::QuorumAboveReplicas { bucket, n });
+        }
+        if *replicas != before.replicas {
+            (self.buckets[at].r, self.buckets[at].w) = (r, w);
+            self.set_regions(before, replicas.clone());
+        }
+        Ok(())
+    }
+
+    fn set_regions(&mut self, bucket: &Bucket, replicas: Replicas) {
+        self.target_n.remove(&bucket.id);
+        if replicas.total() != bucket.n {
+            self.target_n.insert(bucket.id, replicas.total());
+        }
+        self.target_regions.insert(bucket.id, replicas);
+    }
+
+    /// Checks the buckets' regions against the target members. A region that loses its last members as dead is
+    /// dropped from every bucket; one that had no other region continues, empty, in the first region.
+    fn settle_regions(&mut self, config: &Config, target: &[Member]) -> Result<(), StageError> {
+        let abandoned = self.abandoned.iter();
+        let dead: BTreeSet<&str> = abandoned.filter_map(|&id| config.region_of(id)).collect();
+        for (at, bucket) in config.buckets.iter().enumerate() {
+            if let Some(replicas) = self.target_regions.get(&bucket.id) {
+                replicas.check_fit(target)?;
+                continue;
+            }
+            let placement = config.placement(bucket);
+            let (kept, gone): (Vec<_>, Vec<_>) = placement
+                .iter()
+                .partition(|(region, _)| count_in(target, region) > 0);
+            if let Some((region, _)) = gone.iter().find(|(region, _)| !dead.contains(region)) {
+                return Err(StageError::RegionInUse {
+                    region: (*region).to_owned(),
+                    bucket: bucket.name.clone(),
+                });
+            }
+            if gone.is_empty() {
+                continue;
+            }
+            let replicas =
+                Replicas::from_iter(kept).or_in(&config.first_region_of(target), bucket.n);
+            let fitted = |quorum: Quorum| {
+                if quorum.fits(replicas.total()) {
+                    quorum
+                } else {
+                    Quorum::Count(replicas.total())
+                }
+            };
+            (self.buckets[at].r, self.buckets[at].w) = (fitted(bucket.r), fitted(bucket.w));
+            self.set_regions(bucket, replicas);
+        }
+        Ok(())
+    }
+}

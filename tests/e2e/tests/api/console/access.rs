@@ -1,0 +1,168 @@
+//! Signing in, roles, tokens, and the console behind Nginx.
+
+use std::time::Duration;
+
+use serde_json::json;
+use torc_e2e::browser::Browser;
+use torc_e2e::cluster::Node;
+use torc_e2e::http::{self, Request};
+use torc_e2e::ports;
+use torc_e2e::services::nginx::Proxy;
+
+use super::{
+    DIALOG, administer, answer, assert_clean, assert_fits, fill_dialog, go_to, open, start,
+};
+
+const ADMIN: &str = "a-secret-for-the-console";
+
+fn sign_in(browser: &mut Browser, secret: &str) {
+    browser.shows("#health", "signed out");
+    browser.fill("#token", secret);
+    browser.activate("#sign-in button");
+}
+
+/// Returns the secret that the page shows, and closes its dialog.
+fn take_secret(browser: &mut Browser) -> String {
+    browser.shows("dialog [name=secret]", "torc_");
+    let secret = browser.eval("document.querySelector('dialog [name=secret]').value");
+    answer(browser, "Copy it now", "confirm");
+    secret.as_str().expect("text").to_owned()
+}
+
+fn status_of(node: &Node, secret: &str, method: &str) -> u16 {
+    let request = Request::new(method, "/kv/default/app/k");
+    let response = node.ask(&request.header("authorization", &format!("Bearer {secret}")));
+    response.expect("a response").status
+}
+
+#[test]
+fn one_sign_in_opens_what_the_role_allows() {
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = start(1);
+    let (node, browser) = (&cluster.nodes[0], &mut browser);
+    node.put("/kv/default/app/k", "private");
+    for token in [
+        json!({"name": "ops", "role": "admin", "secret": ADMIN}),
+        json!({"name": "graphs", "role": "metrics", "secret": "a-secret-for-the-graphs"}),
+        json!({"name": "reader", "role": "read", "prefix": "app/", "secret": "a-secret-for-the-reader"}),
+    ] {
+        assert_eq!(administer(node, "", "POST", "/tokens", &token).status, 201);
+    }
+    let enabled = administer(node, ADMIN, "POST", "/auth/enable", &json!({}));
+    assert_eq!(enabled.status, 204);
+
+    open(browser, node.admin, "page=metrics");
+    sign_in(browser, "wrong");
+    browser.shows("#sign-in-note", "unknown");
+    sign_in(browser, "a-secret-for-the-reader");
+    browser.shows("#denied", "needs a token with the metrics role");
+    go_to(browser, "overview");
+    browser.shows("#nodes", &node.name);
+    go_to(browser, "keys");
+    browser.activate("#keys .file");
+    browser.shows("#value", "private");
+    let hidden = "['#put', '#offline'].every((e) => document.querySelector(e).hidden)";
+    assert_eq!(browser.eval(hidden), true);
+    browser.reloading(|browser| browser.activate("#sign-out"));
+
+    sign_in(browser, "a-secret-for-the-graphs");
+    browser.shows("#denied", "needs a token with the read role");
+    go_to(browser, "top");
+    browser.shows("#hot-keys", "Key names need the admin role");
+    browser.reloading(|browser| browser.activate("#sign-out"));
+
+    sign_in(browser, ADMIN);
+    go_to(browser, "tokens");
+    tokens_are_created_changed_and_revoked(browser, node);
+    let secret = the_last_admin_token_is_replaced_but_not_demoted(browser, node);
+    assert_eq!(status_of(node, &secret, "GET"), 200);
+
+    browser.open(&format!("http://{}/docs", node.admin));
+    for control in [".opblock-summary-control", ".try-out__btn", ".execute"] {
+        browser.click(&format!(".opblock:has([data-path='/auth']) {control}"));
+    }
+    browser.shows(".live-responses-table", "\"ops\"");
+    assert_clean(browser, node.admin);
+}
+
+fn tokens_are_created_changed_and_revoked(browser: &mut Browser, node: &Node) {
+    browser.activate("#new-token");
+    fill_dialog(browser, &[("token", "app"), ("prefix", "app/")]);
+    answer(browser, "New token", "confirm");
+    let first = take_secret(browser);
+    assert_eq!(status_of(node, &first, "PUT"), 403);
+
+    browser.activate("[aria-label='Edit app']");
+    browser.choose("dialog [name=role]", "admin");
+    answer(browser, "Token app", "confirm");
+    browser.shows(DIALOG, "only read and write tokens can be limited");
+    browser.choose("dialog [name=role]", "read");
+    fill_dialog(browser, &[("expires", "30d")]);
+    answer(browser, "Token app", "confirm");
+    browser.shows("#tokens", "in 30 d");
+    assert_eq!(status_of(node, &first, "GET"), 200, "the secret is kept");
+    assert_fits(browser, "tokens");
+
+    browser.activate("[aria-label='Edit app']");
+    browser.choose("dialog [name=role]", "write");
+    answer(browser, "Token app", "confirm");
+    let second = take_secret(browser);
+    assert_eq!(status_of(node, &first, "GET"), 401);
+    assert_eq!(status_of(node, &second, "PUT"), 204);
+    let listed = administer(node, &second, "GET", "/auth", &json!({})).json();
+    assert_eq!(listed["token"]["prefix"], "app/");
+    assert!(listed["token"]["expires_ms"].is_u64(), "{listed}");
+
+    browser.activate("[aria-label='Revoke app']");
+    answer(browser, "Revoke the token app?", "confirm");
+    browser.shows("#tokens-note", "Revoked");
+    assert_eq!(status_of(node, &second, "GET"), 401);
+}
+
+fn the_last_admin_token_is_replaced_but_not_demoted(browser: &mut Browser, node: &Node) -> String {
+    for (path, body, status) in [
+        ("/tokens/ops", json!({"role": "read"}), 409),
+        ("/tokens/absent", json!({}), 404),
+        ("/tokens/reader", json!({"prefix": ADMIN}), 400),
+    ] {
+        assert_eq!(administer(node, ADMIN, "PUT", path, &body).status, status);
+    }
+    browser.activate("[aria-label='Edit ops']");
+    browser.click("dialog [name=rotate]");
+    answer(browser, "Token ops", "confirm");
+    let secret = take_secret(browser);
+    assert_eq!(status_of(node, ADMIN, "GET"), 401);
+    go_to(browser, "buckets");
+    browser.shows("#buckets", "default");
+    secret
+}
+
+#[test]
+fn nginx_serves_the_whole_console_on_its_own_port() {
+    if Browser::is_missing() || torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
+    let (cluster, mut browser) = start(1);
+    let (node, browser) = (&cluster.nodes[0], &mut browser);
+    let (proxy, console) = Proxy::with_console(&[node.http], &[ports::free(), node.admin]);
+    browser.open(&format!("http://{console}/"));
+    browser.activate("#nodes a");
+    browser.shows("#node-facts", &node.peer.to_string());
+    let links = "[...document.links].every((link) => link.origin === location.origin)";
+    assert_eq!(browser.eval(links), true, "no link leaves the proxy");
+
+    go_to(browser, "keys");
+    browser.fill("#key", "a//b");
+    browser.fill("#value", "through");
+    browser.activate("#put");
+    browser.shows("#result", "Stored");
+    assert_eq!(node.get("/kv/default/a//b").unwrap(), b"through");
+    assert_clean(browser, console);
+
+    assert_eq!(proxy.ask(&Request::get("/tokens")).status, 404);
+    let rebound = Request::get("/tokens").header("host", "other.test");
+    let refused = http::send(console, &rebound, Duration::from_secs(20));
+    assert_eq!(refused.expect("a response").status, 403);
+}

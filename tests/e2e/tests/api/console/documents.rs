@@ -1,0 +1,96 @@
+//! The API reference, and stored values as a browser treats them.
+
+use serde_json::json;
+use torc_e2e::browser::Browser;
+use torc_e2e::cluster::Cluster;
+use torc_e2e::http::Request;
+
+use super::start;
+
+#[test]
+fn the_document_can_be_browsed_and_tried() {
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = start(1);
+    for (address, routes) in [
+        (cluster.nodes[0].http, "/kv/{bucket}/{key}"),
+        (cluster.nodes[0].admin, "/cluster"),
+    ] {
+        browser.open(&format!("http://{address}/docs"));
+        let listed = format!(
+            "Array.from(document.querySelectorAll('.opblock-summary-path')).some((p) => p.dataset.path === {})",
+            json!(routes)
+        );
+        browser.until("the routes", &listed);
+        assert_eq!(
+            browser.eval("document.querySelectorAll('.errors-wrapper').length"),
+            0
+        );
+    }
+    // Tried out: the request goes to this node and is answered.
+    browser.eval("Array.from(document.querySelectorAll('.opblock-summary-path')).find((p) => p.dataset.path === '/ring').closest('.opblock').id = 'ring'");
+    browser.click("#ring .opblock-summary-control");
+    browser.click("#ring .try-out__btn");
+    browser.click("#ring .execute");
+    browser.until("an answer", "document.querySelector('#ring .live-responses-table .response .response-col_status')?.innerText.startsWith('200') === true");
+    browser.picture("docs.png");
+
+    assert_eq!(browser.complaints(), <&[String]>::default());
+    let page = cluster.nodes[0].ask(&Request::get("/"));
+    assert!(page.is_ok_and(|page| page.header("content-security-policy").is_some()));
+}
+
+/// Opens the console of a new one-node cluster.
+fn open_console() -> (Cluster, Browser) {
+    let (cluster, mut browser) = start(1);
+    browser.open(&format!("http://{}/", cluster.nodes[0].http));
+    (cluster, browser)
+}
+
+#[test]
+fn a_browser_never_serves_a_stale_value() {
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = open_console();
+    let node = &cluster.nodes[0];
+    node.put("/kv/default/changed", "old");
+    node.put("/kv/default/deleted", "old");
+    // Without `Cache-Control`, a browser reuses a response for a tenth of its age, counted in whole seconds.
+    std::thread::sleep(std::time::Duration::from_secs(11));
+    let mut read = |key: &str| {
+        browser.eval(&format!(
+            "fetch('/kv/default/{key}?r=all').then((r) => r.ok ? r.text() : r.status)"
+        ))
+    };
+    assert_eq!(read("changed"), "old");
+    node.put("/kv/default/changed?w=all", "new");
+    assert_eq!(read("changed"), "new");
+    assert_eq!(read("deleted"), "old");
+    let deleted = node.ask(&Request::delete("/kv/default/deleted?w=all"));
+    assert_eq!(deleted.expect("a response").status, 204);
+    assert_eq!(read("deleted"), 404);
+}
+
+#[test]
+fn a_stored_script_does_not_run_after_it_was_fetched() {
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = open_console();
+    let node = &cluster.nodes[0];
+    let page = "<svg xmlns='http://www.w3.org/2000/svg' id='stored'><script>window.ran = true</script></svg>";
+    for media in ["text/html", "image/svg+xml"] {
+        let target = format!("/kv/default/{media}");
+        let stored = node.ask(&Request::put(&target, page).header("content-type", media));
+        assert_eq!(stored.expect("a response").status, 204);
+        browser.open(&format!("http://{}/", node.http));
+        let fetched = browser.eval(&format!("fetch('{target}').then((r) => r.text())"));
+        assert_eq!(fetched, page);
+        browser.open(&format!("http://{}{target}", node.http));
+        browser.until("the value", "document.getElementById('stored') !== null");
+        let seen = browser.eval("[window.ran === true, window.origin]");
+        assert_eq!(seen, json!([false, "null"]), "{media}");
+    }
+}

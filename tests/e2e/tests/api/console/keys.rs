@@ -1,0 +1,288 @@
+//! Browsing and editing keys.
+
+use serde_json::json;
+use torc_e2e::browser::Browser;
+use torc_e2e::cluster::Node;
+use torc_e2e::http::Request;
+
+use super::{DIALOG, administer, answer, assert_clean, assert_fits, go_to, open, start};
+
+#[track_caller]
+fn press(browser: &mut Browser, button: &str, outcome: &str) {
+    browser.activate(button);
+    browser.shows("#result", outcome);
+}
+
+#[track_caller]
+fn put(browser: &mut Browser, value: &str, outcome: &str) {
+    browser.fill("#value", value);
+    press(browser, "#put", outcome);
+}
+
+#[test]
+fn the_editor_loses_nothing_and_renders_no_markup() {
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = start(1);
+    cluster.create_bucket_in_mode("carts", "siblings");
+    let (node, browser) = (&cluster.nodes[0], &mut browser);
+    browser.open(&format!("http://{}/", node.http));
+    markup_stays_text(browser, node);
+    errors_are_explained(browser);
+    unusual_keys(browser, node);
+    bytes_and_metadata_are_kept(browser, node);
+    an_emptied_ttl_keeps_the_expiry(browser, node);
+    json_is_checked_and_formatted(browser, node);
+    a_failed_read_leaves_no_other_value(browser);
+
+    node.put("/kv/carts/cart", "tea");
+    node.put("/kv/carts/cart", "<b>milk</b>");
+    open(browser, node.http, "bucket=carts&key=cart");
+    browser.shows(".siblings", "<b>milk</b>");
+    browser.activate(".siblings button");
+    press(browser, "#put", "Stored 3 bytes");
+    put(browser, "both", "Stored 4 bytes");
+    assert_eq!(node.get("/kv/carts/cart").unwrap(), b"both");
+
+    let pages = "[...document.querySelectorAll('#pages a')].map((a) => a.innerText)";
+    assert_eq!(browser.eval(pages), json!(["Overview", "Keys", "Changes"]));
+    open(browser, node.http, "page=tokens");
+    browser.shows("#denied", "on the admin listener");
+    a_gained_expiry_is_reported(browser, node);
+    assert_clean(browser, node.http);
+}
+
+fn markup_stays_text(browser: &mut Browser, node: &Node) {
+    let key = "ü <i>&\"'%2F";
+    let value = "<img src=x onerror=\"document.title='owned'\">\n{{name}}";
+    browser.shows("#list-note", "No matching keys");
+    browser.fill("#key", key);
+    for _ in 0..5 {
+        if browser.eval("document.activeElement.id") != "value" {
+            browser.press("Tab", 9, 0);
+        }
+    }
+    assert_eq!(browser.eval("document.activeElement.id"), "value");
+    browser.write(value);
+    browser.press("Enter", 13, 2);
+    browser.shows("#result", key);
+    let stored = node.get("/kv/default/%C3%BC%20%3Ci%3E%26%22%27%252F");
+    assert_eq!(stored.as_deref(), Some(value.as_bytes()));
+
+    browser.activate("#new-key");
+    browser.shows("#keys", key);
+    browser.activate("#keys .file");
+    browser.shows("#value", value);
+    let page = "[document.querySelectorAll('main i, main img').length, document.querySelector('main').innerText.includes('onerror')]";
+    assert_eq!(browser.eval(page), json!([0, false]), "shown once, as text");
+}
+
+fn errors_are_explained(browser: &mut Browser) {
+    browser.fill("#key", "");
+    press(browser, "#get", "Key required");
+    browser.fill("#key", "gone");
+    press(browser, "#get", "gone does not exist");
+    browser.fill("#ttl", "soon");
+    put(browser, "v", "a positive duration");
+    browser.fill("#ttl", "");
+    press(browser, "#put", "Stored 1 byte as gone");
+    for button in ["cancel", "confirm"] {
+        browser.activate("#delete");
+        answer(browser, "Delete gone?", button);
+    }
+    browser.shows("#result", "Deleted gone");
+    press(browser, "#get", "It was deleted");
+    press(browser, "#delete", "Nothing was deleted");
+}
+
+fn unusual_keys(browser: &mut Browser, node: &Node) {
+    // Browsers resolve `..` in a URL, however it is written.
+    browser.fill("#key", "..");
+    put(browser, "up", "Stored 2 bytes as ..");
+    assert_eq!(node.get("/kv/default/..").expect("a value"), b"up");
+
+    browser.fill("#key", " a b  ");
+    put(browser, "v", "Stored 1 byte as ␣a b␣␣");
+    browser.shows("#keys", "␣a b␣␣");
+    assert!(node.get("/kv/default/%20a%20b%20%20").is_some());
+
+    node.put("/kv/default/odd/%FF%00", "a binary key");
+    open(browser, node.http, "bucket=default&prefix=odd/");
+    browser.shows("#keys", "base64");
+    browser.activate("#keys .file");
+    browser.shows("#value", "a binary key");
+}
+
+fn bytes_and_metadata_are_kept(browser: &mut Browser, node: &Node) {
+    for (key, value, typed, selector, shown) in [
+        ("binary", &b"\xff\0\r\n"[..], "", "#preview", "ff 00 0d 0a"),
+        ("text", b"\xef\xbb\xbfa\r\nb\nc\rd", "e", "#value", "c\nd"),
+    ] {
+        let path = format!("/kv/default/{key}");
+        let write = Request::put(&format!("{path}?ttl=1h"), value);
+        node.ask(&write.header("content-type", "x/y"))
+            .expect("a response");
+        let before = node.ask(&Request::get(&path)).expect("a response");
+        open(browser, node.http, &format!("bucket=default&key={key}"));
+        browser.shows(selector, shown);
+        browser.eval(&format!(
+            "document.querySelector('#value').value += '{typed}'"
+        ));
+        press(browser, "#put", "Stored");
+        let after = node.ask(&Request::get(&path)).expect("a response");
+        assert_eq!(after.body, [value, typed.as_bytes()].concat());
+        assert_ne!(after.header("etag"), before.header("etag"));
+        for name in ["content-type", "x-torc-expires"] {
+            assert_eq!(after.header(name), before.header(name), "{name}");
+        }
+    }
+}
+
+fn an_emptied_ttl_keeps_the_expiry(browser: &mut Browser, node: &Node) {
+    let expiry = || {
+        let response = node.ask(&Request::get("/kv/default/brief"));
+        let response = response.expect("a response");
+        response.header("x-torc-expires").map(str::to_owned)
+    };
+    browser.fill("#key", "brief");
+    browser.fill("#ttl", "1h");
+    put(browser, "one", "Stored 3 bytes as brief");
+    let first = expiry();
+    assert!(first.is_some());
+    browser.fill("#ttl", "");
+    put(browser, "second", "Stored 6 bytes as brief");
+    assert_eq!(expiry(), first);
+}
+
+fn json_is_checked_and_formatted(browser: &mut Browser, node: &Node) {
+    browser.activate("#new-key");
+    browser.fill("#key", "json");
+    browser.fill("#type", "application/json");
+    browser.fill("#value", "{\"a\":");
+    browser.shows("#syntax", "Invalid JSON");
+    browser.activate("#put");
+    answer(browser, "Store invalid JSON?", "cancel");
+    browser.activate("#keys .file");
+    answer(browser, "Discard your changes?", "cancel");
+
+    browser.fill("#value", r#"{"b":12345678901234567891,"1":["\", {",{ }]}"#);
+    browser.activate("#format");
+    press(browser, "#put", "as json");
+    let formatted =
+        "{\n  \"b\": 12345678901234567891,\n  \"1\": [\n    \"\\\", {\",\n    {}\n  ]\n}";
+    assert_eq!(
+        node.get("/kv/default/json").expect("a value"),
+        formatted.as_bytes()
+    );
+    assert_fits(browser, "keys");
+}
+
+fn a_failed_read_leaves_no_other_value(browser: &mut Browser) {
+    browser.fill("#key", &"k".repeat(1025));
+    press(browser, "#get", "Status");
+    assert_eq!(browser.eval("document.querySelector('#value').value"), "");
+}
+
+fn a_gained_expiry_is_reported(browser: &mut Browser, node: &Node) {
+    let created = administer(node, "", "PUT", "/buckets/brief", &json!({"ttl": "1h"}));
+    assert_eq!(created.status, 201);
+    browser.until(
+        "the new bucket",
+        "(location.hash = 'page=keys', document.querySelector('#bucket option[value=brief]') !== null)",
+    );
+    open(browser, node.http, "bucket=brief&key=lasting");
+    browser.shows("#result", "lasting does not exist");
+    browser.fill("#ttl", "never");
+    put(browser, "for good", "Stored 8 bytes");
+    browser.activate("#get");
+    browser.shows("#key-facts", "never");
+    press(browser, "#put", "It had no expiry");
+}
+
+#[test]
+fn a_linearizable_key_is_never_overwritten_unseen() {
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = start(1);
+    cluster.create_linearizable_bucket("atomic");
+    let (node, browser) = (&cluster.nodes[0], &mut browser);
+    // A TTL of `never` takes the path through a batch.
+    for (key, ttl) in [("plain", ""), ("batched", "never")] {
+        let path = format!("/kv/atomic/{key}");
+        open(browser, node.admin, &format!("bucket=atomic&key={key}"));
+        browser.shows("#result", &format!("{key} does not exist"));
+        node.put(&path, "theirs");
+        press(browser, "#delete", "was created since you read it");
+        browser.fill("#ttl", ttl);
+        put(browser, "mine", "Nothing was stored (412)");
+        browser.shows("#result .shown", "theirs");
+        assert_eq!(node.get(&path).unwrap(), b"theirs");
+
+        press(browser, "#result button", "Stored 4 bytes");
+        put(browser, "again", "Stored 5 bytes");
+        node.put(&path, "newer");
+        browser.activate("#delete");
+        answer(browser, "Delete", "confirm");
+        browser.shows("#result", "was changed since you read it");
+        press(browser, "#put", "Nothing was stored (412)");
+        assert_eq!(node.get(&path).unwrap(), b"newer");
+    }
+    browser.fill("#key", "plain");
+    press(browser, "#put", "plain already exists");
+    assert_eq!(node.get("/kv/atomic/plain").unwrap(), b"newer");
+    assert_clean(browser, node.admin);
+}
+
+#[test]
+fn folders_are_filtered_counted_deleted_and_followed() {
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = start(1);
+    let (node, browser) = (&cluster.nodes[0], &mut browser);
+    for key in ["flags/a", "flags/b", "flags/c/d", "flagship", "old/x"] {
+        node.put(&format!("/kv/default/config/{key}"), "v");
+    }
+    open(browser, node.admin, "bucket=default&prefix=config/");
+    browser.shows("#list-note", "2 folders, 1 key");
+    browser.fill("#prefix", "config/fl");
+    browser.shows("#list-note", "1 folder, 1 key");
+
+    browser.fill("#key", "config/flags/");
+    browser.activate("#delete");
+    answer(browser, "Delete 3 keys?", "cancel");
+    assert!(node.get("/kv/default/config/flags/a").is_some());
+    browser.activate("#delete");
+    browser.shows(DIALOG, "config/flags/c/d");
+    answer(browser, "Delete 3 keys?", "confirm");
+    browser.shows("#result", "Deleted 3 keys");
+    press(browser, "#delete", "Nothing was deleted");
+
+    browser.activate("#crumbs :nth-child(2)");
+    browser.shows("#keys .folder", "old/");
+    browser.activate("#keys .folder");
+    browser.activate("#delete-folder");
+    answer(browser, "Delete 1 key?", "confirm");
+    browser.shows("#list-note", "No matching keys");
+    let left = node.ask(&Request::get("/kv/default")).unwrap().json();
+    assert_eq!(left["keys"].as_array().map(Vec::len), Some(1), "{left}");
+
+    go_to(browser, "changes");
+    browser.shows("#changes-note", "has no change log");
+    let log = json!({"changes": "1MiB"});
+    let changed = administer(node, "", "PUT", "/buckets/default", &log);
+    assert_eq!(changed.status, 200);
+    browser.until(
+        "the stream, once the node has applied the setting",
+        "(document.querySelector('#changes-pause').innerText === 'Resume' && document.querySelector('#changes-pause').click(), \
+         document.querySelector('#changes-state').innerText === 'live')",
+    );
+    node.put("/kv/default/news", "<b>today</b>");
+    browser.shows("#changes", "<b>today</b>");
+    node.ask(&Request::delete("/kv/default/news")).unwrap();
+    browser.shows("#changes", "delete");
+    assert_fits(browser, "changes");
+    assert_clean(browser, node.admin);
+}

@@ -1,0 +1,120 @@
+//! How fast partitions move where nobody is served meanwhile, beside what `cp` does with as many bytes.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use torc_e2e::cluster::{Cluster, Formation, Node, Options};
+use torc_e2e::wait;
+use torc_e2e::workload::{Mix, is_long};
+
+use super::watch::{Change, Watch};
+use super::{MIB, RECORD_BYTES, fill};
+
+/// What a transfer has to reach, in MiB a second, or this part of what `cp` does.
+const RATE_MIN: f64 = 60.0;
+const OF_COPY_MIN: f64 = 0.5;
+/// What a node may take on top of what it had, in bytes.
+const MEMORY_MAX: f64 = 256.0 * MIB;
+
+/// Copies what a node has on disk, as a measure of what this machine can do: MiB/s.
+pub(super) fn copy_rate(cluster: &Cluster, node: &Node) -> f64 {
+    let to = cluster.folder().join("copied");
+    let began = Instant::now();
+    let status = Command::new("cp")
+        .arg("-r")
+        .arg(&node.data)
+        .arg(&to)
+        .status();
+    let took = began.elapsed().as_secs_f64();
+    assert!(status.is_ok_and(|status| status.success()), "cp failed");
+    let bytes: u64 = walk(&to);
+    bytes as f64 / MIB / took.max(0.001)
+}
+
+fn walk(folder: &Path) -> u64 {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    entries
+        .map(|entry| match entry.metadata() {
+            Ok(data) if data.is_dir() => walk(&entry.path()),
+            Ok(data) => data.len(),
+            Err(_) => 0,
+        })
+        .sum()
+}
+
+#[test]
+fn partitions_move_fast_where_nobody_waits_for_a_request() {
+    let long = is_long();
+    let options = Options {
+        config: Some("transfer_rate = \"0B\"\n".to_owned()),
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(3, options);
+    let mix = Mix {
+        clients: 16,
+        operations_max: 0,
+        keys: if long { 200_000 } else { 2_000 },
+        prefix: "ring-",
+        ..Mix::default()
+    };
+    let seen = fill(&cluster, &mix, 0).finish();
+    assert_eq!(seen.failures_count, 0, "{:?}", seen.failures);
+    let before = cluster
+        .nodes
+        .iter()
+        .map(|node| node.usage().resident as f64);
+    let before: Vec<f64> = before.collect();
+
+    let watch = Watch::start(cluster.nodes[1].admin);
+    let peers = vec![cluster.nodes[1].peer];
+    for _ in 0..2 {
+        cluster.add().launch(&Formation::Join(peers.clone()));
+    }
+    cluster.wait_members(5);
+    wait::until("nothing to move", Duration::from_secs(300), || {
+        if cluster.nodes[1].is_changing()? {
+            Err("it moves".to_owned())
+        } else {
+            Ok(())
+        }
+    });
+    let changes = watch.take();
+    let unavoidable: f64 = changes.iter().map(|change| change.unavoidable).sum();
+    let took: Duration = changes.iter().map(Change::took).sum();
+    let moved: f64 = cluster.nodes.iter().map(moved_by).sum();
+    let rate = moved / MIB / took.as_secs_f64().max(0.001);
+    let copy = copy_rate(&cluster, &cluster.nodes[1]);
+    eprintln!(
+        "{:.0} MiB moved ({:.2} of what had to) in {:.2} s: {rate:.0} MiB/s; cp: {copy:.0} MiB/s",
+        moved / MIB,
+        moved / (unavoidable * f64::from(mix.keys) * RECORD_BYTES).max(1.0),
+        took.as_secs_f64()
+    );
+    for (node, before) in cluster
+        .nodes
+        .iter()
+        .zip(before.into_iter().chain([0.0, 0.0]))
+    {
+        let peak = node.usage().peak as f64;
+        eprintln!(
+            "{}: {:.0} MiB before, {:.0} MiB at most",
+            node.name,
+            before / MIB,
+            peak / MIB
+        );
+        assert!(peak - before <= MEMORY_MAX, "{} took too much", node.name);
+    }
+    // The short form moves too little, with a binary that was not optimised.
+    if long {
+        assert!(
+            rate >= RATE_MIN || rate >= OF_COPY_MIN * copy,
+            "{rate:.0} MiB/s, and cp does {copy:.0}"
+        );
+    }
+}
+
+fn moved_by(node: &Node) -> f64 {
+    let moved = node.metric("torc_transfer_bytes_total", &[]);
+    moved.ok().flatten().unwrap_or(0.0)
+}

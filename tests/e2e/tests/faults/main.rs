@@ -1,0 +1,18 @@
+//! Crashes, partitions, full disks and power cuts, with checked histories.
+
+mod carts;
+mod changes;
+mod chaos;
+mod clocks;
+mod counters;
+mod crowds;
+mod disk_full;
+mod disk_space;
+mod failures;
+mod hangs;
+mod linearizable;
+mod operator_errors;
+mod power_loss;
+mod regions;
+mod slow_disk;
+mod transactions;

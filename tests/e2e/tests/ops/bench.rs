@@ -1,0 +1,334 @@
+//! `torc bench`: from one command to a report, with clusters of its own, and nothing left behind.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
+
+use serde_json::Value;
+use tempfile::TempDir;
+use torc_e2e::cluster::{Cluster, Options};
+use torc_e2e::http::{Client, Request};
+use torc_e2e::process::{spawn, torc};
+use torc_e2e::wait;
+
+/// Unoptimised nodes on a busy machine, started, loaded, killed and started again.
+const DONE_MAX: Duration = Duration::from_secs(240);
+
+/// Runs `torc bench` to its end; `home` holds all that it may leave.
+fn bench(home: &Path, arguments: &[&str]) -> Output {
+    let temporary = home.join("tmp");
+    fs::create_dir_all(&temporary).expect("a folder for temporary files");
+    let file = |name: &str| fs::File::create(home.join(name)).expect("a file for the output");
+    let mut command = torc(home);
+    command
+        .arg("bench")
+        .args(arguments)
+        .current_dir(home)
+        .env("TMPDIR", &temporary)
+        .stdin(Stdio::null())
+        .stdout(file("stdout"))
+        .stderr(file("stderr"));
+    let mut child = spawn(command);
+    let read = |name: &str| fs::read(home.join(name)).unwrap_or_default();
+    let waited = wait::try_until("torc bench to end", DONE_MAX, || match child.try_wait() {
+        Ok(Some(status)) => Ok(status),
+        _ => Err(String::from_utf8_lossy(&read("stderr")).into_owned()),
+    });
+    let status = match waited {
+        Ok(status) => status,
+        Err(timed_out) => {
+            // Its nodes see its pipe close, and stop.
+            let _ = child.kill();
+            let _ = child.wait();
+            panic!("{timed_out}")
+        }
+    };
+    let left: Vec<_> = fs::read_dir(&temporary)
+        .expect("the folder")
+        .flatten()
+        .collect();
+    assert!(left.is_empty(), "left behind: {left:?}");
+    Output {
+        status,
+        stdout: read("stdout"),
+        stderr: read("stderr"),
+    }
+}
+
+fn json(output: &Output) -> Value {
+    assert!(
+        output.status.success(),
+        "{}: {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr)
+    );
+    serde_json::from_slice(&output.stdout).expect("JSON on standard output")
+}
+
+fn number(value: &Value, path: &str) -> f64 {
+    value
+        .pointer(path)
+        .and_then(Value::as_f64)
+        .unwrap_or_else(|| panic!("no number at {path} in {value}"))
+}
+
+#[test]
+fn a_run_with_a_killed_node_ends_in_a_report() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let arguments = "run --start 3 --records 200 --connections 8 --warm-up 200ms --duration 6s --kill-after 1s \
+                     --return-after 1s --output json --html report.html --json result.json";
+    let output = bench(
+        home.path(),
+        &arguments.split_whitespace().collect::<Vec<_>>(),
+    );
+    let result = json(&output);
+    assert!(number(&result, "/operations") > 0.0 && number(&result, "/throughput") > 0.0);
+    assert!((number(&result, "/phases/load/operations") - 200.0).abs() < 0.5);
+    for kind in ["get", "put"] {
+        let p50 = number(&result, &format!("/phases/run/kinds/{kind}/latency_us/p50"));
+        assert!(p50 > 0.0 && p50 <= number(&result, "/latency_us/max"));
+    }
+    // Two of three nodes are a quorum; what fails are the requests that the dead node was working on.
+    assert!(number(&result, "/availability/answered") > 0.5, "{result}");
+    let written: Value =
+        serde_json::from_slice(&fs::read(home.path().join("result.json")).expect("a file"))
+            .expect("JSON");
+    assert_eq!(written, result);
+    let page = fs::read_to_string(home.path().join("report.html")).expect("a page");
+    assert!(page.contains("<svg") && page.contains("Availability") && !page.contains("<script"));
+    assert_eq!(result["server"]["durability"], "os");
+    assert!(page.contains("durability os") && number(&result, "/machine/cores") >= 1.0);
+    for field in ["date", "version"] {
+        assert!(
+            page.contains(result[field].as_str().expect(field)),
+            "{field}"
+        );
+    }
+}
+
+/// A running `torc demo`. Its nodes stop when it is killed.
+struct Demo(Child);
+
+impl Drop for Demo {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A command that finds only the demo in `home`.
+fn demo_command(home: &Path, arguments: &str) -> Command {
+    let mut command = torc(home);
+    command
+        .args(arguments.split_whitespace())
+        .env("TMPDIR", home)
+        .env("XDG_RUNTIME_DIR", home)
+        .stdin(Stdio::null());
+    command
+}
+
+fn start_demo(home: &Path, arguments: &str) -> Demo {
+    let log = home.join("demo.log");
+    let mut command = demo_command(home, &format!("demo {arguments}"));
+    command.stdout(fs::File::create(&log).expect("a log"));
+    let demo = Demo(spawn(command));
+    wait::until("the demo to be ready", DONE_MAX, || {
+        let said = fs::read_to_string(&log).unwrap_or_default();
+        said.contains("curl ").then_some(()).ok_or(said)
+    });
+    demo
+}
+
+#[test]
+fn a_run_on_a_demo_spans_its_regions() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let run = |arguments: &str| {
+        let output = demo_command(home.path(), arguments).output();
+        output.expect("torc runs")
+    };
+    let _demo = start_demo(
+        home.path(),
+        "--regions eu=2,us=1 --rtt 10ms --base-port 26181",
+    );
+    let bench = "bench run --demo --records 5 --connections 1 --warm-up 0s --duration 1s";
+    let fails = |arguments: &str, code: i32, reason: &str| {
+        let output = run(&format!("{bench} {arguments}"));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(code) && said.contains(reason),
+            "{arguments}: {output:?}"
+        );
+        output
+    };
+    for target in ["torc", "torc-client"] {
+        let arguments = format!("--target {target} --conflict linearizable -r local");
+        fails(&arguments, 1, "majority");
+    }
+    fails("--no-load --mix put=1 -w 9", 1, "every operation failed");
+    assert!(run("demo kill 3").status.success());
+    fails("-r each", 3, "refused the first request: 503");
+    let writes = "--no-load --mix put=1 -w each --output json";
+    let output = fails(writes, 3, "every operation failed");
+    let result: Value = serde_json::from_slice(&output.stdout).expect("a report all the same");
+    assert_eq!(result["errors"], result["operations"]);
+    let local = run(&format!("{bench} -r local"));
+    assert!(local.status.success(), "{local:?}");
+}
+
+#[test]
+fn a_run_on_a_demo_leaves_no_keys_or_buckets_even_with_a_node_down() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let command = |arguments: &str| demo_command(home.path(), arguments);
+    let run = |arguments: &str| json(&command(arguments).output().expect("torc runs"));
+    let _demo = start_demo(home.path(), "--nodes 3 --base-port 26081");
+    let nodes = run("demo ls --output json");
+    let node = nodes["nodes"][0]["http"]
+        .as_str()
+        .and_then(|http| http.parse().ok());
+    let mut node = Client::new(node.expect("an address"), DONE_MAX);
+    let mut get = |path| node.send(&Request::get(path)).expect("a response").json();
+    let buckets = get("/ring")["buckets"].clone();
+    let killed = command("demo kill 3").output().expect("torc runs");
+    assert!(killed.status.success(), "{killed:?}");
+
+    let result = run(
+        "bench run --demo --records 50 --connections 2 --warm-up 0s --duration 300ms --output json",
+    );
+    assert!(number(&result, "/phases/load/operations") >= 50.0);
+    assert_eq!(
+        get("/kv/default?prefix=user")["keys"],
+        serde_json::json!([])
+    );
+    wait::until("the temporary bucket to go", DONE_MAX, || {
+        let now = get("/ring")["buckets"].clone();
+        (now == buckets).then_some(()).ok_or(now.to_string())
+    });
+}
+
+#[test]
+fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let arguments = "sweep --start 3 --n 2,3 --r 1,2 --w 2 --records 100 --connections 8 --warm-up 100ms --duration 1s --probes 400 \
+                     --kill-after 1s --return-after 1s --after-return 2s --output json --html sweep.html";
+    let output = bench(
+        home.path(),
+        &arguments.split_whitespace().collect::<Vec<_>>(),
+    );
+    let result = json(&output);
+    let combinations = result["combinations"].as_array().expect("combinations");
+    let names: Vec<_> = combinations
+        .iter()
+        .map(|one| (one["n"].as_u64(), one["r"].as_u64(), one["w"].as_u64()))
+        .collect();
+    assert_eq!(
+        names,
+        [(2, 1, 2), (2, 2, 2), (3, 1, 2), (3, 2, 2)].map(|(n, r, w)| (Some(n), Some(r), Some(w))),
+        "a bucket of two replicas was made for it"
+    );
+    for one in combinations {
+        assert!(
+            number(one, "/throughput") > 0.0 && number(one, "/staleness/probes") > 0.0,
+            "{one}"
+        );
+        assert!(number(one, "/outage/availability/answered") > 0.0, "{one}");
+        let overlaps = number(one, "/r") + number(one, "/w") > number(one, "/n");
+        assert_eq!(one["overlaps"], overlaps, "{one}");
+        assert!(
+            !overlaps || number(one, "/staleness/misses") <= 0.0,
+            "{one}"
+        );
+    }
+    let page = fs::read_to_string(home.path().join("sweep.html")).expect("a page");
+    assert!(page.contains("n=3 r=2 w=2") && page.contains("One node killed"));
+    let modes = result["modes"].as_array().expect("modes");
+    let linearizable = modes
+        .iter()
+        .find(|mode| mode["conflict"] == "linearizable")
+        .expect("a measurement");
+    assert!(number(linearizable, "/kinds/cas/operations") > 0.0 && page.contains("Conflict modes"));
+}
+
+#[test]
+fn staleness_is_measured_through_all_nodes_though_one_is_named() {
+    let cluster = Cluster::start(3, Options::default());
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let node = cluster.nodes[0].http.to_string();
+    let arguments = "sweep --n 3 --r 1 --w 1 --records 100 --connections 8 --warm-up 100ms --duration 1s --probes 400 \
+                     --output json --node";
+    let mut arguments: Vec<&str> = arguments.split_whitespace().collect();
+    arguments.push(&node);
+    let result = json(&bench(home.path(), &arguments));
+    assert_eq!(result["addresses"], serde_json::json!([node]), "{result}");
+    let staleness = &result["combinations"][0]["staleness"];
+    assert_eq!(staleness["addresses"], 3, "{result}");
+    assert!(number(staleness, "/probes") > 0.0, "{result}");
+}
+
+#[test]
+fn no_load_goes_to_another_machine_by_accident() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    // An address that is set aside for documentation: nobody has it.
+    for arguments in [
+        &["run", "--node", "192.0.2.1:8081"][..],
+        &["sweep", "--node", "192.0.2.1:8081"],
+        &["compare", "--target", "redis=192.0.2.1:6379"],
+    ] {
+        let output = bench(home.path(), arguments);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {said}");
+        assert!(
+            said.contains("not this machine") && said.contains("--allow-remote"),
+            "{said}"
+        );
+    }
+}
+
+/// Runs a script of `scripts/bench`, which must succeed, and returns its standard output.
+fn python(script: &str, arguments: &[&OsStr]) -> String {
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/bench");
+    let output = Command::new("python3")
+        .arg("-B")
+        .arg(scripts.join(script))
+        .args(arguments)
+        .output()
+        .expect("python3 runs");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+fn the_scale_bench_passes_its_own_tests() {
+    python("test_scale.py", &[]);
+}
+
+#[test]
+fn the_scale_bench_measures_a_cluster() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let file = home.path().join("result.json");
+    let arguments = [
+        torc_e2e::binary::torc().as_os_str(),
+        "--scale=0.01".as_ref(),
+        "--rows=get,put".as_ref(),
+        "--json".as_ref(),
+        file.as_os_str(),
+    ];
+    assert!(python("scale.py", &arguments).contains("| put | torc |"));
+    let result: Value = serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    for figure in [
+        "get/torc/per_second",
+        "get/torc/peak_rss_mib",
+        "put/torc/cpu_us",
+        "put/torc/threads/torc-commit/all",
+    ] {
+        assert!(
+            number(&result, &format!("/rows/{figure}")) > 0.0,
+            "{figure}"
+        );
+    }
+}

@@ -1,0 +1,40 @@
+//! Loss of a broker's volume.
+
+use torc_e2e::services::SERVICE_MAX;
+use torc_e2e::wait;
+
+use super::stack::{Stack, docker};
+
+pub(super) fn the_first_broker_rejoins_after_losing_its_volume(stack: &Stack) {
+    let broker = stack.container("rabbitmq-1");
+    let inspect = |format| {
+        docker(&["inspect", "--format", format, &broker])
+            .trim()
+            .to_owned()
+    };
+    docker(&["kill", &broker]);
+    let image = inspect("{{.Image}}");
+    let run = [
+        "run",
+        "--rm",
+        "--network=none",
+        "--volumes-from",
+        &broker,
+        &image,
+    ];
+    docker(
+        &[
+            &run[..],
+            &["find", "/var/lib/rabbitmq", "-mindepth", "1", "-delete"],
+        ]
+        .concat(),
+    );
+    docker(&["start", &broker]);
+    wait::slowly_until("the broker to be healthy", SERVICE_MAX, || {
+        match inspect("{{.State.Health.Status}}") {
+            status if status == "healthy" => Ok(()),
+            status => Err(status),
+        }
+    });
+    super::the_queue_is_on_three_brokers(stack);
+}

@@ -1,0 +1,224 @@
+//! The Helm chart, and the plain manifests that are generated from it.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use torc_e2e::cluster::{Cluster, Options};
+
+use super::super::compose::stack::succeed;
+use super::super::shell::{fail, root, sh};
+use super::manifests::faults;
+
+/// Runs a script that also finds the Helm of `scripts/helm.sh`.
+fn with_helm(directory: &Path, script: &str) -> Command {
+    sh(
+        directory,
+        &format!(". \"$ROOT/scripts/env.sh\"; PATH=$PATH:$TORC_CACHE_DIR/helm/bin; {script}"),
+    )
+}
+
+fn has_helm() -> bool {
+    let output = with_helm(&root(), "command -v helm").output();
+    let found = output.expect("run sh").status.success();
+    if !found {
+        torc_e2e::skip("helm is not installed (scripts/helm.sh)");
+    }
+    found
+}
+
+fn template(values: &str) -> Command {
+    with_helm(
+        &root(),
+        &format!(
+            "helm template kv CLOUD/helm/torc --kube-version 1.33.0 --namespace other --set '{values}'"
+        ),
+    )
+}
+
+/// Renders the chart, validates its documents, and returns a lookup by kind.
+fn render(values: &str) -> impl Fn(&str) -> Value + use<> {
+    let text = succeed(&mut template(values));
+    assert!(!text.contains(".torc.svc"), "a fixed namespace: {text}");
+    let documents: Vec<Value> = serde_saphyr::from_multiple(&text).expect("YAML");
+    for document in &documents {
+        assert_eq!(document["metadata"]["namespace"], "other");
+        // A custom resource has no schema in the core API.
+        if document["kind"] != "ServiceMonitor" {
+            assert_eq!(faults(document), [""; 0], "{document}");
+        }
+    }
+    move |kind| {
+        documents
+            .iter()
+            .rfind(|document| document["kind"] == kind)
+            .expect(kind)
+            .clone()
+    }
+}
+
+#[test]
+fn the_plain_manifests_are_what_render_sh_generates() {
+    if has_helm() {
+        let copy = tempfile::tempdir().expect("a directory");
+        let script = r#"cp -R "$ROOT/CLOUD" .; CLOUD/kubernetes/render.sh; diff -ru "$ROOT/CLOUD/kubernetes" CLOUD/kubernetes"#;
+        assert_eq!(succeed(&mut with_helm(copy.path(), script)), "");
+    }
+}
+
+#[test]
+fn schema_refuses_unknown_and_mistyped_values() {
+    if !has_helm() {
+        return;
+    }
+    for (values, name) in [
+        ("image.tag=1", "image"),
+        ("replicaCount=5", "replicaCount"),
+        ("storage.class=ssd", "class"),
+        ("security.enabled=no", "enabled"),
+        ("durability=never", "durability"),
+        ("zones={1,2,3}", "zones"),
+        ("region=1", "region"),
+        ("resp.buckets={Sessions}", "buckets"),
+        ("backup.keep=0", "keep"),
+    ] {
+        let error = fail(&mut template(values));
+        assert!(
+            error.contains("schema") && error.contains(name),
+            "{values}: {error}"
+        );
+    }
+    let find = render("image=kv:1,global.team=a,enabled=true");
+    let node = &find("StatefulSet")["spec"]["template"]["spec"]["containers"][0];
+    assert_eq!(node["image"], "kv:1");
+}
+
+#[test]
+fn values_reach_the_manifests() {
+    if !has_helm() {
+        return;
+    }
+    let find = render(
+        "replicas=6,zones={a,b,c},storage.className=ssd,nodeSelector.pool=kv,serviceMonitor.enabled=true",
+    );
+    let set = &find("StatefulSet")["spec"];
+    assert_eq!(set["replicas"], 6);
+    assert_eq!(
+        set["volumeClaimTemplates"][0]["spec"]["storageClassName"],
+        "ssd"
+    );
+    let pod = &set["template"]["spec"];
+    assert_eq!(pod["nodeSelector"]["pool"], "kv");
+    let required =
+        &pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    assert_eq!(
+        required["nodeSelectorTerms"][0]["matchExpressions"][0]["values"],
+        json!(["a", "b", "c"])
+    );
+    let (monitor, peers) = (&find("ServiceMonitor")["spec"], find("Service"));
+    assert_eq!(
+        monitor["selector"]["matchLabels"],
+        peers["metadata"]["labels"]
+    );
+    assert_eq!(
+        monitor["endpoints"][0]["port"],
+        peers["spec"]["ports"][1]["name"]
+    );
+    assert!(fail(&mut template("replicas=2")).contains("at least 3"));
+}
+
+#[test]
+fn a_region_is_named_and_admits_the_others() {
+    if !has_helm() {
+        return;
+    }
+    let find = render("region=eu,networkPolicy.peerCidrs={10.2.0.0/16}");
+    let config = find("ConfigMap")["data"]["torc.toml"].clone();
+    let is_named = |text: &str| text.contains("\nregion = \"eu\"\n");
+    assert!(config.as_str().is_some_and(is_named), "{config}");
+    let policy = &find("NetworkPolicy")["spec"];
+    for peers in [&policy["ingress"][0]["from"], &policy["egress"][0]["to"]] {
+        assert_eq!(peers[1], json!({"ipBlock": {"cidr": "10.2.0.0/16"}}));
+    }
+}
+
+#[test]
+fn resp_reaches_the_settings_the_service_and_the_policy() {
+    if !has_helm() {
+        return;
+    }
+    let values = "resp.enabled=true,resp.buckets={a,b}";
+    let find = render(values);
+    let config = find("ConfigMap")["data"]["torc.toml"].clone();
+    let lines = "\nresp = \"0.0.0.0:6379\"\nresp_buckets = [\"a\",\"b\"]\n";
+    assert!(
+        config.as_str().is_some_and(|it| it.contains(lines)),
+        "{config}"
+    );
+    let port = &find("StatefulSet")["spec"]["template"]["spec"]["containers"][0]["ports"][3];
+    assert_eq!(
+        (&port["name"], &port["containerPort"]),
+        (&json!("resp"), &json!(6379))
+    );
+    assert_eq!(
+        find("NetworkPolicy")["spec"]["ingress"][1]["ports"][1]["port"],
+        "resp"
+    );
+    assert!(succeed(&mut template(values)).contains("port: 6379\n      targetPort: resp"));
+}
+
+#[test]
+fn probes_and_service_follow_the_security_setting() {
+    if !has_helm() {
+        return;
+    }
+    for (enabled, scheme) in [(true, "HTTPS"), (false, "HTTP")] {
+        let values = format!("security.enabled={enabled}");
+        let label = format!("appProtocol: {}\n", scheme.to_lowercase());
+        assert!(succeed(&mut template(&values)).contains(&label), "{label}");
+        let set = render(&values)("StatefulSet");
+        let node = &set["spec"]["template"]["spec"]["containers"][0];
+        assert_eq!(node["env"].to_string().contains("TORC_TLS_CERT"), enabled);
+        for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
+            assert_eq!(node[probe]["httpGet"]["scheme"], scheme);
+        }
+    }
+    assert!(fail(&mut template("security.dnsNames={a b}")).contains("not a DNS name"));
+}
+
+#[test]
+fn the_backup_job_may_reach_the_nodes_and_writes_a_valid_backup() {
+    if !has_helm() {
+        return;
+    }
+    assert!(
+        fail(&mut template(
+            "backup.enabled=true,backup.destination=/backup"
+        ))
+        .contains("claimName")
+    );
+    let find = render(
+        "backup.enabled=true,backup.destination=/backup/kv,backup.claimName=c,backup.envSecret=s",
+    );
+    let pod = &find("CronJob")["spec"]["jobTemplate"]["spec"]["template"];
+    let allowed = &find("NetworkPolicy")["spec"]["ingress"][3]["from"][0];
+    assert_eq!(
+        allowed["podSelector"]["matchLabels"],
+        pod["metadata"]["labels"]
+    );
+
+    let cluster = Cluster::start(1, Options::default());
+    let job = pod["spec"]["containers"][0]["command"][2]
+        .as_str()
+        .expect("a script");
+    let script = format!(
+        "torc() {{ \"$BINARY\" \"$@\"; }}; torc put k v --node $NODES\n{job}torc backup verify $DESTINATION"
+    );
+    succeed(
+        sh(cluster.folder(), &script)
+            .env("BINARY", torc_e2e::binary::torc())
+            .env("DESTINATION", "backup")
+            .env("NODES", cluster.nodes[0].http.to_string())
+            .env("ADMINS", cluster.nodes[0].admin.to_string()),
+    );
+}

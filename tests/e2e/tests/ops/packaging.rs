@@ -1,0 +1,84 @@
+//! `make dist`, and its `.deb` in an empty Debian 12.
+
+use super::compose::stack::{has_engine, succeed};
+use super::shell::{fail, root, sh};
+
+#[test]
+fn a_file_that_is_not_torc_is_not_packaged() {
+    let directory = tempfile::tempdir().expect("a directory");
+    if torc_e2e::lacks(&["dpkg-shlibdeps"]) {
+        return;
+    }
+    for (file, message) in [
+        ("missing", "not an executable"),
+        ("/bin/true", "not a torc binary"),
+    ] {
+        let error = fail(&mut sh(
+            directory.path(),
+            &format!("\"$ROOT/scripts/packaging/dist.sh\" {file} out"),
+        ));
+        assert!(error.contains(message), "{error}");
+        assert!(!directory.path().join("out").exists());
+    }
+}
+
+#[test]
+fn the_units_are_hardened() {
+    if torc_e2e::lacks(&["systemd-analyze"]) {
+        return;
+    }
+    for unit in ["torc.service", "torc-backup.service"] {
+        // The threshold is ten times the exposure level.
+        let check = format!("systemd-analyze security --offline=true --threshold=20 docs/{unit}");
+        succeed(&mut sh(&root(), &check));
+    }
+}
+
+mod heavy {
+    use torc_e2e::manual::Page;
+
+    use super::{has_engine, root, sh, succeed};
+
+    #[test]
+    fn the_packages_install_and_run_the_demo() {
+        if torc_e2e::lacks(&["dpkg-shlibdeps"]) {
+            return;
+        }
+        let directory = tempfile::tempdir().expect("a directory");
+        let dist = directory.path();
+        succeed(
+            sh(&root(), "umask 077; GZIP_LEVEL=1 make dist")
+                .env("TORC_BIN", torc_e2e::binary::torc())
+                .env("DIST_DIR", dist),
+        );
+        let checked = succeed(&mut sh(dist, &Page::read("SECURITY.md").script()));
+        assert_eq!(checked.matches(": OK\n").count(), 3, "{checked}");
+        assert!(checked.contains("\ntorc "), "{checked}");
+        let sections = succeed(&mut sh(
+            dist,
+            "tar -xf *.tar.gz --strip-components 1; bin/torc --version; readelf -SW bin/torc",
+        ));
+        assert!(
+            sections.contains(".gnu_debuglink") && !sections.contains(".debug_info"),
+            "{sections}"
+        );
+        let units = succeed(&mut sh(
+            dist,
+            "dpkg-deb -x *.deb deb; cd deb/lib/systemd/system; cat torc.service torc-backup.service torc-backup.timer",
+        ));
+        assert!(
+            units.contains("ExecStart=/usr/bin/torc backup create")
+                && !units.contains("/usr/local"),
+            "{units}"
+        );
+        if has_engine() {
+            succeed(&mut sh(
+                dist,
+                r#""$ROOT/docker/offline/images.sh" build debian
+                cp "$ROOT/scripts/packaging/test-deb.sh" .
+                image=$(sed -n 's/^ARG DEBIAN_IMAGE=//p' "$ROOT/docker/Dockerfile")
+                docker run --rm --init --network none --volume "$PWD:/dist:ro" "$image" timeout 600 /dist/test-deb.sh"#,
+            ));
+        }
+    }
+}

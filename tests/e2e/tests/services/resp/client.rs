@@ -1,0 +1,154 @@
+//! A minimal Redis client that keeps every detail of a reply.
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+
+use torc_e2e::cluster::READY_MAX;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reply {
+    /// A status, an error, a number or a null, with its type byte.
+    Line(String),
+    /// A string with its type byte. Bytes that are not printable ASCII are escaped.
+    Blob(char, String),
+    List(char, Vec<Reply>),
+}
+
+impl Reply {
+    /// Returns a line as it is, a string without its type, and a list in brackets.
+    pub(super) fn text(&self) -> String {
+        match self {
+            Self::Line(text) | Self::Blob(_, text) => text.clone(),
+            Self::List(_, items) => {
+                let items: Vec<_> = items.iter().map(Self::text).collect();
+                format!("[{}]", items.join(" "))
+            }
+        }
+    }
+
+    #[track_caller]
+    pub(super) fn items(&self) -> &[Self] {
+        match self {
+            Self::List(_, items) => items,
+            other => panic!("not a list: {other:?}"),
+        }
+    }
+}
+
+pub(super) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args.iter().map(AsRef::as_ref) {
+        bytes.extend(format!("${}\r\n", arg.len()).bytes());
+        bytes.extend(arg);
+        bytes.extend(b"\r\n");
+    }
+    bytes
+}
+
+pub(super) struct Client(BufReader<TcpStream>);
+
+impl Client {
+    pub(super) fn try_connect(address: SocketAddr) -> io::Result<Self> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(READY_MAX))?;
+        stream.set_write_timeout(Some(READY_MAX))?;
+        Ok(Self(BufReader::new(stream)))
+    }
+
+    #[track_caller]
+    pub(super) fn connect(address: SocketAddr) -> Self {
+        Self::try_connect(address).expect("a connection")
+    }
+
+    pub(super) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.get_mut().write_all(bytes)
+    }
+
+    pub(super) fn receive(&mut self) -> io::Result<Reply> {
+        let mut line = String::new();
+        self.0.read_line(&mut line)?;
+        let line = line
+            .strip_suffix("\r\n")
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        let kind = char::from(line.as_bytes()[0]);
+        Ok(match (kind, line[1..].parse::<usize>()) {
+            ('$' | '=', Ok(len)) => {
+                let mut bytes = vec![0; len + 2];
+                self.0.read_exact(&mut bytes)?;
+                assert_eq!(bytes.split_off(len), b"\r\n");
+                let is_plain = bytes.iter().all(u8::is_ascii_graphic);
+                let plain = || String::from_utf8_lossy(&bytes).into_owned();
+                let escaped = || bytes.escape_ascii().to_string();
+                Reply::Blob(kind, if is_plain { plain() } else { escaped() })
+            }
+            ('*' | '~' | '%', Ok(len)) => {
+                let len = if kind == '%' { 2 * len } else { len };
+                let items = (0..len).map(|_| self.receive());
+                Reply::List(kind, items.collect::<io::Result<_>>()?)
+            }
+            _ => Reply::Line(line.to_owned()),
+        })
+    }
+
+    /// Sends inline commands as one pipeline, and returns their replies.
+    pub(super) fn try_pipeline(&mut self, lines: &[impl AsRef<str>]) -> io::Result<Vec<Reply>> {
+        let lines: Vec<_> = lines.iter().flat_map(|it| [it.as_ref(), "\r\n"]).collect();
+        self.send(lines.concat().as_bytes())?;
+        (0..lines.len() / 2).map(|_| self.receive()).collect()
+    }
+
+    #[track_caller]
+    pub(super) fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Reply {
+        self.send(&encode(args)).expect("send");
+        self.receive().expect("a reply")
+    }
+
+    #[track_caller]
+    pub(super) fn inline(&mut self, line: &str) -> Reply {
+        self.try_pipeline(&[line]).expect("a reply").remove(0)
+    }
+
+    /// Runs lines of the form `COMMAND => REPLY`. An expected reply that ends in `...` is a prefix.
+    #[track_caller]
+    pub(super) fn expect(&mut self, script: &str) {
+        for line in script.lines().filter(|line| !line.trim().is_empty()) {
+            let (command, expected) = line.split_once(" => ").expect("an arrow");
+            let reply = self.inline(command).text();
+            let prefix = expected.strip_suffix("...");
+            let is_expected = prefix.map_or(reply == expected, |it| reply.starts_with(it));
+            assert!(is_expected, "{line}: got {reply}");
+        }
+    }
+
+    /// Reads until the server closes the connection, and returns what it sent.
+    #[track_caller]
+    pub(super) fn rest(mut self) -> String {
+        let mut bytes = Vec::new();
+        if let Err(error) = self.0.read_to_end(&mut bytes) {
+            assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+        }
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// Returns one page of a `SCAN`, and the next cursor.
+    #[track_caller]
+    pub(super) fn scan(&mut self, cursor: &str, options: &[&str]) -> (Vec<String>, String) {
+        let reply = self.call(&[&["SCAN", cursor], options].concat());
+        let keys = reply.items()[1].items().iter().map(Reply::text).collect();
+        (keys, reply.items()[0].text())
+    }
+
+    /// Returns the keys of a full `SCAN`, sorted.
+    #[track_caller]
+    pub(super) fn scan_all(&mut self, options: &[&str]) -> Vec<String> {
+        let (mut all, mut cursor) = self.scan("0", options);
+        while cursor != "0" {
+            let (keys, next) = self.scan(&cursor, options);
+            all.extend(keys);
+            cursor = next;
+        }
+        all.sort();
+        all
+    }
+}

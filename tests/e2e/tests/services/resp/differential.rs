@@ -1,0 +1,362 @@
+//! Sends the same commands to torc and to `redis-server`, and compares the replies.
+//!
+//! `TORC_TEST_REDIS_SERVER` names another server than the installed one. `IFEQ`, `DELEX` and `DIGEST` need version 8.4.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use torc_e2e::services::{SERVICE_MAX, Service, program};
+use torc_e2e::workload::seed;
+use torc_e2e::{lacks, ports, wait};
+
+use super::Nodes;
+use super::client::{Client, Reply, encode};
+use super::generate::{Command, Generator};
+
+/// torc adds an explanation to these errors.
+const EXTENDED_ERRORS: [&str; 2] = ["-ERR unknown command '", "-ERR unknown subcommand '"];
+/// The time between the two servers' commands by which a TTL may differ.
+const TTL_SLACK_SECONDS: u64 = 100;
+
+struct Servers {
+    nodes: Nodes,
+    redis: SocketAddr,
+    has_comparisons: bool,
+    _service: Service,
+}
+
+impl Servers {
+    fn start() -> Option<Self> {
+        let given = std::env::var_os("TORC_TEST_REDIS_SERVER").map(PathBuf::from);
+        if given.is_none() && lacks(&["redis-server"]) {
+            return None;
+        }
+        let nodes = Nodes::with_buckets(1, "", "atomic,second");
+        nodes.cluster.create_linearizable_bucket("second");
+        let redis = ports::free();
+        let mut command =
+            std::process::Command::new(given.unwrap_or_else(|| program("redis-server")));
+        command.args(["--port", &redis.port().to_string(), "--bind", "127.0.0.1"]);
+        command.args(["--save", "", "--databases", "2"]);
+        let service = Service::start("redis", nodes.cluster.folder(), &command);
+        let mut client = wait::until("Redis", SERVICE_MAX, || Client::try_connect(redis));
+        let has_comparisons = client.inline("DELEX k").text() == ":0";
+        Some(Self {
+            nodes,
+            redis,
+            has_comparisons,
+            _service: service,
+        })
+    }
+
+    fn pair(&self) -> Pair {
+        Pair {
+            torc: self.nodes.client(),
+            redis: Client::connect(self.redis),
+            queued: None,
+        }
+    }
+}
+
+/// One connection to each server.
+struct Pair {
+    torc: Client,
+    redis: Client,
+    /// The names of the commands since `MULTI`.
+    queued: Option<Vec<String>>,
+}
+
+impl Pair {
+    /// Sends a pipeline to both servers, and returns a difference.
+    fn compare(&mut self, commands: &[Command]) -> Result<(), String> {
+        let bytes: Vec<u8> = commands.iter().flat_map(|it| encode(it)).collect();
+        self.torc.send(&bytes).expect("send");
+        self.redis.send(&bytes).expect("send");
+        for command in commands {
+            let name = command[0].to_lowercase();
+            let ours = self.torc.receive().expect("torc's reply");
+            let theirs = self.redis.receive().expect("Redis's reply");
+            if !self.agree(&name, &ours, &theirs) {
+                return Err(format!("{command:?}:\n torc: {ours:?}\nRedis: {theirs:?}"));
+            }
+            match (&name[..], &theirs.text()[..], &mut self.queued) {
+                ("multi", "+OK", queued) => *queued = Some(Vec::new()),
+                (_, "+QUEUED", Some(queued)) => queued.push(name),
+                ("exec", ..) | ("discard", "+OK", _) | (_, "+RESET", _) => self.queued = None,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn agree(&self, name: &str, ours: &Reply, theirs: &Reply) -> bool {
+        match (name, ours, theirs) {
+            _ if ours == theirs => true,
+            ("exec", Reply::List('*', ours), Reply::List('*', theirs)) => {
+                let mut replies = self.queued.iter().flatten().zip(ours.iter().zip(theirs));
+                ours.len() == theirs.len() && replies.all(|(name, (a, b))| self.agree(name, a, b))
+            }
+            ("keys", Reply::List('*', ours), Reply::List('*', theirs)) => {
+                ours.len() == theirs.len() && ours.iter().all(|key| theirs.contains(key))
+            }
+            ("hello", Reply::List(a, ours), Reply::List(b, theirs)) => {
+                // All but the values of `version`, `id` and `modules`.
+                let is_equal = |at| [3, 7, 13].contains(&at) || ours.get(at) == theirs.get(at);
+                a == b && (0..=ours.len()).all(is_equal)
+            }
+            ("ttl" | "pttl" | "expiretime" | "pexpiretime", Reply::Line(a), Reply::Line(b)) => {
+                let unit = if name.starts_with('p') { 1_000 } else { 1 };
+                // Absolute times, which are from 4,000,000,000 s on, must be equal.
+                let is_relative =
+                    |time: u64| !name.ends_with("time") || time < 4_000_000_000 * unit;
+                let times = (a[1..].parse::<u64>(), b[1..].parse::<u64>());
+                matches!(times, (Ok(a), Ok(b)) if a.abs_diff(b) <= TTL_SLACK_SECONDS * unit && is_relative(b))
+            }
+            (_, Reply::Line(a), Reply::Line(b)) => {
+                let is_shared = |prefix| a.starts_with(prefix) && b.starts_with(prefix);
+                EXTENDED_ERRORS.into_iter().any(is_shared)
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Two clients of each server, so that one changes the keys that the other watches.
+struct Run {
+    pairs: [Pair; 2],
+    generator: Generator,
+    protocol: &'static str,
+    recent: VecDeque<String>,
+    names: BTreeSet<String>,
+}
+
+impl Run {
+    fn send(&mut self, who: usize, commands: &[Command]) {
+        for command in commands {
+            self.names.insert(command[0].to_lowercase());
+            self.recent
+                .push_back(format!("{who}: {:.200}", format!("{command:?}")));
+        }
+        self.recent.drain(..self.recent.len().saturating_sub(60));
+        if let Err(difference) = self.pairs[who].compare(commands) {
+            let recent = Vec::from(self.recent.clone()).join("\n");
+            panic!(
+                "{recent}\nTORC_SEED={}, RESP{}: {difference:.2000}",
+                seed(),
+                self.protocol
+            );
+        }
+    }
+
+    fn say(&mut self, who: usize, lines: &[&str]) {
+        let words = |line: &&str| line.split(' ').map(str::to_owned).collect();
+        self.send(who, &lines.iter().map(words).collect::<Vec<_>>());
+    }
+
+    fn step(&mut self) {
+        let who = self.generator.random.below(2);
+        let is_queuing = self.pairs[who].queued.is_some();
+        let command = match (self.generator.random.below(100), is_queuing) {
+            (..20, _) => self.generator.read(),
+            (..68, _) => self.generator.write(),
+            (..71, _) => self.generator.command(&[
+                "ping", "ping V", "echo V", "nosuch K", "unwatch", "multi", "exec", "discard",
+                "watch K",
+            ]),
+            (_, true) => self.generator.command(&["exec"]),
+            (..84, false) => self
+                .generator
+                .command(&["multi", "multi", "watch K", "watch K K"]),
+            (..89, false) => self.generator.exact(&[
+                "keys P",
+                "keys P",
+                "keys P",
+                "dbsize",
+                "scan x",
+                "scan 0 count 0",
+                "scan 0 count x",
+                "scan 0 match",
+                "scan 0 no 1",
+                "flushdb no",
+                "select 2",
+                "select -1",
+                "select x",
+            ]),
+            (..93, false) => self.generator.exact(&[
+                "client getname",
+                "client setname V",
+                "client no",
+                "client id 1",
+                "auth x",
+                "auth default x",
+                "auth ada x",
+                "hello",
+                "hello 4",
+                "hello x",
+                "hello 2 no",
+                "hello 2 auth ada x",
+                "config get databases",
+                "config get MAXMEMORY",
+                "config no",
+                "command count 1",
+                "info no",
+            ]),
+            (_, false) => return self.sequence(who),
+        };
+        if is_queuing || !self.is_lenient_increment(who, &command) {
+            self.send(who, &[command]);
+        }
+    }
+
+    fn sequence(&mut self, who: usize) {
+        let other_is_free = self.pairs[1 - who].queued.is_none();
+        match self.generator.random.below(8) {
+            0 => {
+                let select = self.generator.pick(&["select 0", "select 0", "select 1"]);
+                self.say(who, &["unwatch", select]);
+            }
+            1 => self.say(who, &["reset", &format!("hello {}", self.protocol)]),
+            2 => {
+                let flush = self
+                    .generator
+                    .pick(&["flushdb", "flushdb async", "flushdb SYNC"]);
+                self.say(who, &[flush]);
+            }
+            // Redis's versions disagree on whether this changes a watched key that is absent.
+            3 if other_is_free => {
+                self.say(1 - who, &["unwatch"]);
+                self.say(
+                    who,
+                    &[
+                        "unwatch",
+                        "set a 1 exat 1",
+                        "exists a",
+                        "set b 1 pxat 1 get",
+                        "get b",
+                    ],
+                );
+            }
+            4 | 5 => {
+                let count = self.generator.pick(&["1", "2", "1000"]);
+                let kind = self.generator.pick(&["string", "string", "STRING", "list"]);
+                let options = [
+                    "match",
+                    self.generator.pattern(),
+                    "count",
+                    count,
+                    "type",
+                    kind,
+                ];
+                let pair = &mut self.pairs[who];
+                let mut theirs = pair.redis.scan_all(&options);
+                theirs.dedup();
+                assert_eq!(pair.torc.scan_all(&options), theirs, "{options:?}");
+            }
+            _ => {
+                let generator = &mut self.generator;
+                let pipeline =
+                    (0..generator.random.below(40)).map(|_| match generator.random.below(10) {
+                        0 => generator.command(&["set K V", "del K", "append K V"]),
+                        _ => generator.read(),
+                    });
+                let pipeline: Vec<_> = pipeline.collect();
+                self.send(who, &pipeline);
+            }
+        }
+    }
+
+    /// Returns whether this increments a value that only torc takes for a number, such as `007`.
+    fn is_lenient_increment(&mut self, who: usize, command: &Command) -> bool {
+        let name = command[0].to_lowercase();
+        if !["incr", "decr", "incrby", "decrby"].contains(&&name[..]) || command.len() < 2 {
+            return false;
+        }
+        let value = self.pairs[who].redis.call(&["get", &command[1]]).text();
+        let number = value.trim().parse::<i64>();
+        number.is_ok_and(|number| number.to_string() != value)
+    }
+}
+
+#[test]
+fn random_commands_get_the_replies_of_redis() {
+    let Some(servers) = Servers::start() else {
+        return;
+    };
+    let steps = if std::env::var_os("TORC_LONG").is_some() {
+        20_000
+    } else {
+        1_500
+    };
+    let mut names = BTreeSet::new();
+    for (round, protocol) in [(0, "2"), (1, "3")] {
+        let mut run = Run {
+            pairs: [servers.pair(), servers.pair()],
+            generator: Generator::new(seed() ^ round, servers.has_comparisons),
+            protocol,
+            recent: VecDeque::new(),
+            names,
+        };
+        for who in 0..2 {
+            run.say(who, &[&format!("hello {protocol} setname client")]);
+        }
+        (0..steps).for_each(|_| run.step());
+        run.say(0, &["reset", "flushdb", "unlink a", "quit"]);
+        names = run.names;
+    }
+    let listed = servers.nodes.client().inline("COMMAND LIST");
+    let all = listed.items().iter().map(Reply::text);
+    let untested: Vec<_> = all.filter(|name| !names.contains(name)).collect();
+    if servers.has_comparisons {
+        assert_eq!(untested, [""; 0]);
+    } else {
+        assert_eq!(untested, ["digest", "delex"]);
+        // Not `skip`, which fails in CI: Debian 12 has no newer Redis.
+        eprintln!(
+            "SKIPPED: IFEQ, DELEX and DIGEST were not compared with Redis; set TORC_TEST_REDIS_SERVER to version 8.4 or later"
+        );
+    }
+}
+
+#[test]
+fn commands_and_raw_input_are_read_as_in_redis() {
+    let Some(servers) = Servers::start() else {
+        return;
+    };
+    let Pair {
+        mut torc,
+        mut redis,
+        ..
+    } = servers.pair();
+    for ours in torc.inline("COMMAND").items().iter().map(Reply::items) {
+        let theirs = redis.call(&["COMMAND", "INFO", &ours[0].text()]);
+        let Reply::List(_, theirs) = &theirs.items()[0] else {
+            assert!(!servers.has_comparisons, "{ours:?}");
+            continue;
+        };
+        // The name, the arity, and the positions of the keys.
+        assert_eq!((&ours[..2], &ours[3..6]), (&theirs[..2], &theirs[3..6]));
+    }
+    let inputs = [
+        "\r\n  \n*0\r\n*-1\r\nPING\n",
+        "ECHO \"a\\x41\\n\\q\\xZ\\\" b\"\r\n",
+        "ECHO 'it\\'s \\n'\r\n",
+        "\techo  a\"b c\" \r\n",
+        "ECHO \"\"\r\n",
+        "ECHO \"open\r\n",
+        "ECHO \"a\"b\r\n",
+        "*x\r\n",
+        "*1\r\n$-1\r\n",
+        "*1\r\n$01\r\n",
+    ];
+    for input in inputs {
+        let pair = servers.pair();
+        let [ours, theirs] = [pair.torc, pair.redis].map(|mut client| {
+            client
+                .send(format!("{input}QUIT\r\n").as_bytes())
+                .expect("send");
+            client.rest()
+        });
+        assert_eq!(ours, theirs, "{input:?}");
+    }
+}

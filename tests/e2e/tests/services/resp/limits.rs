@@ -1,0 +1,166 @@
+//! Oversized, malformed, slow and endless input.
+
+use super::Nodes;
+use super::access::require_tokens;
+use super::client::{Client, encode};
+
+const MIB: usize = 1 << 20;
+
+/// Sends `bytes` over and over without reading, until the node closes the connection. It may take one command's size,
+/// and discard 64 MiB while it closes.
+#[track_caller]
+fn flood(mut client: Client, bytes: &[u8]) {
+    let chunk = bytes.repeat((64 << 10) / bytes.len() + 1);
+    let failure = (0..128 * MIB / chunk.len()).find_map(|_| client.send(&chunk).err());
+    let kind = failure.expect("the node accepted all input").kind();
+    assert_ne!(
+        kind,
+        std::io::ErrorKind::WouldBlock,
+        "the node kept the connection"
+    );
+}
+
+#[test]
+fn bad_clients_are_refused_within_the_memory_budget() {
+    let config = "memory = \"256MiB\"\n[limits]\nbodies = \"32MiB\"\nheader_timeout = \"500ms\"\nbody_timeout = \"3s\"";
+    let nodes = Nodes::start(1, config);
+    let node = &nodes.cluster.nodes[0];
+    let root = require_tokens(node);
+    let connect = |is_authenticated: bool| {
+        let mut client = nodes.client();
+        if is_authenticated {
+            client.expect(&format!("AUTH {root} => +OK"));
+        }
+        client
+    };
+    let (mut good, silent, mut slow) = (connect(true), connect(false), connect(true));
+    slow.send(b"*2\r\n$3\r\nGET\r\n$5\r\nab").expect("send");
+    assert_eq!(good.call(&["SET", "large", &"v".repeat(MIB)]).text(), "+OK");
+    assert_eq!(
+        good.call(&["SET", "small", &"v".repeat(10_000)]).text(),
+        "+OK"
+    );
+    let before = node.usage().resident;
+
+    let (nested, endless_line) = ("*1\r\n".repeat(10_000), "a".repeat(70_000));
+    for is_authenticated in [false, true] {
+        let inputs = [
+            ("*1\r\n$9223372036854775807\r\n", "the command exceeds"),
+            ("*2\r\n$3\r\nGET\r\n$536870912\r\n", "the command exceeds"),
+            ("*2147483647\r\n", "the command exceeds"),
+            (
+                "*1\r\n$99999999999999999999999999999999999",
+                "invalid bulk length",
+            ),
+            (&nested, "expected '$'"),
+            (&endless_line, "too big inline request"),
+        ];
+        for (input, error) in inputs {
+            let mut client = connect(is_authenticated);
+            client.send(input.as_bytes()).expect("send");
+            let reply = client.rest();
+            assert!(
+                reply.starts_with(&format!("-ERR Protocol error: {error}")),
+                "{reply}"
+            );
+        }
+    }
+    let mut anonymous = connect(false);
+    anonymous
+        .send(b"*2\r\n$4\r\nAUTH\r\n$20000\r\n")
+        .expect("send");
+    assert!(anonymous.rest().contains("before AUTH"));
+    flood(connect(false), b"*1\r\n");
+
+    // An endless transaction, by count and by size.
+    for (command, count) in [
+        (encode(&["PING"]), 10_001),
+        (encode(&["SET", "k", &"v".repeat(MIB)]), 16),
+    ] {
+        let mut client = connect(true);
+        client.expect("MULTI => +OK");
+        client.send(&command.repeat(count)).expect("send");
+        let last = (0..count)
+            .map(|_| client.receive().expect("a reply"))
+            .last();
+        let last = last.expect("a reply").text();
+        assert!(
+            last.starts_with("-ERR a transaction may have at most"),
+            "{last}"
+        );
+        client.expect("EXEC => -EXECABORT...");
+    }
+    // A short transaction whose replies would be large.
+    let mut lines = vec!["MULTI"];
+    lines.extend(["APPEND large \"\"", "GET large"].repeat(500));
+    lines.push("EXEC");
+    let last = good
+        .try_pipeline(&lines)
+        .expect("replies")
+        .pop()
+        .expect("a reply");
+    assert!(
+        last.text()
+            .starts_with("-ERR a transaction may write at most")
+    );
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| flood(connect(false), b"MULTI\r\nGET large\r\n"));
+        scope.spawn(|| flood(connect(true), b"GET large\r\n"));
+        scope.spawn(|| flood(connect(true), b"GET small\r\n"));
+        scope.spawn(|| {
+            flood(
+                connect(true),
+                format!("MGET{}\r\n", " small".repeat(10_000)).as_bytes(),
+            );
+        });
+    });
+    assert_eq!((silent.rest(), slow.rest()), (String::new(), String::new()));
+    let grown = node.usage().peak.saturating_sub(before);
+    assert!(grown < 100 * MIB as u64, "the node grew by {grown} bytes");
+    good.expect("STRLEN large => :1048576\nEXISTS k => :0");
+}
+
+#[test]
+fn oversized_keys_and_values_get_an_error_and_keep_the_connection() {
+    let nodes = Nodes::start(1, "[limits]\nconnections = 4");
+    let mut client = nodes.client();
+    let (key, value) = ("k".repeat(1_025), "v".repeat(MIB));
+    let many: Vec<_> = (0..257).map(|number| format!("k{number} v")).collect();
+    client.expect(&format!(
+        "GET \"\" => -ERR torc does not store the empty key
+        MSET a 1 \"\" 2 => -ERR torc does not store the empty key
+        SET {key} v => -ERR the key has 1025 bytes; the limit is 1024
+        SET {} v => +OK
+        KEYS {key}{key} => []
+        MSET {} => -ERR a transaction may use at most 256 distinct keys
+        EXISTS a k0 => :0",
+        &key[1..],
+        many.join(" "),
+    ));
+    let too_large = "-ERR the value exceeds 1048576 bytes (limits.value_bytes)";
+    assert_eq!(
+        client.call(&["SET", "k", &format!("{value}v")]).text(),
+        too_large
+    );
+    assert_eq!(client.call(&["SET", "k", &value]).text(), "+OK");
+    client.expect(&format!("APPEND k v => {too_large}\nSTRLEN k => :1048576"));
+
+    // More than the sockets' buffers hold in both directions, sent before anything is read.
+    let text = |number: usize| format!("{number:04}").repeat(25_000);
+    let echoes = (0..150).flat_map(|number| encode(&["ECHO", &text(number)]));
+    client.send(&echoes.collect::<Vec<_>>()).expect("send");
+    for number in 0..150 {
+        let is_echoed = client.receive().expect("a reply").text() == text(number);
+        assert!(is_echoed, "reply {number}");
+    }
+
+    let mut others = [(); 3].map(|()| nodes.client());
+    for other in &mut others {
+        other.expect("PING => +PONG");
+    }
+    assert_eq!(
+        nodes.client().rest(),
+        "-ERR max number of clients reached\r\n"
+    );
+}

@@ -1,0 +1,55 @@
+//! The Redis protocol, on real nodes.
+
+mod access;
+mod buckets;
+mod client;
+mod clients;
+mod differential;
+mod faults;
+mod generate;
+mod limits;
+mod nginx;
+
+use std::net::SocketAddr;
+
+use torc_e2e::cluster::{Cluster, Options};
+use torc_e2e::ports;
+
+use self::client::Client;
+
+/// Nodes that serve the Redis protocol. Database 0 is the `linearizable` bucket `atomic`, and database 1 the `lww`
+/// bucket `default`. The buckets `second` and `third` are for a test to create.
+struct Nodes {
+    cluster: Cluster,
+    resp: Vec<SocketAddr>,
+}
+
+impl Nodes {
+    fn start(size: usize, config: &str) -> Self {
+        Self::with_buckets(size, config, "atomic,default,second,third")
+    }
+
+    fn with_buckets(size: usize, config: &str, buckets: &str) -> Self {
+        let mut cluster = Cluster::empty(Options {
+            config: Some(format!("partition_bits = 4\n{config}")),
+            ..Options::default()
+        });
+        let resp: Vec<_> = (0..size).map(|_| ports::free()).collect();
+        for address in &resp {
+            let flags = ["--resp", &address.to_string(), "--resp-buckets", buckets];
+            cluster
+                .add()
+                .options
+                .arguments
+                .extend(flags.map(str::to_owned));
+        }
+        let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
+        cluster.form(&peers);
+        cluster.create_linearizable_bucket("atomic");
+        Self { cluster, resp }
+    }
+
+    fn client(&self) -> Client {
+        Client::connect(self.resp[0])
+    }
+}

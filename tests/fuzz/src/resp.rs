@@ -1,0 +1,74 @@
+//! The parsers of the Redis protocol. The file that includes this one has `float`, `glob` and `request` in scope.
+
+use bytes::Bytes;
+
+use super::float::{self, FloatError};
+use super::glob::Glob;
+use super::request::{ARG_BYTES, ParseError, Parser};
+
+const COMMAND_BYTES_MAX: usize = 1_024;
+
+/// Requests: the commands do not depend on how the input is split, stay within the limit, and survive re-encoding.
+pub fn request(data: &[u8]) {
+    let whole = commands(data, data.len().max(1));
+    assert_eq!(whole, commands(data, 1));
+    assert_eq!(whole, commands(data, 7));
+    for args in whole.0 {
+        assert!(!args.is_empty());
+        let mut encoded = format!("*{}\r\n", args.len()).into_bytes();
+        for arg in &args {
+            encoded.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
+        }
+        let again = Parser::default().parse(&mut &encoded[..], encoded.len() * ARG_BYTES);
+        assert_eq!(again, Ok(Some(args)));
+    }
+}
+
+/// Parses input that arrives in pieces of `step` bytes.
+fn commands(data: &[u8], step: usize) -> (Vec<Vec<Bytes>>, Option<ParseError>) {
+    let (mut parser, mut commands, mut consumed, mut arrived) =
+        (Parser::default(), Vec::new(), 0, 0);
+    loop {
+        let mut input = &data[consumed..arrived];
+        let parsed = parser.parse(&mut input, COMMAND_BYTES_MAX);
+        consumed = arrived - input.len();
+        assert!(parser.held_bytes() <= COMMAND_BYTES_MAX);
+        match parsed {
+            Ok(Some(args)) => {
+                assert!(!parser.is_in_command());
+                commands.push(args);
+            }
+            Ok(None) if arrived < data.len() => {
+                assert!(input.len() < COMMAND_BYTES_MAX);
+                arrived = data.len().min(arrived + step);
+            }
+            other => return (commands, other.err()),
+        }
+    }
+}
+
+/// Patterns and floats, as two arguments that a space separates.
+pub fn arguments(data: &[u8]) {
+    let mut parts = data.splitn(2, |byte| *byte == b' ');
+    let (a, b) = (
+        parts.next().unwrap_or_default(),
+        parts.next().unwrap_or_default(),
+    );
+    if let Some(glob) = Glob::new(a) {
+        // Otherwise a scan of the prefix would miss a key.
+        assert!(!glob.matches(b) || b.starts_with(&glob.prefix()));
+    }
+    let escaped: Vec<u8> = b.iter().flat_map(|byte| [b'\\', *byte]).collect();
+    if let Some(glob) = Glob::new(&escaped) {
+        assert!(glob.matches(b) && glob.prefix() == b && glob.matches(a) == (a == b));
+    }
+    let sum = float::add(a, b);
+    assert_eq!(sum, float::add(b, a));
+    if let Ok(sum) = sum {
+        assert!(
+            sum.bytes().all(|byte| b"-.0123456789".contains(&byte)),
+            "{sum}"
+        );
+        assert_ne!(float::add(sum.as_bytes(), b"0"), Err(FloatError::Invalid));
+    }
+}

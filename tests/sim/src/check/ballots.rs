@@ -1,0 +1,104 @@
+//! I4 in advance: acceptors keep their promises, and a ballot stays within one ring version. Breaking
+//! either rule shows in a history only when several other faults follow.
+
+use std::collections::BTreeMap;
+
+use torc_protocol::hlc::Hlc;
+use torc_protocol::message::RecordKey;
+use torc_protocol::register::{AcceptorRequest, RegisterReply, next_ballot};
+use torc_protocol::version::Version;
+use torc_ring::{NodeId, RingVersion};
+
+use super::exchanges::Exchange;
+use super::{Invariant, Violation};
+
+/// What proposers and acceptors have told each other.
+#[derive(Debug, Default)]
+pub struct Ballots {
+    /// The key of each request, and its ballot if it writes.
+    requests: BTreeMap<Exchange, (RecordKey, Option<Version>)>,
+    /// By ring version, because a node may drop a partition and gain it again.
+    promised: BTreeMap<(NodeId, RingVersion, RecordKey), Version>,
+    /// The ring version of the round before each ballot.
+    rings: BTreeMap<(RecordKey, Version), RingVersion>,
+}
+
+impl Ballots {
+    /// Notes a request to an acceptor.
+    ///
+    /// # Errors
+    /// When it continues a ballot of another ring version.
+    pub fn asked(
+        &mut self,
+        exchange: Exchange,
+        key: &RecordKey,
+        request: &AcceptorRequest,
+    ) -> Result<(), Violation> {
+        let ballot = match request {
+            AcceptorRequest::Read { .. }
+            | AcceptorRequest::Confirm(_)
+            | AcceptorRequest::Archive { .. }
+            | AcceptorRequest::Deleted(_) => None,
+            AcceptorRequest::Prepare { ballot, .. } => Some(*ballot),
+            AcceptorRequest::Accept { record, .. } => {
+                let (ballot, ring) = (record.version(), exchange.3);
+                if self
+                    .rings
+                    .get(&(key.clone(), ballot))
+                    .is_some_and(|before| *before != ring)
+                {
+                    let what = format!("ballot {ballot} was not prepared under {ring:?}");
+                    return Err(Violation::new(Invariant::Order, what));
+                }
+                self.rings
+                    .extend(next_ballot(ballot).map(|next| ((key.clone(), next), ring)));
+                Some(ballot)
+            }
+        };
+        self.requests.insert(exchange, (key.clone(), ballot));
+        Ok(())
+    }
+
+    /// Returns the key of a request to an acceptor, and its ballot if it writes.
+    #[must_use]
+    pub fn request(&self, exchange: Exchange) -> Option<(RecordKey, Option<Version>)> {
+        self.requests.get(&exchange).cloned()
+    }
+
+    /// Checks an acceptor's reply. Promises up to the `close` of a key's partition may be collected.
+    ///
+    /// # Errors
+    /// When it votes for a ballot below one that it has promised or accepted.
+    pub fn replied(
+        &mut self,
+        exchange: Exchange,
+        reply: &RegisterReply,
+        close: impl Fn(&RecordKey) -> Hlc,
+    ) -> Result<(), Violation> {
+        let Some((key, asked)) = self.requests.get(&exchange) else {
+            return Ok(());
+        };
+        let place = (exchange.0, exchange.3, key.clone());
+        let (vote, promised) = match (reply, *asked) {
+            (RegisterReply::Vote { ballot, .. }, _) => (
+                *ballot,
+                self.promised
+                    .get(&place)
+                    .copied()
+                    .filter(|promised| promised.hlc > close(key)),
+            ),
+            (RegisterReply::Promised(_) | RegisterReply::Accepted, Some(ballot)) => {
+                (Some(ballot), self.promised.insert(place, ballot))
+            }
+            _ => return Ok(()),
+        };
+        if vote >= promised {
+            return Ok(());
+        }
+        let what = format!(
+            "{} votes for {vote:?} after promising {promised:?}",
+            exchange.0
+        );
+        Err(Violation::new(Invariant::Order, what))
+    }
+}

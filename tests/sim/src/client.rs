@@ -1,0 +1,655 @@
+//! Clients: what they ask, and what the answers must be.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, MultiStepOp, RequestId, Value};
+use torc_protocol::message::{Cursor, OpId, RecordKey};
+use torc_protocol::record::{Kind, Record};
+
+use torc_protocol::time::{MS, Mono, SECOND};
+use torc_protocol::version::{Digest, Version};
+use torc_ring::{ConfigVersion, PartitionId, Quorum, RingVersion};
+
+use crate::check::order::{Floor, Part, Scope};
+use crate::check::{Invariant, Violation};
+use crate::lookup::Lookup;
+use crate::place::Placed;
+use crate::plan::Plan;
+use crate::world::{BUCKET, Ev, Place, Slot, World, bucket_of, number_in, number_of_bytes};
+
+mod answers;
+mod bank;
+mod consumers;
+mod local;
+mod multi_step;
+mod probes;
+mod quorums;
+mod read_only;
+mod registers;
+mod replays;
+mod scans;
+mod siblings;
+mod transactions;
+mod writes;
+
+use self::answers::{is_ok, outcome, refusal};
+pub(crate) use self::writes::Queued;
+
+/// How much later than its deadline an answer may come: housekeeping's interval and what lies around it.
+const GRACE: u64 = 400 * MS;
+
+/// All clients, and what they know.
+#[derive(Debug, Default)]
+pub(crate) struct Clients {
+    issued: u64,
+    /// The reply to the checker's last own request.
+    pub(crate) last_reply: Option<ClientReply>,
+    /// Requests handed to shards.
+    pub(crate) asked: u64,
+    /// Requests that shards have reported as over.
+    pub(crate) reported: u64,
+    /// Requests whose node ended before it answered.
+    pub(crate) lost: u64,
+    waiting: BTreeMap<RequestId, Op>,
+    next: u64,
+    /// By key: what completed operations have shown.
+    floors: BTreeMap<u64, Arc<Floor>>,
+    /// Key of each write.
+    pub(crate) writes: Lookup<u64, u64>,
+    /// Writes that were said to have had no effect.
+    void: BTreeSet<u64>,
+    /// Which write an exchange between nodes belongs to.
+    pub(crate) exchanges: Lookup<(usize, u32, OpId), Version>,
+    /// By key: the greatest acknowledged version.
+    acknowledged: BTreeMap<u64, Version>,
+    /// The same of those that stand-ins may have counted for, as long as no node has lost what it kept for others.
+    stood_in: BTreeMap<(u64, Scope), Version>,
+    /// Bytes that are added to the values of the checker's own writes.
+    pub(crate) padding: usize,
+    /// The cluster is healthy, but for a region that the checker may cut off.
+    pub(crate) is_rehearsing: bool,
+    /// By key and version: when each value with a time to live expires, and 0 for each tombstone.
+    mortal: BTreeMap<(u64, Version), u64>,
+    frozen: Option<read_only::Frozen>,
+    registers: registers::Registers,
+    siblings: siblings::Siblings,
+    newest: scans::Newest,
+    multi_steps: multi_step::MultiSteps,
+    transactions: transactions::Transactions,
+    consumers: Vec<consumers::Consumer>,
+}
+
+/// A request that has no answer yet.
+#[derive(Clone, Debug)]
+struct Op {
+    /// `None` for the checker's own requests at the end, and for writes that come from a queue.
+    client: Option<usize>,
+    node: usize,
+    /// Whether that node served when it began.
+    was_serving: bool,
+    begun: u64,
+    deadline: u64,
+    /// The config that its shard went by when it began.
+    since: ConfigVersion,
+    /// The ring of its shard when it began, for a watch or a page of changes, which may answer with what it read then.
+    watched: Option<RingVersion>,
+    what: What,
+    /// What was known when it began of the keys that it is about, in order.
+    floors: Vec<(u64, Arc<Floor>)>,
+}
+
+impl Op {
+    /// What was known of that key when it began.
+    fn floor(&self, key: u64) -> Arc<Floor> {
+        let known = self.floors.iter().find(|(of, _)| *of == key);
+        known
+            .map(|(_, floor)| Arc::clone(floor))
+            .unwrap_or_default()
+    }
+}
+
+#[derive(Clone, Debug)]
+enum What {
+    Write(Written),
+    /// A write gets its version, and is stored later.
+    Prepare(Written),
+    Read {
+        key: u64,
+        r: Option<Quorum>,
+    },
+    List(Listing),
+    Scan(scans::Scanning),
+    Register(registers::Attempt),
+    Replay(replays::Replay),
+    /// A wait for the `read_only` setting of this config.
+    Quiesce(ConfigVersion),
+    MultiStep(Box<MultiStepOp>),
+    /// By its index among the transactions on registers.
+    Transaction(usize),
+    Bank(bank::Request),
+    Consume(consumers::Consuming),
+}
+
+/// A write, with what its author chose.
+#[derive(Clone, Copy, Debug)]
+struct Written {
+    write: u64,
+    key: u64,
+    w: Option<Quorum>,
+    sloppy: Option<bool>,
+    fsync: bool,
+    context: Option<Version>,
+    /// It has waited in a queue, and may be stored more than once.
+    queued: bool,
+}
+
+/// A list of a partition, page by page.
+#[derive(Clone, Debug)]
+struct Listing {
+    partition: u16,
+    limit: usize,
+    /// What the pages so far have named.
+    listed: BTreeMap<u64, Version>,
+}
+
+impl Clients {
+    /// Whether every operation has been asked for and answered.
+    pub(crate) fn finished(&self, plan: &Plan) -> bool {
+        self.issued >= plan.ops && self.waiting.is_empty()
+    }
+
+    /// Operations begun by clients.
+    pub(crate) fn issued(&self) -> u64 {
+        self.issued
+    }
+
+    pub(crate) fn is_waiting(&self, id: RequestId) -> bool {
+        self.waiting.contains_key(&id)
+    }
+
+    pub(crate) fn acknowledged(&self, key: u64) -> Option<Version> {
+        self.acknowledged.get(&key).copied()
+    }
+
+    /// By key and scope: what is on a majority of the owners when all hints are delivered.
+    pub(crate) fn stood_in(&self) -> impl Iterator<Item = ((u64, Scope), Version)> + '_ {
+        self.stood_in.iter().map(|(&key, &version)| (key, version))
+    }
+
+    /// A node has lost what it had stored: it may have stood in for others.
+    pub(crate) fn forget_stand_ins(&mut self) {
+        self.stood_in.clear();
+    }
+
+    /// Lowers everything that is known of where versions are, after a loss.
+    pub(crate) fn forget(&mut self, lose: impl Fn(&mut Floor)) {
+        let waiting = self.waiting.values_mut().flat_map(|op| &mut op.floors);
+        let floors = self
+            .floors
+            .values_mut()
+            .chain(waiting.map(|(_, floor)| floor));
+        floors
+            .map(Arc::make_mut)
+            .chain(self.siblings.quorums())
+            .for_each(lose);
+    }
+
+    /// Returns a value that names its write.
+    fn value_of(&self, write: u64) -> Bytes {
+        let mut bytes = write.to_be_bytes().to_vec();
+        bytes.resize(8 + self.padding, 7);
+        bytes.into()
+    }
+
+    pub(crate) fn floor(&self, key: u64) -> Arc<Floor> {
+        self.floors.get(&key).cloned().unwrap_or_default()
+    }
+}
+
+impl World {
+    /// A client asks for something.
+    pub(crate) fn client_turn(&mut self, client: usize) {
+        if self.clients.issued >= self.plan.ops {
+            return;
+        }
+        let mut node = self.rng.below(self.nodes.len() as u64) as usize;
+        if !self.nodes[node].serving && self.rng.chance(800) {
+            // Most clients know who serves.
+            let serving = (0..self.nodes.len()).filter(|at| self.nodes[*at].serving);
+            let serving: Vec<usize> = serving.collect();
+            if !serving.is_empty() {
+                node = self.rng.pick(&serving);
+            }
+        }
+        if let Some(newcomer) = self.newcomer() {
+            node = newcomer;
+        }
+        if !self.nodes[node].is_open() {
+            self.schedule(MS, Ev::Client { client });
+            return;
+        }
+        self.clients.issued += 1;
+        if self.read_only_turn(client, node) {
+            return;
+        }
+        if self.plan.has_transactions() && self.transaction_turn(client, node) {
+            return;
+        }
+        if self.plan.has_multi_steps() && self.rng.chance(100) {
+            return self.multi_step_turn(client, node);
+        }
+        if self.plan.scans() && self.rng.chance(200) {
+            return self.scan_turn(client, node);
+        }
+        if self.has_registers() {
+            return self.register_turn(client, node);
+        }
+        if self.has_siblings() {
+            return self.sibling_turn(client, node);
+        }
+        let key = self.some_key(node);
+        let mix = self.plan.mix;
+        let mut at = self.rng.below(mix.iter().sum());
+        let mut kind = 0;
+        while at >= mix[kind] {
+            at -= mix[kind];
+            kind += 1;
+        }
+        match kind {
+            0 => self.ask_read(client, node, key, false),
+            1 => self.ask_write(client, node, key, false),
+            2 => self.ask_write(client, node, key, true),
+            3 => self.ask_read(client, node, key, true),
+            _ => self.ask_list(client, node, key % self.plan.keys),
+        }
+    }
+
+    /// A key that a client of that node might use; some are of a bucket that comes and goes.
+    fn some_key(&mut self, node: usize) -> u64 {
+        let others = self.nodes[node].latest().map_or(&[][..], |c| &c.buckets);
+        let other = others.iter().map(|b| b.id).rfind(|id| *id != BUCKET);
+        match other {
+            Some(bucket) if self.rng.chance(150) => number_in(bucket, self.rng.below(5)),
+            _ => self.rng.below(self.plan.keys),
+        }
+    }
+
+    fn own_quorum(&mut self) -> Option<Quorum> {
+        if !self.plan.own_quorums || self.rng.chance(500) {
+            return None;
+        }
+        if self.plan.regions.is_some() && !self.has_registers() && self.rng.chance(700) {
+            return Some(self.rng.pick(&[Quorum::LOCAL, Quorum::EACH]));
+        }
+        Some(match self.rng.below(4) {
+            0 => Quorum::One,
+            1 => Quorum::Quorum,
+            2 => Quorum::All,
+            _ => Quorum::Count(self.rng.between(1, u64::from(self.plan.n)) as u8),
+        })
+    }
+
+    fn ask_read(&mut self, client: usize, node: usize, key: u64, watch: bool) {
+        let own = self.own_quorum();
+        let bytes = self.record_key(key).key;
+        let op = if watch {
+            ClientOp::Watch {
+                key: bytes,
+                r: own,
+                known: self.stored_digest(node, key),
+            }
+        } else {
+            ClientOp::Get { key: bytes, r: own }
+        };
+        self.ask(Some(client), node, op, What::Read { key, r: own });
+    }
+
+    /// What some client might know of a key.
+    fn stored_digest(&self, node: usize, key: u64) -> Option<Digest> {
+        let stored = self.nodes[node]
+            .disk
+            .visible
+            .records
+            .get(&self.record_key(key));
+        stored.map(Record::digest)
+    }
+
+    fn ask_write(&mut self, client: usize, node: usize, key: u64, delete: bool) {
+        let write = self.clients.next;
+        let padding = self.rng.below(40) as usize;
+        // Only of the bucket that stays it is known how far it has been collected.
+        let mortal = self.plan.floor_interval == 0 || bucket_of(key) == BUCKET;
+        let mut bytes = BytesMut::with_capacity(8 + padding);
+        bytes.put_u64(write);
+        bytes.put_bytes(7, padding);
+        let value = Value {
+            bytes: bytes.freeze(),
+            content_type: Bytes::new(),
+            expires_ms: None,
+            ttl_ms: (mortal && self.plan.ttl && self.rng.chance(300))
+                .then(|| self.rng.between(1, 3_000)),
+        };
+        let value = (!(delete && mortal)).then_some(value);
+        let context = if self.rng.chance(200) {
+            // What its author saw was read anywhere.
+            let seen_at = self.rng.below(self.nodes.len() as u64) as usize;
+            self.stored_digest(seen_at, key).map(|d| d.version)
+        } else {
+            None
+        };
+        let sloppy = self.plan.sloppy && self.rng.chance(500);
+        let written = Written {
+            write,
+            key,
+            w: self.own_quorum(),
+            // Some leave it to the bucket.
+            sloppy: (!self.rng.chance(200)).then_some(sloppy),
+            fsync: self.rng.chance(50),
+            context,
+            queued: self.rng.chance(50),
+        };
+        self.clients.writes.insert(write, key);
+        let bytes = self.record_key(key).key;
+        if written.queued {
+            let op = ClientOp::Prepare {
+                key: bytes,
+                value,
+                context,
+            };
+            self.ask(Some(client), node, op, What::Prepare(written));
+        } else {
+            self.ask(
+                Some(client),
+                node,
+                written.op(bytes, value),
+                What::Write(written),
+            );
+        }
+    }
+
+    fn ask_list(&mut self, client: usize, node: usize, key: u64) {
+        let listing = Listing {
+            partition: self.partition_of(key),
+            limit: self.rng.between(1, 20) as usize,
+            listed: BTreeMap::new(),
+        };
+        self.ask_page(client, node, listing, None);
+    }
+
+    fn ask_page(
+        &mut self,
+        client: usize,
+        node: usize,
+        listing: Listing,
+        after: Option<Cursor>,
+    ) -> RequestId {
+        let op = ClientOp::List {
+            partition: PartitionId(listing.partition),
+            after,
+            prefix: Bytes::new(),
+            limit: listing.limit,
+            r: None,
+        };
+        self.ask(Some(client), node, op, What::List(listing))
+    }
+
+    fn ask(&mut self, client: Option<usize>, node: usize, op: ClientOp, what: What) -> RequestId {
+        let patience = if !self.plan.orderly && self.rng.chance(100) {
+            self.rng.below(100 * MS)
+        } else {
+            2 * SECOND
+        };
+        let patience = if client.is_some() {
+            patience
+        } else {
+            5 * SECOND
+        };
+        let wan = if patience >= SECOND {
+            self.plan.wan_patience()
+        } else {
+            0
+        };
+        self.submit(client, node, op, what, self.now + patience + wan)
+    }
+
+    /// Records a request and hands it to its shard.
+    fn submit(
+        &mut self,
+        client: Option<usize>,
+        node: usize,
+        op: ClientOp,
+        what: What,
+        deadline: u64,
+    ) -> RequestId {
+        let id = RequestId(self.clients.next);
+        self.clients.next += 1;
+        let (partition, bucket, floors) = match &what {
+            What::Write(Written { key, .. })
+            | What::Prepare(Written { key, .. })
+            | What::Register(registers::Attempt { key, .. })
+            | What::Replay(replays::Replay { key, .. })
+            | What::Read { key, .. } => (
+                self.partition_of(*key),
+                bucket_of(*key),
+                vec![(*key, self.clients.floor(*key))],
+            ),
+            What::List(Listing { partition, .. }) => {
+                let known = self.clients.floors.range(..self.plan.keys);
+                let listed = known.filter(|(key, _)| self.partition_of(**key) == *partition);
+                let listed = listed.map(|(key, floor)| (*key, Arc::clone(floor)));
+                (*partition, BUCKET, listed.collect())
+            }
+            What::MultiStep(_) | What::Quiesce(_) | What::Transaction(_) | What::Bank(_) => {
+                (id.0 as u16, BUCKET, Vec::new())
+            }
+            What::Consume(_) => {
+                let known = self.clients.floors.range(..self.plan.keys);
+                let floors = known.map(|(key, floor)| (*key, Arc::clone(floor)));
+                (id.0 as u16, BUCKET, floors.collect())
+            }
+            What::Scan(scan) => {
+                let keys = self.keys_in(&scan.op.range).into_iter();
+                let floors = keys.map(|key| (key, self.clients.floor(key))).collect();
+                // Any shard coordinates a scan.
+                (id.0 as u16, BUCKET, floors)
+            }
+        };
+        self.note(format_args!("client asks n{node} {id:?}: {op:?}"));
+        let watched = matches!(op, ClientOp::Watch { .. } | ClientOp::Changes(_))
+            .then(|| self.ring_at(node, partition));
+        let waiting = Op {
+            client,
+            node,
+            was_serving: self.nodes[node].serving,
+            begun: self.now,
+            deadline,
+            since: ConfigVersion(self.version_at(node, PartitionId(partition))),
+            watched,
+            what,
+            floors,
+        };
+        self.clients.waiting.insert(id, waiting);
+        self.clients.asked += 1;
+        let request = ClientRequest {
+            deadline: Mono(deadline),
+            trace: multi_step::trace(id, &op),
+            bucket,
+            op,
+        };
+        self.hand_over(node, partition, id, request);
+        id
+    }
+
+    /// The node of these requests is gone; nobody will ever know.
+    pub(crate) fn clients_lost(&mut self, node: usize) {
+        let lost: Vec<RequestId> = self
+            .clients
+            .waiting
+            .iter()
+            .filter(|(_, op)| op.node == node)
+            .map(|(&id, _)| id)
+            .collect();
+        for id in lost {
+            self.clients.lost += 1;
+            match self
+                .clients
+                .waiting
+                .remove(&id)
+                .map(|op| (op.client, op.what))
+            {
+                Some((Some(client), _)) => {
+                    self.count("op: lost with its node");
+                    self.schedule(MS, Ev::Client { client });
+                }
+                Some((_, What::Consume(asked))) => {
+                    let consumer = asked.consumer;
+                    self.schedule(MS, Ev::Consumer { consumer });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// A node answers.
+    pub(crate) fn on_reply(&mut self, at: Place, id: RequestId, reply: &ClientReply) {
+        if self.is_traced() {
+            let what = format!("{reply:?}");
+            self.note(format_args!("n{} answers {id:?}: {what:.300}", at.node));
+        }
+        let Some(op) = self.clients.waiting.remove(&id) else {
+            self.fail(Violation::new(
+                Invariant::Books,
+                format!("{id:?} was answered twice, or never asked"),
+            ));
+            return;
+        };
+        if !self.finish_step(id, reply) && op.client.is_none() {
+            self.clients.last_reply = Some(reply.clone());
+        }
+        if self.now > op.deadline + GRACE && self.nodes[at.node].paused_until < op.begun {
+            let late = self.now - op.deadline;
+            self.fail(Violation::new(
+                Invariant::Bounded,
+                format!("{id:?} was answered {late} us too late"),
+            ));
+        }
+        self.count(outcome(&op.what, reply));
+        self.check_read_only(&op, reply);
+        self.check_local(at, &op, reply);
+        if let ClientReply::Failed(error) = reply {
+            let id = self.nodes[at.node].member.id;
+            let latest = self.agreed.latest();
+            // Who has left and does not know it yet is on its way out: clients are sent elsewhere.
+            let stays = latest.is_some_and(|config| config.member(id).is_some());
+            self.count(if stays {
+                refusal(*error)
+            } else {
+                "op: refused by a node that has left"
+            });
+        }
+        if let ClientReply::Found { now_micros, .. } = reply {
+            self.check_expiry_time(at.node, *now_micros);
+        }
+        match (&op.what, reply) {
+            (What::Write(written), _) if self.has_siblings() => {
+                self.on_sibling_written(at, &op, written, reply);
+            }
+            (What::Read { key, r }, ClientReply::Found { record, .. }) if self.has_siblings() => {
+                self.on_siblings_found(at, &op, *key, *r, record.as_ref());
+            }
+            (What::Consume(asked), _) => self.on_consumed(at, &op, asked, reply),
+            (What::MultiStep(parent), _) => self.check_multi_step(id, parent, reply),
+            (What::Register(attempt), _) => self.on_register_reply(*attempt, reply),
+            (What::Replay(replay), _) => self.check_replay(*replay, reply),
+            (What::Quiesce(version), _) => self.on_quiesced(*version, reply),
+            (What::Transaction(index), _) => {
+                self.on_transaction_reply(op.client.unwrap_or_default(), *index, reply);
+            }
+            (What::Bank(request), _) => self.on_bank_reply(op.client, request, reply),
+            (What::Write(written), ClientReply::Stored { digest, superseded }) => {
+                self.on_stored(at, &op, written, *digest, *superseded);
+            }
+            (What::Prepare(written), ClientReply::Prepared { record }) => {
+                self.on_prepared(*written, record);
+            }
+            (What::Read { key, r }, ClientReply::Found { record, .. }) => {
+                self.on_found(at, &op, *key, *r, record.as_ref());
+            }
+            (What::List(listing), ClientReply::Listed { keys, next }) => {
+                if self.on_listed(at, &op, listing.clone(), keys, next.as_ref()) {
+                    return;
+                }
+            }
+            (What::Scan(scan), ClientReply::Scanned { items, next }) => {
+                if self.on_scanned(at, &op, scan, items, next.as_ref()) {
+                    return;
+                }
+            }
+            (What::Write(written), ClientReply::Failed(error)) => {
+                self.on_write_failed(written, *error);
+            }
+            (_, ClientReply::Failed(_)) => {}
+            (what, reply) => {
+                self.fail(Violation::new(
+                    Invariant::Genuine,
+                    format!("{what:?} was answered with {reply:?}"),
+                ));
+            }
+        }
+        if let Some(client) = op.client {
+            let after = self.rng.below(2 * self.plan.think + 1);
+            self.schedule(after, Ev::Client { client });
+        }
+    }
+
+    /// The ring version that the shard of that partition goes by.
+    fn ring_at(&self, node: usize, partition: u16) -> RingVersion {
+        let slots = &self.nodes[node].slots;
+        let slot = slots.get(usize::from(partition) % slots.len().max(1));
+        slot.map_or(RingVersion(0), Slot::ring)
+    }
+
+    /// What the shard goes by.
+    pub(crate) fn placed_at(&self, at: Place) -> Option<Arc<Placed>> {
+        let slot = self.nodes[at.node].slots.get(usize::from(at.shard))?;
+        slot.placed.clone()
+    }
+
+    pub(crate) fn raise(&mut self, key: u64, on: &[Part], version: Version) {
+        let floor = self.clients.floors.entry(key).or_default();
+        Arc::make_mut(floor).raise(on, version);
+    }
+
+    /// Whether the bucket of that key is deleted: some owners may have nothing any more, others may not know it yet.
+    fn is_deleted(&self, key: u64) -> bool {
+        let latest = self.agreed.latest();
+        latest.is_some_and(|config| config.bucket_by_id(bucket_of(key)).is_none())
+    }
+
+    /// A record is on its way to a disk.
+    pub(crate) fn saw(&mut self, key: &RecordKey, record: &Record) {
+        if self.has_registers() {
+            return self.saw_register(key, record);
+        }
+        if record.dead_at().is_some() {
+            let at = (number_of_bytes(&key.key), record.version());
+            self.clients.mortal.insert(at, record.expiry().unwrap_or(0));
+        }
+        self.clients.newest.saw(number_of_bytes(&key.key), record);
+        self.deleted.saw(record);
+    }
+}
+
+/// The client's operation that made this record; tombstones do not tell.
+pub(crate) fn write_of(record: &Record) -> Option<u64> {
+    if record.kind() != Kind::Value {
+        return None;
+    }
+    record
+        .value_bytes()
+        .get(..8)
+        .and_then(|id| id.try_into().ok())
+        .map(u64::from_be_bytes)
+}

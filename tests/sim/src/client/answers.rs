@@ -1,0 +1,263 @@
+//! What reads and lists may answer, and what must be on disk when they do.
+
+use torc_protocol::client::{ClientError, ClientReply, ListedKey};
+use torc_protocol::message::Cursor;
+use torc_protocol::record::Record;
+use torc_ring::{Quorum, ReadRepair};
+
+use super::{Listing, Op, What, write_of};
+use crate::check::order::{self, Part};
+use crate::check::{Invariant, Violation};
+use crate::world::{BUCKET, Place, World, bucket_of, number_of_bytes};
+
+impl World {
+    pub(super) fn on_found(
+        &mut self,
+        at: Place,
+        op: &Op,
+        key: u64,
+        r: Option<Quorum>,
+        record: Option<&Record>,
+    ) {
+        let digest = record.map(Record::digest);
+        if let Some(record) = record {
+            self.genuine(key, record);
+        }
+        let says_nothing = self.plan.forgets() || self.is_deleted(key);
+        let Some(placed) = self.placed_at(at).filter(|_| !says_nothing) else {
+            return;
+        };
+        let record_key = self.record_key(key);
+        let sets = placed.groups(&record_key);
+        let floor = op.floor(key);
+        let partition = record_key.token.partition(self.plan.bits).0;
+        let bucket = bucket_of(key);
+        let asked = self.asked(op, &placed, &sets, bucket, |bucket| r.unwrap_or(bucket.r));
+        let asked = self.whole(asked, &sets);
+        let found = digest.map(|d| d.version);
+        let result = order::read(&floor, &asked, found).or_else(|wrong| {
+            self.deleted
+                .judge(key, partition, &floor, &asked, found, wrong)
+        });
+        // What clients never saw wrongly, but is not there in the end, is lost.
+        self.check(result.map_err(|violation| Violation {
+            invariant: if op.client.is_none() && violation.invariant == Invariant::Order {
+                Invariant::Readable
+            } else {
+                violation.invariant
+            },
+            ..violation
+        }));
+        let ring = placed.view.config.ring_version;
+        let Some(digest) = digest.filter(|_| op.watched.is_none_or(|then| then == ring)) else {
+            return;
+        };
+        let mut on = Vec::new();
+        let blocking = self.plan.repair == ReadRepair::Blocking;
+        let copies: Vec<usize> = sets
+            .iter()
+            .map(|set| {
+                self.copies(
+                    &record_key,
+                    digest,
+                    set,
+                    placed.view.config.version,
+                    false,
+                    false,
+                )
+            })
+            .collect();
+        // Without write-backs one owner has it, of either ring.
+        let somewhere = usize::from(copies.iter().all(|copies| *copies == 0));
+        let written_back = self.written_back(op, &placed, &sets, bucket, r);
+        for (part, copies) in written_back.iter().zip(copies) {
+            let promised = if blocking { part.count } else { somewhere };
+            if copies < promised {
+                let what = format!(
+                    "a read of key {key} answers what {copies} of {promised} owners have on disk"
+                );
+                self.fail(Violation::new(Invariant::Durable, what));
+            }
+            on.push(Part {
+                count: if blocking {
+                    promised
+                } else {
+                    copies.min(part.set.scope.is_none().into())
+                },
+                ..*part
+            });
+        }
+        let on = self.shaken(op.begun, on);
+        self.raise(key, &on, digest.version);
+    }
+
+    /// The record is what a client wrote to that key.
+    fn genuine(&mut self, key: u64, record: &Record) {
+        if let Some(write) = write_of(record) {
+            if self.clients.writes.get(&write) != Some(&key) {
+                let what = format!("key {key} holds write {write}, which was not made there");
+                self.fail(Violation::new(Invariant::Genuine, what));
+            }
+            if self.clients.void.contains(&write) {
+                let what = format!("write {write} is visible, but was said to have no effect");
+                self.fail(Violation::new(Invariant::Genuine, what));
+            }
+        }
+        let seen = self.mint.seen(key, record.digest(), write_of(record));
+        self.check(seen);
+    }
+
+    /// A page of a list; answers whether the client asks for the next one.
+    pub(super) fn on_listed(
+        &mut self,
+        at: Place,
+        op: &Op,
+        mut listing: Listing,
+        keys: &[ListedKey],
+        next: Option<&Cursor>,
+    ) -> bool {
+        let mut here = Vec::new();
+        for key in keys {
+            let number = number_of_bytes(&key.key);
+            here.push(number);
+            let twice = listing.listed.insert(number, key.digest.version).is_some();
+            if twice || !(0..self.plan.keys).contains(&number) {
+                self.fail(Violation::new(
+                    Invariant::Genuine,
+                    format!("a list names key {number} twice or wrongly"),
+                ));
+            }
+        }
+        if !self.plan.forgets() {
+            self.check_listed(at, op, &listing, &here, next);
+        }
+        let (Some(client), Some(next)) = (op.client, next) else {
+            return false;
+        };
+        let node = if self.rng.chance(500) {
+            at.node
+        } else {
+            self.rng.below(self.nodes.len() as u64) as usize
+        };
+        // What `local` pages must name depends on their region.
+        let node = if self.plan.round_trip(node, at.node) > 0 {
+            at.node
+        } else {
+            node
+        };
+        if !self.goes_on() || !self.nodes[node].is_open() {
+            return false;
+        }
+        let page = self.ask_page(client, node, listing, Some(next.clone()));
+        // What was known when the list began must be on one of its pages.
+        let mut floors = op.floors.clone();
+        floors.retain(|(key, _)| !self.is_reached(*key, Some(next)));
+        if let Some(page) = self.clients.waiting.get_mut(&page) {
+            page.floors = floors;
+        }
+        true
+    }
+
+    /// Whether the key is not after the end of a page. The last page has no `next`.
+    fn is_reached(&self, key: u64, next: Option<&Cursor>) -> bool {
+        let key = self.record_key(key);
+        next.is_none_or(|next| (key.token, &key.key) <= (next.token, &next.key.0))
+    }
+
+    /// A page lacks no key of its range, and names none as older than what was known. Each page is judged by its own
+    /// quorum, because the nodes that serve a list may have different configs.
+    fn check_listed(
+        &mut self,
+        at: Place,
+        op: &Op,
+        listing: &Listing,
+        here: &[u64],
+        next: Option<&Cursor>,
+    ) {
+        let Some(placed) = self.placed_at(at) else {
+            return;
+        };
+        for (key, floor) in &op.floors {
+            let sets = placed.groups(&self.record_key(*key));
+            let asked = self.asked(op, &placed, &sets, BUCKET, |bucket| bucket.r);
+            let asked = self.whole(asked, &sets);
+            let must = floor.seen_by(&asked);
+            let found = listing.listed.get(key).copied();
+            let missing = self.is_reached(*key, next)
+                && found.is_none()
+                && !must.is_some_and(|must| self.may_be_gone(*key, must));
+            if (here.contains(key) || missing) && found < must {
+                let what = format!(
+                    "a list of {asked:?} names key {key} as {found:?}, but {must:?} was known"
+                );
+                self.fail(Violation::new(Invariant::Order, what));
+            }
+        }
+    }
+
+    /// Returns whether a deletion or an expiry that is not older than `known` explains a missing key.
+    pub(super) fn may_be_gone(&mut self, key: u64, known: torc_protocol::version::Version) -> bool {
+        let latest = self.expiry_time_max();
+        let later = self.clients.mortal.range((key, known)..);
+        let mut later = later.take_while(|((of, _), _)| *of == key);
+        later.any(|(_, &expiry)| expiry <= latest)
+    }
+}
+
+/// Why a node failed to do what it was asked. A node that says that it does not serve is no failure: clients
+/// ask such nodes on purpose.
+pub(super) fn refusal(error: ClientError) -> &'static str {
+    match error {
+        ClientError::NotReady => "op: not ready",
+        ClientError::Quorum { .. } | ClientError::Refused { .. } => "refused: no quorum",
+        ClientError::Unavailable { .. } => "refused: too few alive",
+        ClientError::QuorumTooLarge { .. } => "refused: quorum too large",
+        ClientError::TooManySiblings => "op: too many siblings",
+        ClientError::NotOrdered => "op: not ordered",
+        ClientError::ReadOnly => "op: read-only",
+        ClientError::Indexing { .. } => "op: index not built",
+        ClientError::NoChangeLog => "op: no change log",
+        ClientError::CursorGap => "op: cursor gap",
+        ClientError::ForeignCursor => "refused: foreign cursor",
+        ClientError::Mode => "refused: mode",
+        ClientError::NotFinalized(_) => "refused: not finalized",
+        ClientError::NoBucket => "refused: no bucket",
+        ClientError::DiskFull { .. } => "refused: disk full",
+        ClientError::ClockDrift => "refused: clock drift",
+        ClientError::ContextFromFuture => "refused: context",
+        ClientError::Overloaded => "refused: overloaded",
+        ClientError::InvalidTransaction(_) => "refused: invalid transaction",
+        ClientError::Contended { .. } => "refused: contended",
+    }
+}
+
+pub(super) fn is_ok(reply: &ClientReply) -> bool {
+    !matches!(reply, ClientReply::Failed(_))
+}
+
+/// Returns the name under which a reply is counted.
+pub(super) fn outcome(what: &What, reply: &ClientReply) -> &'static str {
+    match (what, is_ok(reply)) {
+        (What::Write(_), true) => "op: write ok",
+        (What::Write(_), false) => "op: write failed",
+        (What::Prepare(_), true) => "op: prepare ok",
+        (What::Prepare(_), false) => "op: prepare failed",
+        (What::Read { .. }, true) => "op: read ok",
+        (What::Read { .. }, false) => "op: read failed",
+        (What::Register(_), true) => "op: register ok",
+        (What::Register(_), false) => "op: register failed",
+        (What::Replay(_), true) => "op: replay ok",
+        (What::Replay(_), false) => "op: replay failed",
+        (What::Quiesce(_), _) => "op: wait for read-only",
+        (What::List(_), true) => "op: list ok",
+        (What::List(_), false) => "op: list failed",
+        (What::MultiStep(_), true) => "op: multi-step ok",
+        (What::MultiStep(_), false) => "op: multi-step failed",
+        (What::Transaction(_) | What::Bank(_), true) => "op: transaction ok",
+        (What::Transaction(_) | What::Bank(_), false) => "op: transaction failed",
+        (What::Scan(_), true) => "op: scan ok",
+        (What::Scan(_), false) => "op: scan failed",
+        (What::Consume(_), true) => "op: consumer ok",
+        (What::Consume(_), false) => "op: consumer failed",
+    }
+}

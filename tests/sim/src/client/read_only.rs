@@ -1,0 +1,129 @@
+//! Operators who make the bucket read-only and wait for that, and the check that it then takes no write.
+
+use torc_protocol::client::{ClientOp, ClientReply};
+use torc_protocol::cluster_admin::{AdminRequest, BucketChange, BucketSettings};
+use torc_protocol::register::Outcome;
+use torc_protocol::time::SECOND;
+use torc_protocol::transaction::TxnOutcome;
+use torc_ring::{Config, ConfigVersion};
+
+use super::{Op, What};
+use crate::check::{Invariant, Violation};
+use crate::world::{BUCKET, World};
+
+/// A completed change to read-only.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Frozen {
+    /// A config in which the bucket was read-only when the wait began.
+    version: ConfigVersion,
+    /// When the wait ended.
+    pub(super) since: u64,
+}
+
+impl World {
+    /// Asks a node to change the setting.
+    pub(crate) fn set_read_only(&mut self, node: usize, latest: &Config, read_only: bool) {
+        let Some(bucket) = latest.bucket_by_id(BUCKET) else {
+            return;
+        };
+        self.count("fault: read-only set or cleared");
+        let change = BucketChange::Put {
+            name: bucket.name.clone(),
+            settings: BucketSettings {
+                read_only: Some(read_only),
+                ..BucketSettings::of(bucket)
+            },
+            version: Some(latest.version),
+        };
+        self.wish(node, AdminRequest::Bucket(change));
+    }
+
+    /// Makes the bucket writable after the faults.
+    pub(crate) fn end_read_only(&mut self, patience: u64) {
+        let end = self.now + patience;
+        while self.goes_on()
+            && let Some(latest) = self
+                .agreed
+                .latest()
+                .filter(|it| it.is_read_only(BUCKET))
+                .cloned()
+        {
+            if self.now > end {
+                let what = "the bucket cannot be made writable long after faults have ended";
+                return self.fail(Violation::new(Invariant::Progress, what));
+            }
+            let node = self.any_serving();
+            self.set_read_only(node, &latest, false);
+            self.pass(SECOND);
+        }
+    }
+
+    /// Sometimes changes the setting, or waits for a change. Returns whether that was the client's request.
+    pub(super) fn read_only_turn(&mut self, client: usize, node: usize) -> bool {
+        let Some(latest) = self
+            .agreed
+            .latest()
+            .filter(|_| self.plan.toggles_read_only())
+            .cloned()
+        else {
+            return false;
+        };
+        let (is_set, is_frozen) = (latest.is_read_only(BUCKET), self.frozen().is_some());
+        if self.rng.chance(if is_frozen { 100 } else { 20 }) {
+            self.set_read_only(node, &latest, !is_set);
+        }
+        if !is_set || is_frozen || !self.rng.chance(300) {
+            return false;
+        }
+        let op = ClientOp::Quiesce {
+            ring: latest.ring_version,
+        };
+        self.ask(Some(client), node, op, What::Quiesce(latest.version));
+        true
+    }
+
+    pub(super) fn on_quiesced(&mut self, version: ConfigVersion, reply: &ClientReply) {
+        if matches!(reply, ClientReply::Quiesced { read_only: true, pending } if pending.is_empty())
+            && self.frozen().is_none()
+        {
+            self.count("rare: read-only confirmed");
+            let since = self.now;
+            self.clients.frozen = Some(Frozen { version, since });
+        }
+    }
+
+    /// Returns the completed change, unless the bucket has been writable since.
+    pub(super) fn frozen(&self) -> Option<Frozen> {
+        self.clients.frozen.filter(|frozen| {
+            let mut configs = (frozen.version.0..).map_while(|version| self.agreed.at(version));
+            configs.all(|config| config.is_read_only(BUCKET))
+        })
+    }
+
+    /// Checks that no write succeeds in a frozen bucket.
+    pub(super) fn check_read_only(&mut self, op: &Op, reply: &ClientReply) {
+        let is_written = matches!(
+            reply,
+            ClientReply::Stored { .. }
+                | ClientReply::Prepared { .. }
+                | ClientReply::Updated(Outcome::Counted(..))
+                | ClientReply::Transacted(TxnOutcome::Committed(_))
+        );
+        let Some(frozen) = self.frozen().filter(|_| is_written) else {
+            return;
+        };
+        let is_new = match &op.what {
+            What::Write(written) | What::Prepare(written) => {
+                super::bucket_of(written.key) == BUCKET
+            }
+            // A retry may learn of an earlier update, and so may a coordinator that was not waited for.
+            What::Register(attempt) => !attempt.is_retry && op.begun > frozen.since,
+            What::Transaction(index) => self.is_first_write(*index) && op.begun > frozen.since,
+            _ => false,
+        };
+        if is_new {
+            let what = format!("a write succeeded after {frozen:?}: {:?}", op.what);
+            self.fail(Violation::new(Invariant::ReadOnly, what));
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! The simulator: torc's production protocol core under virtual time, with a network, disks, clocks and a
+//! failure detector that misbehave, all drawn from one seed.
+//!
+//! Invariant: a run is a pure function of its [`Plan`]; the same plan gives the same trace hash on every
+//! machine. Source of the approach: FoundationDB's simulation (Zhou et al., 2021).
+//! What it does not do: it knows nothing of QUIC, RocksDB or processes; those are tested for real.
+
+pub mod check;
+mod client;
+mod copies;
+mod disk;
+mod fault;
+mod finish;
+mod floors;
+mod gossip;
+mod lookup;
+pub mod minimise;
+mod moves;
+pub mod mutants;
+mod operator;
+mod place;
+pub mod plan;
+mod queue;
+mod regions;
+mod rehearsal;
+pub mod rng;
+pub mod swarm;
+mod tally;
+mod world;
+
+pub use plan::Plan;
+pub use world::{Counts, Outcome, run};

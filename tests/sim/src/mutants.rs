@@ -1,0 +1,229 @@
+//! Which invariant has to find which deliberate bug.
+
+use torc_protocol::mutant::Mutant;
+
+use crate::check::Invariant;
+
+/// Invariants of which a mutant breaks one first.
+// size: one table row per mutant
+#[must_use]
+pub fn broken(mutant: Mutant) -> &'static [Invariant] {
+    use Invariant as I;
+    match mutant {
+        Mutant::AckBeforeCommit
+        | Mutant::ServesUncommitted
+        | Mutant::CountedHintsAge
+        | Mutant::ScanVotesUnsynced
+        | Mutant::CopyVotesUnsynced
+        | Mutant::FsyncUnheard => &[I::Durable],
+        Mutant::BoundNotPersisted | Mutant::RetryRemints => &[I::Mint],
+        Mutant::WriteBackNotAwaited | Mutant::ReadQuorumShort => &[I::Durable, I::Order],
+        Mutant::HintRemovedBeforeAck | Mutant::HintForgotten => {
+            &[I::Books, I::Converge, I::Progress]
+        }
+        Mutant::DuplicateAckCounts => &[I::Durable, I::OneRing],
+        Mutant::HintDroppedSilently => &[I::Books, I::Converge],
+        // What earlier owners have acked need not be on the disk of any of the new ones.
+        Mutant::AcksKeptAcrossRings => &[I::OneRing, I::Durable],
+        Mutant::ServesAcrossRings | Mutant::DrainSkipped | Mutant::AppliedUndrained => {
+            &[I::OneRing]
+        }
+        Mutant::VoteBeforeDurable
+        | Mutant::AcceptedIgnored
+        | Mutant::VoteBeforeStartCheck
+        | Mutant::VersionSkipped
+        | Mutant::LatePromiseBlamed => &[I::Agreed],
+        // Of these two the first that shows depends on how many nodes have the wrong idea.
+        Mutant::ProposalOnUndecided | Mutant::AcceptorsFromTarget => &[I::Agreed, I::Progress],
+        Mutant::BallotReused => &[I::Agreed, I::Mint],
+        Mutant::ContextUnheard
+        | Mutant::DotCounterRestarts
+        | Mutant::BlindWriteReplaces
+        | Mutant::EpochSurvivesRestart => &[I::Causal],
+        Mutant::DigestOfVersion => &[I::Converge, I::Durable],
+        // Reads notice that replicas disagree before the end does.
+        Mutant::TieByArrival | Mutant::MergeByMillisecond => &[I::Converge, I::Order, I::Durable],
+        Mutant::DoubtForgotten => &[I::Genuine],
+        Mutant::SupersededUntold
+        | Mutant::ListOverreaches
+        | Mutant::PromiseMissesCopy
+        | Mutant::PrepareSkipped
+        | Mutant::BallotSurvivesConfig
+        | Mutant::RepairedStateVotes
+        | Mutant::PromiseLost
+        | Mutant::TruncatedWalTrusted
+        | Mutant::RetryAppliedTwice
+        | Mutant::OffsetAgesIdempotencyKeys
+        | Mutant::UnchosenReceiptsArchived
+        | Mutant::ArchiveReadsLastReply
+        | Mutant::ExpiryWithoutConsensus => &[I::Order],
+        Mutant::QuiesceIgnoresWrites | Mutant::ProposerIgnoresReadOnly => &[I::ReadOnly],
+        // What a comparison overlooks, a ring change does not bring either.
+        Mutant::LeafForgotten => &[I::Converge, I::Covered, I::Floors],
+        // A copy that was left out may differ for ever before anybody reads what is wrong in it.
+        // Or it is never made equal to the others', and the change of the ring waits for it.
+        Mutant::FloorSkipsOwner => &[
+            I::Floors,
+            I::Deleted,
+            I::Order,
+            I::Readable,
+            I::Converge,
+            I::Progress,
+        ],
+        Mutant::FloorSkipsHints => &[I::Floors, I::Progress, I::Readable, I::Order, I::Durable],
+        // A value that comes back stands at the switch where a newer tombstone was collected, or in a list.
+        Mutant::LowerFloorTrusted => &[I::Floors, I::Deleted, I::Covered, I::Order],
+        Mutant::SessionCountedEarly | Mutant::FloorSkipsRegion => &[I::Floors, I::Deleted],
+        Mutant::LostFileKeepsFloor => &[I::Deleted, I::Readable],
+        Mutant::MergeByExpiry => &[I::Converge, I::Order, I::Durable, I::Readable],
+        Mutant::UnionQuorum => &[I::Durable, I::OneRing, I::Order],
+        Mutant::TargetReadsOnly => &[I::Order, I::Durable],
+        Mutant::RetainedNotCovered | Mutant::SwitchEarly | Mutant::StaleCompletion => {
+            &[I::Covered, I::Order, I::Readable]
+        }
+        Mutant::CleanedEarly => &[I::Covered, I::Order, I::Readable, I::Durable],
+        Mutant::CountedHintsLeft | Mutant::SingleSource => &[I::Covered],
+        Mutant::CoveredUnsynced => &[I::Covered, I::Floors, I::Durable, I::Order, I::Readable],
+        Mutant::LeftoversKept => &[I::Cleaned],
+        Mutant::AbortNeedsTarget | Mutant::LeaverStopsEarly | Mutant::AbandonedAwaited => {
+            &[I::Progress]
+        }
+        Mutant::CoveredAtLowerFloor => &[I::Covered, I::Deleted, I::Readable, I::Order],
+        // Books: a floor that rises over a hint on its way has it taken for delivered where nothing is kept of it.
+        Mutant::FloorBeforeCloses => &[
+            I::Floors,
+            I::Deleted,
+            I::Converge,
+            I::Readable,
+            I::Order,
+            I::Durable,
+            I::Books,
+            I::Covered,
+        ],
+        Mutant::ReadIgnoresFloor => &[I::Deleted, I::Order],
+        Mutant::RecoveringCounts => &[I::Readable, I::Order, I::Durable, I::Covered],
+        Mutant::RebuildRaisesFirst => &[I::Deleted],
+        // What is on a disk is wrong before any value is lost by it.
+        Mutant::CloseNotInherited
+        | Mutant::ClosesNotAwaited
+        | Mutant::RoleWithoutCloses
+        | Mutant::FloorOverwritten => &[I::Floors],
+        Mutant::TreesSavedEarly | Mutant::BlankAfterCrash => &[I::Converge],
+        Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],
+        Mutant::OffsetNotRaised
+        | Mutant::StoredVersionsIgnored
+        | Mutant::EverybodyAborts
+        | Mutant::ShardsShareIds => &[I::Progress],
+        Mutant::MinorityConfirmsClock => &[I::Readable, I::Order, I::Mint],
+        Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],
+        Mutant::FloorOfNoAnswer => &[I::Order, I::Readable],
+        Mutant::ScanCoversOnePartition
+        | Mutant::ScanOverreaches
+        | Mutant::FolderEndsAtDeletedKey
+        | Mutant::ScanBeforeIndexBuilt
+        | Mutant::ScanTrustsNewest => &[I::Order, I::Causal, I::Deleted],
+        Mutant::UndecidedDeletionUnindexed => &[I::Indexed, I::Order],
+        Mutant::RepairSkipsIndex => &[I::Indexed, I::Order, I::Causal],
+        Mutant::NobodyAborts | Mutant::UnsettledNotMarked => &[I::Settled, I::Progress],
+        Mutant::ScanSkipsIntent => &[I::Indexed, I::Order, I::Serializable],
+        // A write under an intent also trips the core's assertion that revisions rise.
+        Mutant::DecideIgnoresIntent
+        | Mutant::ExpiryIgnoresIntent
+        | Mutant::AbortWithoutReceipt
+        | Mutant::ForgetBeforeResolve
+        | Mutant::CollectionForgetsIds
+        | Mutant::CollectsUnsettled
+        | Mutant::LockAppliedTwice
+        | Mutant::ResolveIgnoresId
+        | Mutant::TimeoutReleases
+        | Mutant::RetryWhenTooOld
+        | Mutant::ChecksNotLocked
+        | Mutant::ReadIgnoresIntent
+        | Mutant::SnapshotReadsOnce
+        | Mutant::AbsentIgnoresFloor
+        | Mutant::ReplayCommits
+        | Mutant::FailureSkipsPrimary => &[I::Serializable, I::Order, I::Asserted],
+        Mutant::RepairNotLogged
+        | Mutant::TransferNotLogged
+        | Mutant::EntryInLaterBatch
+        | Mutant::NumberReused
+        | Mutant::OldCopiesLogged
+        | Mutant::LogOutlivesSetting => &[I::Logged],
+        Mutant::FailedReadSkipped
+        | Mutant::LostLogsUncounted
+        | Mutant::RecountedEarly
+        | Mutant::StreamReadUnrepaired => &[I::Streamed],
+        // The consumer stays before the trimmed entries, and gets neither changes nor a gap.
+        Mutant::TrimUnnoticed => &[I::Streamed, I::Progress],
+        Mutant::UnchosenDelivered => &[I::Streamed, I::Order],
+        Mutant::LocalCountsRemote | Mutant::EachSkipsRegion | Mutant::RelayAcksForOthers => {
+            &[I::Durable, I::OneRing, I::Order, I::Causal]
+        }
+        Mutant::TransferIgnoresRegion
+        | Mutant::TransferOnlyLocal
+        | Mutant::LeavingRegionUnread
+        | Mutant::RecoveryIgnoresRegion => &[I::Covered, I::Order, I::Causal],
+        Mutant::RemoteStandIn => &[I::Durable, I::Confined],
+        Mutant::WriteBackAwaitsRemote => &[I::Regional],
+        Mutant::LocalAcceptors => &[I::Order, I::Serializable, I::Asserted],
+    }
+}
+
+/// Returns the first seed of the worlds in which a mutant can show.
+#[must_use]
+pub fn first_seed(mutant: Mutant) -> u64 {
+    match mutant {
+        Mutant::PrepareSkipped
+        | Mutant::BallotSurvivesConfig
+        | Mutant::RepairedStateVotes
+        | Mutant::PromiseLost
+        | Mutant::TruncatedWalTrusted
+        | Mutant::RetryAppliedTwice
+        | Mutant::ExpiryWithoutConsensus => crate::plan::LINEARIZABLE_SEEDS.start,
+        Mutant::QuiesceIgnoresWrites | Mutant::ProposerIgnoresReadOnly => {
+            crate::plan::READ_ONLY_SEEDS.start
+        }
+        Mutant::UnchosenReceiptsArchived | Mutant::ArchiveReadsLastReply => {
+            crate::plan::RECEIPT_SEEDS.start
+        }
+        Mutant::DotCounterRestarts | Mutant::BlindWriteReplaces | Mutant::EpochSurvivesRestart => {
+            crate::plan::SIBLINGS_SEEDS.start
+        }
+        Mutant::BoundBeforeClockCheck
+        | Mutant::OffsetNotRaised
+        | Mutant::MinorityConfirmsClock
+        | Mutant::StoredVersionsIgnored
+        | Mutant::OffsetAgesIdempotencyKeys
+        | Mutant::CollectedByOrderingTime => crate::plan::CLOCK_SEEDS.start,
+        Mutant::ScanCoversOnePartition
+        | Mutant::ScanOverreaches
+        | Mutant::ScanTrustsNewest
+        | Mutant::FolderEndsAtDeletedKey
+        | Mutant::ScanBeforeIndexBuilt
+        | Mutant::PromiseMissesCopy
+        | Mutant::ScanVotesUnsynced
+        | Mutant::CopyVotesUnsynced
+        | Mutant::UndecidedDeletionUnindexed
+        | Mutant::RepairSkipsIndex => crate::plan::SCAN_SEEDS.start,
+        _ if (Mutant::AbortWithoutReceipt..=Mutant::UnsettledNotMarked).contains(&mutant) => {
+            crate::plan::TRANSACTION_SEEDS.start
+        }
+        _ if (Mutant::RepairNotLogged..=Mutant::LogOutlivesSetting).contains(&mutant) => {
+            crate::plan::CHANGES_SEEDS.start
+        }
+        _ if (Mutant::LocalCountsRemote..=Mutant::LocalAcceptors).contains(&mutant) => {
+            crate::plan::REGION_SEEDS.start
+        }
+        _ => 0,
+    }
+}
+
+/// Mutants that need a longer chain of events than random faults produce. Each has a transcript that fails with it,
+/// in `protocol/tests/transcripts/`.
+pub const TRANSCRIPT_ONLY: &[Mutant] = &[
+    Mutant::CollectionForgetsIds,
+    Mutant::RetryWhenTooOld,
+    Mutant::AbsentIgnoresFloor,
+    Mutant::EverybodyAborts,
+    Mutant::RecountedEarly,
+];

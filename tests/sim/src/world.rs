@@ -1,0 +1,573 @@
+//! The world: nodes, network, disks and time, as one queue of events.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use torc_protocol::cluster_io::ClusterInput;
+use torc_protocol::shard_io::Input;
+use torc_protocol::store::{CommitId, Found, Query, ReadId, StoreError};
+use torc_protocol::time::{MS, SECOND};
+use torc_protocol::wire::{self, WireError};
+use torc_ring::{BucketId, Config, NodeId, Token};
+
+use crate::check::agreed::Agreed;
+use crate::check::ballots::Ballots;
+use crate::check::clocks::CredibleClocks;
+use crate::check::deleted::Deleted;
+use crate::check::exchanges::Exchanges;
+use crate::check::floors::Marks;
+use crate::check::mint::Mint;
+use crate::check::rounds::Rounds;
+use crate::check::votes::Votes;
+use crate::check::{Invariant, Violation};
+use crate::client::{Clients, Queued};
+use crate::moves::{Act, Moving, Recovery};
+use crate::place::{Placed, Places};
+use crate::plan::{Faults, Plan};
+use crate::queue::Queue;
+use crate::rng::Rng;
+use crate::tally::Tally;
+
+pub(crate) use self::node::{EPOCH, Fate, Node, Place, Slot, place_of};
+pub(crate) use self::stop::Stopping;
+use torc_protocol::message::{OpId, RecordKey};
+
+mod addresses;
+mod clocks;
+mod cluster;
+mod disaster;
+mod disks;
+mod index;
+mod logs;
+mod network;
+mod node;
+mod rollback;
+mod shards;
+mod stop;
+mod text;
+mod trees;
+mod votes;
+mod wan;
+
+/// The bucket that is there all the time.
+pub(crate) const BUCKET: BucketId = BucketId(1);
+/// Virtual time in which a cluster usually forms, in microseconds; clients do not wait for longer.
+const FORMING_MAX: u64 = 60 * SECOND;
+/// Bytes that are set aside for messages at a time.
+const BUFFER: usize = 1 << 14;
+/// Configs that are known by their bytes.
+const HEARD_MAX: usize = 4;
+/// Lines of trace that are kept.
+const TRACE_MAX: usize = 200_000;
+/// Events after which a run is taken to be stuck in a loop.
+const EVENTS_PER_OP_MAX: u64 = 20_000;
+/// The same for each second of the longest outage of a region.
+const EVENTS_PER_SECOND_MAX: u64 = 5_000;
+
+/// What is counted, by name.
+pub type Counts = BTreeMap<&'static str, u64>;
+
+/// How a run ended.
+#[derive(Debug)]
+pub struct Outcome {
+    /// What went wrong first, and when, in microseconds.
+    pub violation: Option<(u64, Violation)>,
+    /// Hash of everything that happened.
+    pub hash: u64,
+    /// Operations by outcome, faults by kind, rare paths taken.
+    pub counts: Counts,
+    /// Virtual time of the run in microseconds.
+    pub micros: u64,
+    /// Operations that were begun.
+    pub issued: u64,
+    /// Faults that were drawn.
+    pub faults: u64,
+    /// What happened, if that was asked for.
+    pub trace: VecDeque<String>,
+}
+
+/// Runs a plan to its end, or to the first violation.
+#[must_use]
+pub fn run(plan: &Plan, trace: bool) -> Outcome {
+    let mut world = World::new(plan, trace);
+    let lived = catch_unwind(AssertUnwindSafe(|| {
+        world.form();
+        world.live();
+        world.check_registers();
+        if world.goes_on() && plan.faults.disaster > 0 {
+            world.lose_majority();
+        }
+        if world.goes_on() {
+            world.finish();
+            world.check_registers();
+        }
+    }));
+    if let Err(panic) = lived {
+        let what = panic
+            .downcast_ref::<String>()
+            .cloned()
+            .or_else(|| panic.downcast_ref::<&str>().map(|&text| text.to_owned()));
+        world.fail(Violation::new(
+            Invariant::Asserted,
+            what.unwrap_or_default(),
+        ));
+    }
+    let mut counts = world.counts.into_counts();
+    if world.messages > 0 {
+        counts.insert("messages", world.messages);
+    }
+    Outcome {
+        violation: world.violation,
+        hash: world.hash,
+        counts,
+        micros: world.now,
+        issued: world.clients.issued(),
+        faults: world.next_fault,
+        trace: world.trace,
+    }
+}
+
+/// What can happen next.
+#[derive(Debug)]
+pub(crate) enum Ev {
+    /// A message arrives.
+    Deliver {
+        from: NodeId,
+        to: NodeId,
+        frame: Bytes,
+    },
+    /// A shard's timer.
+    Tick { at: Place },
+    /// The cluster machine's timer.
+    ClusterTick { node: usize, life: u32 },
+    /// Something within a node reaches one of its shards.
+    Mail { at: Place, input: Input },
+    /// Something within a node reaches its cluster machine.
+    ClusterMail {
+        node: usize,
+        life: u32,
+        input: ClusterInput,
+    },
+    /// The disk looks something up.
+    ReadRun { at: Place, id: ReadId, query: Query },
+    /// The disk answers.
+    ReadDone {
+        at: Place,
+        id: ReadId,
+        result: Result<Found, StoreError>,
+    },
+    /// The disk has written a group of commits.
+    Flushed { node: usize, life: u32 },
+    /// The outcome of a commit reaches whoever asked for it.
+    Committed {
+        at: Place,
+        id: CommitId,
+        result: Result<(), StoreError>,
+    },
+    /// The disk syncs by itself, where commits are not fsynced.
+    Sync { node: usize, life: u32 },
+    /// A node looks at what gossip tells it.
+    Gossip { node: usize },
+    /// A node starts.
+    Restart { node: usize },
+    /// A node crashes at a step of a change.
+    Crash { node: usize, life: u32 },
+    /// A node that is being stopped may take the next step.
+    Stop { node: usize, life: u32 },
+    /// A machine loses its power.
+    PowerCut { node: usize },
+    /// An operator does what was planned for now.
+    Operate(Act),
+    /// Something goes wrong.
+    Fault,
+    /// A fault ends.
+    Mend(Mend),
+    /// A client asks for something.
+    Client { client: usize },
+    /// A consumer of the change stream sends its next request.
+    Consumer { consumer: usize },
+    /// A queue hands a write over.
+    Store(Box<Queued>),
+}
+
+/// The end of a fault.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Mend {
+    Cut(usize, usize),
+    Full(usize),
+    Clock(usize),
+    Lag(usize, usize),
+    Rot(usize),
+    Snapshot(usize),
+    Regions,
+}
+
+pub(crate) struct World {
+    pub(crate) plan: Plan,
+    /// Faults as they are now: those of the plan, or none.
+    pub(crate) faults: Faults,
+    pub(crate) rng: Rng,
+    pub(crate) now: u64,
+    seq: u64,
+    queue: Queue<Ev>,
+    pub(crate) nodes: Vec<Node>,
+    /// Seed of the token hash.
+    token_seed: u64,
+    /// The keys that clients use, by number.
+    keys: Vec<RecordKey>,
+    pub(crate) places: Places,
+    pub(crate) cuts: BTreeSet<(usize, usize)>,
+    /// The address that one node has heard of another.
+    gossiped: BTreeMap<(usize, usize), String>,
+    /// Links that are slow, and by how much.
+    pub(crate) lags: BTreeMap<(usize, usize), u64>,
+    pub(crate) wan: wan::Wan,
+    /// Number of the next fault.
+    pub(crate) next_fault: u64,
+    /// Number of the operators' last request.
+    pub(crate) next_wish: u64,
+    /// The change of the ring that runs.
+    pub(crate) moving: Option<Moving>,
+    pub(crate) recoveries: BTreeMap<NodeId, Recovery>,
+    /// The node that loses its power once it has acknowledged a write to a key of its own.
+    pub(crate) doomed: Option<usize>,
+    pub(crate) clients: Clients,
+    /// When a machine lost its power last.
+    pub(crate) cut_at: Option<u64>,
+    /// When a node lost what it had stored last; 0 for never.
+    pub(crate) lost_at: u64,
+    pub(crate) agreed: Agreed,
+    pub(crate) mint: Mint,
+    pub(crate) deleted: Deleted,
+    pub(crate) marks: Marks,
+    pub(crate) logs: logs::Logs,
+    /// Questions of reads that were put, where the same one may be lost the second time.
+    pub(crate) asked: BTreeSet<(usize, u32, OpId, NodeId)>,
+    pub(crate) rounds: Rounds,
+    pub(crate) exchanges: Exchanges,
+    ballots: Ballots,
+    votes: Votes,
+    /// The deletions of registers that each node was told are chosen.
+    retired: BTreeSet<(usize, torc_protocol::version::Digest)>,
+    pub(crate) counts: Tally,
+    pub(crate) violation: Option<(u64, Violation)>,
+    /// Something has happened that is outside the fault model: what follows says nothing.
+    pub(crate) void: bool,
+    /// The furthest that any clock ever was ahead of time, in microseconds.
+    pub(crate) ahead_max: u64,
+    pub(crate) credible: CredibleClocks,
+    hash: u64,
+    /// Messages are encoded here, one behind the other.
+    buffer: BytesMut,
+    /// Bytes of the configs that were heard of last.
+    heard: VecDeque<Bytes>,
+    messages: u64,
+    tracing: bool,
+    trace: VecDeque<String>,
+    events: u64,
+}
+
+impl World {
+    fn new(plan: &Plan, tracing: bool) -> Self {
+        let run = plan.run.wrapping_mul(0x9e37_79b9);
+        let mut rng = Rng::new(plan.seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ 1 ^ run);
+        let zones = rng.between(1, 3);
+        let nodes = (0..plan.nodes + plan.spares).map(|at| Node::new(at, zones, plan));
+        let token_seed = rng.word();
+        let mut world = Self {
+            plan: plan.clone(),
+            faults: plan.faults.clone(),
+            token_seed,
+            keys: (0..plan.keys)
+                .map(|number| record_key(token_seed, number))
+                .collect(),
+            rng,
+            now: SECOND,
+            seq: 0,
+            queue: Queue::new(),
+            nodes: nodes.collect(),
+            places: Places::new(plan),
+            cuts: BTreeSet::new(),
+            gossiped: BTreeMap::new(),
+            lags: BTreeMap::new(),
+            wan: wan::Wan::default(),
+            next_fault: 0,
+            next_wish: 0,
+            moving: None,
+            recoveries: BTreeMap::new(),
+            doomed: None,
+            clients: Clients::default(),
+            cut_at: None,
+            lost_at: 0,
+            agreed: Agreed::default(),
+            mint: Mint::default(),
+            deleted: Deleted::default(),
+            marks: Marks::default(),
+            logs: logs::Logs::default(),
+            asked: BTreeSet::new(),
+            rounds: Rounds::default(),
+            exchanges: Exchanges::default(),
+            ballots: Ballots::default(),
+            votes: Votes::default(),
+            retired: BTreeSet::new(),
+            counts: Tally::default(),
+            violation: None,
+            void: false,
+            ahead_max: 0,
+            credible: CredibleClocks::new(plan.nodes + plan.spares, plan.drift_max),
+            hash: 0,
+            buffer: BytesMut::with_capacity(BUFFER),
+            heard: VecDeque::new(),
+            messages: 0,
+            tracing,
+            trace: VecDeque::new(),
+            events: 0,
+        };
+        world.prepare_disks();
+        world.set_rates();
+        for node in 0..plan.nodes + plan.spares {
+            world.schedule(0, Ev::Restart { node });
+            world.schedule(100 * MS, Ev::Gossip { node });
+        }
+        let after = world.rng.below(plan.faults.every);
+        world.schedule(after, Ev::Fault);
+        world
+    }
+
+    /// Before the clients come: until all nodes are members and serve, or for as long as one would wait.
+    fn form(&mut self) {
+        let end = self.now + FORMING_MAX;
+        while self.goes_on() && self.now < end && !self.is_formed() {
+            if self.plan.early && self.nodes.iter().any(|node| node.serving) {
+                break;
+            }
+            self.step();
+        }
+        for client in 0..self.plan.clients as usize {
+            let after = self.rng.below(100 * MS);
+            self.schedule(after, Ev::Client { client });
+        }
+        self.start_consumers();
+    }
+
+    /// The safety phase: until the clients have had all their operations.
+    fn live(&mut self) {
+        while self.goes_on() && !self.clients.finished(&self.plan) {
+            self.step();
+        }
+    }
+
+    /// Nothing has been found, and there is still something to be found.
+    pub(crate) fn goes_on(&self) -> bool {
+        self.violation.is_none() && !self.void
+    }
+
+    pub(crate) fn schedule(&mut self, after: u64, event: Ev) {
+        self.seq += 1;
+        self.queue.push((self.now + after, self.seq), event);
+    }
+
+    pub(crate) fn count(&mut self, name: &'static str) {
+        self.counts.count(name);
+    }
+
+    pub(crate) fn fail(&mut self, violation: Violation) {
+        self.note(format_args!("VIOLATION {violation}"));
+        self.violation.get_or_insert((self.now, violation));
+    }
+
+    pub(crate) fn check(&mut self, result: Result<(), Violation>) {
+        if let Err(violation) = result {
+            self.fail(violation);
+        }
+    }
+
+    pub(crate) fn note(&mut self, what: fmt::Arguments<'_>) {
+        if self.tracing {
+            let line = format!("{:>12} {what}", self.now);
+            if self.trace.len() == TRACE_MAX {
+                self.trace.pop_front();
+            }
+            self.trace.push_back(line);
+        }
+    }
+
+    /// Whether anybody wants to read what happens.
+    pub(crate) fn is_traced(&self) -> bool {
+        self.tracing
+    }
+
+    fn mix(&mut self, word: u64) {
+        self.hash = (self.hash.rotate_left(5) ^ word).wrapping_mul(0x517c_c1b7_2722_0a95);
+    }
+
+    fn mix_bytes(&mut self, bytes: &[u8]) {
+        let (words, rest) = bytes.as_chunks::<8>();
+        for word in words {
+            self.mix(u64::from_le_bytes(*word));
+        }
+        if !rest.is_empty() {
+            let mut word = [0; 8];
+            word[..rest.len()].copy_from_slice(rest);
+            self.mix(u64::from_le_bytes(word));
+        }
+    }
+
+    /// Lets the next event happen.
+    pub(crate) fn step(&mut self) {
+        let Some(((at, seq), event)) = self.queue.pop() else {
+            return;
+        };
+        self.now = at;
+        self.events += 1;
+        let idle = self.plan.faults.outage / SECOND * EVENTS_PER_SECOND_MAX;
+        if self.events > EVENTS_PER_OP_MAX * (self.plan.ops + 100) + idle {
+            self.fail(Violation::new(Invariant::Progress, "events without end"));
+        }
+        if let Some(node) = self.subject(&event)
+            && self.nodes[node].paused_until > at
+        {
+            self.queue.push((self.nodes[node].paused_until, seq), event);
+            return;
+        }
+        self.mix(at);
+        self.happen(event);
+    }
+
+    fn happen(&mut self, event: Ev) {
+        match event {
+            Ev::Deliver { from, to, frame } => self.deliver(from, to, &frame),
+            Ev::Tick { at } => self.tick(at),
+            Ev::ClusterTick { node, life } => self.cluster_tick(node, life),
+            Ev::Mail { at, input } => self.input_if_alive(at, input),
+            Ev::ClusterMail { node, life, input } => {
+                if self.alive(node, life) {
+                    self.cluster_input(node, input);
+                }
+            }
+            Ev::ReadRun { at, id, query } => self.read(at, id, &query),
+            Ev::ReadDone { at, id, result } => self.input_if_alive(at, Input::Read(id, result)),
+            Ev::Flushed { node, life } => self.flushed(node, life),
+            Ev::Committed { at, id, result } => self.committed(at, id, result),
+            Ev::Sync { node, life } => self.sync(node, life),
+            Ev::Gossip { node } => self.gossip(node),
+            Ev::Restart { node } => self.start(node),
+            Ev::Crash { node, life } => self.crash_now(node, life),
+            Ev::Stop { node, life } => self.go_on_stopping(node, life),
+            Ev::PowerCut { node } => self.cut_power(node),
+            Ev::Operate(act) => self.operate(&act),
+            Ev::Fault => self.fault(),
+            Ev::Mend(mend) => self.mend(mend),
+            Ev::Client { client } => self.client_turn(client),
+            Ev::Consumer { consumer } => self.consumer_turn(consumer),
+            Ev::Store(queued) => self.store_queued(*queued),
+        }
+    }
+
+    /// The node whose pause holds an event up.
+    fn subject(&self, event: &Ev) -> Option<usize> {
+        match event {
+            Ev::Deliver { to, .. } => self.index_of(*to),
+            Ev::Tick { at }
+            | Ev::Mail { at, .. }
+            | Ev::ReadRun { at, .. }
+            | Ev::ReadDone { at, .. }
+            | Ev::Committed { at, .. } => Some(at.node),
+            Ev::ClusterTick { node, .. }
+            | Ev::ClusterMail { node, .. }
+            | Ev::Flushed { node, .. }
+            | Ev::Sync { node, .. }
+            | Ev::Stop { node, .. }
+            | Ev::Gossip { node } => Some(*node),
+            Ev::Restart { .. }
+            | Ev::Crash { .. }
+            | Ev::PowerCut { .. }
+            | Ev::Operate(_)
+            | Ev::Fault
+            | Ev::Mend(_)
+            | Ev::Client { .. }
+            | Ev::Consumer { .. }
+            | Ev::Store(_) => None,
+        }
+    }
+
+    /// Where the node of that identity lives; nowhere once it has lost its data.
+    pub(crate) fn index_of(&self, id: NodeId) -> Option<usize> {
+        self.nodes.iter().position(|node| node.member.id == id)
+    }
+
+    pub(crate) fn record_key(&self, number: u64) -> RecordKey {
+        let known = self.keys.get(number as usize).cloned();
+        known.unwrap_or_else(|| record_key(self.token_seed, number))
+    }
+
+    /// The partition of a key.
+    pub(crate) fn partition_of(&self, number: u64) -> u16 {
+        let known = self.keys.get(number as usize).map(|key| key.token);
+        let token = known.unwrap_or_else(|| record_key(self.token_seed, number).token);
+        token.partition(self.plan.bits).0
+    }
+
+    /// The tables of a config.
+    pub(crate) fn placed(&mut self, config: &Config) -> Arc<Placed> {
+        self.places.of(config)
+    }
+
+    /// Somebody says that this config is decided.
+    pub(crate) fn decided(&mut self, config: Config) {
+        let news = self
+            .agreed
+            .at(config.version.0)
+            .is_none()
+            .then(|| config.clone());
+        let decided = self.agreed.decided(config);
+        self.check(decided);
+        if let Some(config) = news {
+            self.note_log_config(&config);
+            self.newly_decided(&config);
+        }
+    }
+
+    /// The same of a config as it stands on a disk or in a message.
+    fn heard_decided(&mut self, bytes: &Bytes) -> Result<(), WireError> {
+        if !self.heard.contains(bytes) {
+            self.decided(wire::decode_config(bytes)?);
+            self.heard.truncate(HEARD_MAX - 1);
+            self.heard.push_front(bytes.clone());
+        }
+        Ok(())
+    }
+
+    /// The tables of the newest decided config, if there is any.
+    pub(crate) fn newest(&mut self) -> Option<Arc<Placed>> {
+        let latest = self.agreed.latest()?;
+        Some(self.places.of(latest))
+    }
+}
+
+fn record_key(token_seed: u64, number: u64) -> RecordKey {
+    let bucket = bucket_of(number);
+    let key = Bytes::copy_from_slice(&number.to_be_bytes());
+    let token = Token::of(token_seed, bucket, &key);
+    RecordKey { bucket, token, key }
+}
+
+/// Keys of buckets that come and go have that bucket's id in their number, so that all numbers differ.
+pub(crate) fn number_in(bucket: BucketId, key: u64) -> u64 {
+    (u64::from(bucket.0) << 32) | key
+}
+
+/// The bucket of the key of that number.
+pub(crate) fn bucket_of(number: u64) -> BucketId {
+    match (number >> 32) as u32 {
+        0 => BUCKET,
+        other => BucketId(other),
+    }
+}
+
+pub(crate) fn number_of_bytes(key: &[u8]) -> u64 {
+    key.try_into().map_or(u64::MAX, u64::from_be_bytes)
+}

@@ -1,0 +1,285 @@
+//! Reads and commits on their way to the disks and back.
+
+use std::sync::Arc;
+
+use torc_protocol::cluster_io::ClusterInput;
+use torc_protocol::message::RecordKey;
+use torc_protocol::record::Record;
+use torc_protocol::shard_io::Input;
+use torc_protocol::siblings::Siblings;
+use torc_protocol::store::{
+    Batch, CommitId, Found, Hint, Query, ReadId, StateKey, StoreError, Write,
+};
+use torc_protocol::time::MS;
+use torc_protocol::version::Version;
+use torc_ring::{ConfigVersion, NodeId};
+
+use super::node::{CLUSTER, Place};
+use super::{Ev, World, number_of_bytes};
+use crate::check::{Invariant, Violation};
+use crate::disk::Ended;
+use crate::place::Placed;
+
+/// Typical time that the disk takes, in microseconds.
+const DISK: u64 = 200;
+/// An answer of the disk that takes very long on its way back takes so many times longer: up to half a second.
+const READ_SLOWER: u64 = 25_000;
+
+impl World {
+    fn disk_time(&mut self) -> u64 {
+        if self.rng.chance(self.faults.slow) {
+            self.count("fault: slow disk");
+            self.rng.tailed(20 * MS)
+        } else {
+            self.rng.between(DISK / 4, DISK)
+        }
+    }
+
+    pub(super) fn ask_disk(&mut self, at: Place, id: ReadId, query: Query) {
+        let after = self.disk_time() / 4;
+        self.schedule(after, Ev::ReadRun { at, id, query });
+    }
+
+    pub(super) fn read(&mut self, at: Place, id: ReadId, query: &Query) {
+        if !self.alive(at.node, at.life) {
+            return;
+        }
+        let failed = self.rng.chance(self.faults.read_errors);
+        let result = if failed {
+            self.count("fault: read error");
+            Err(StoreError::Corrupt)
+        } else if self.nodes[at.node].disk.is_rotten(query) {
+            self.count("rare: corruption detected");
+            Err(StoreError::Corrupt)
+        } else {
+            self.nodes[at.node].disk.visible.find(query)
+        };
+        if let Ok(Found::Scan { page, .. }) = &result {
+            self.observe_scan(at, page);
+        }
+        if let (Query::Log(request), Ok(Found::Log(page))) = (query, &result)
+            && request.bucket == super::BUCKET
+        {
+            self.note_log_page(at.node, page);
+        }
+        let after = if self.rng.chance(100) && !self.expects_local_latency() {
+            match self.rng.below(2 * MS) {
+                // What the disk saw may be out of date by now.
+                quick if quick < 2 * MS / 100 => quick * READ_SLOWER,
+                usual => usual,
+            }
+        } else {
+            0
+        };
+        self.schedule(after, Ev::ReadDone { at, id, result });
+    }
+
+    pub(super) fn commit(&mut self, at: Place, id: CommitId, batch: Batch) {
+        if self.nodes[at.node].disk.push((at.shard, id, batch)) {
+            self.flush(at.node);
+        }
+    }
+
+    fn flush(&mut self, node: usize) {
+        if self.nodes[node].disk.begin() {
+            let life = self.nodes[node].life;
+            let mut after = self.disk_time();
+            self.slow_while_it_copies(node);
+            let slow = self.nodes[node].slow_until > self.now;
+            let disk = &self.nodes[node].disk;
+            let (marks, configs) = (self.faults.slow_marks, self.faults.slow_configs);
+            if configs > 0
+                && disk.writes(|key| matches!(key, StateKey::Decided(_)))
+                && self.rng.chance(configs)
+            {
+                self.count("fault: slow config");
+                after = self.rng.between(50 * MS, 200 * MS);
+            } else if slow
+                || (marks > 0
+                    && disk.writes(|key| matches!(key, StateKey::Floor(..)))
+                    && self.rng.chance(marks))
+            {
+                self.count("fault: slow disk");
+                after = self.rng.tailed(if slow { 150 * MS } else { 50 * MS });
+            }
+            self.schedule(after, Ev::Flushed { node, life });
+        }
+    }
+
+    pub(super) fn flushed(&mut self, node: usize, life: u32) {
+        if !self.alive(node, life) {
+            return;
+        }
+        let log_end = self.log_end(node);
+        let (rng, permille) = (&mut self.rng, self.faults.refusals);
+        let done = self.nodes[node].disk.end(|| rng.chance(permille));
+        self.check_appended(node, log_end);
+        for (at, hint) in done.removed {
+            let there = self.is_handed_over(node, at.target, &hint);
+            if hint.counted && !there {
+                let (target, version) = (at.target, hint.record.version());
+                let what = format!(
+                    "n{node} drops a hint that counted, and {target} has not got {version}"
+                );
+                self.fail(Violation::new(Invariant::Durable, what));
+            }
+            let books = &mut self.nodes[node].books;
+            if there {
+                books.handed_over += 1;
+            } else {
+                books.given_up += 1;
+            }
+        }
+        for (key, version) in done.outdone {
+            self.deleted.outdone(number_of_bytes(&key.key), version);
+        }
+        for write in done.states {
+            self.on_state(node, &write);
+        }
+        let after = self.rng.below(DISK / 4);
+        let synced_at = self.nodes[node].synced_at.max(self.now + after);
+        let synced_at = synced_at + self.rng.below(4 * DISK);
+        for ended in done.outcomes {
+            let Ended {
+                shard, id, result, ..
+            } = ended;
+            if result.is_err() {
+                self.count("fault: commit refused");
+            }
+            let at = Place { node, life, shard };
+            let mut after = after;
+            if ended.apart {
+                self.nodes[node].synced_at = synced_at;
+                after = synced_at - self.now;
+            }
+            self.schedule(after, Ev::Committed { at, id, result });
+        }
+        self.flush(node);
+    }
+
+    /// A piece of node state is on a disk.
+    fn on_state(&mut self, node: usize, write: &Write) {
+        self.check_applied(node, write);
+        self.note_mark(node, write);
+        let Write::StatePut {
+            key: StateKey::Decided(_),
+            value,
+        } = write
+        else {
+            return;
+        };
+        match self.heard_decided(value) {
+            Ok(()) => self.crash_at_step(node),
+            Err(error) => {
+                let what = format!("a config was stored that cannot be read: {error}");
+                self.fail(Violation::new(Invariant::Agreed, what));
+            }
+        }
+    }
+
+    /// Whether the floor of that node has passed that version of a key, so that it need not hold it.
+    pub(crate) fn is_collected(&self, node: usize, key: &RecordKey, version: Version) -> bool {
+        let partition = key.token.partition(self.plan.bits);
+        let floor = self.nodes[node].disk.visible.floor(key.bucket, partition);
+        let number = number_of_bytes(&key.key);
+        if self.has_siblings() {
+            return version.hlc <= floor;
+        }
+        self.deleted.is_gone(number, version, floor)
+    }
+
+    /// A config that raises the ring counts as applied only when every shard has drained for it.
+    fn check_applied(&mut self, node: usize, write: &Write) {
+        let Write::StatePut {
+            key: StateKey::Applied,
+            value,
+        } = write
+        else {
+            return;
+        };
+        let version = value[..].try_into().map_or(0, u64::from_be_bytes);
+        let raises = self
+            .agreed
+            .at(version)
+            .is_some_and(|config| config.ring_version.0 == version);
+        let mut slots = self.nodes[node].slots.iter();
+        if raises && slots.any(|slot| slot.drained.0 < version) {
+            let what = format!("n{node} calls version {version} applied before it has drained");
+            self.fail(Violation::new(Invariant::OneRing, what));
+        }
+        self.check_cleaned(node, version);
+    }
+
+    /// Whether the target of a hint has what it missed, or needs it no more because it was deleted since, it or its
+    /// bucket; when it
+    /// owns the key no more, as far as the node that kept the hint knows, whether an owner has it.
+    fn is_handed_over(&self, node: usize, target: NodeId, hint: &Hint) -> bool {
+        let has = |id: NodeId| {
+            self.index_of(id).is_some_and(|at| {
+                let stored = self.nodes[at].disk.visible.records.get(&hint.key);
+                stored.is_some_and(|stored| includes(stored, &hint.record))
+                    || self.is_collected(at, &hint.key, hint.record.version())
+            })
+        };
+        let this = &self.nodes[node];
+        let partition = usize::from(hint.key.token.partition(self.plan.bits).0);
+        let slot = this.slots.get(partition % this.slots.len().max(1));
+        let placed = slot.and_then(|slot| slot.placed.as_ref());
+        let exists = |placed: &Arc<Placed>| {
+            let config = &placed.view.config;
+            config.bucket_by_id(hint.key.bucket).is_some()
+        };
+        if !placed.is_none_or(exists) {
+            return true;
+        }
+        let sets = placed.map_or(Vec::new(), |placed| placed.sets(&hint.key));
+        // Nobody waits for a member that is being removed as dead.
+        let gives_up = |placed: &Arc<Placed>| placed.view.config.abandoned.contains(&target);
+        let owns = sets.iter().any(|set| set.nodes.contains(&target));
+        let owns = owns && !placed.is_some_and(gives_up);
+        let since = placed.map_or(ConfigVersion(0), |placed| placed.view.config.version);
+        let since = ConfigVersion(since.0.saturating_sub(1));
+        let dropped = self
+            .index_of(target)
+            .is_none_or(|at| self.may_have_dropped(at, &hint.key, since));
+        has(target)
+            || dropped
+            || (!owns && sets.iter().any(|set| set.nodes.iter().any(|id| has(*id))))
+    }
+
+    pub(super) fn committed(&mut self, at: Place, id: CommitId, result: Result<(), StoreError>) {
+        if self.alive(at.node, at.life) {
+            self.nodes[at.node].disk.answer(at.shard, id);
+        }
+        if at.shard == CLUSTER {
+            if self.alive(at.node, at.life) {
+                self.cluster_input(at.node, ClusterInput::Committed(id, result));
+            }
+        } else {
+            if let Some(slot) = self.slot(at) {
+                slot.drain.ends(id);
+                slot.open_commits -= 1;
+            }
+            self.input_if_alive(at, Input::Committed(id, result));
+        }
+    }
+
+    pub(super) fn sync(&mut self, node: usize, life: u32) {
+        if self.alive(node, life) {
+            self.nodes[node].disk.sync();
+            let after = self.rng.tailed(100 * MS);
+            self.schedule(after, Ev::Sync { node, life });
+        }
+    }
+}
+
+/// Returns whether a stored state has seen the newest write in `record`.
+fn includes(stored: &Record, record: &Record) -> bool {
+    match (Siblings::read(stored), Siblings::read(record)) {
+        (Ok(stored), Ok(set)) => set
+            .context()
+            .dots()
+            .any(|dot| dot.version() == record.version() && stored.context().covers(dot)),
+        _ => stored.digest() >= record.digest(),
+    }
+}

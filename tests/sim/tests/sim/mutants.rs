@@ -1,0 +1,167 @@
+//! Every deliberate bug is found, and by the invariant that it breaks.
+//!
+//! Each mutant replays its seed from `mutant_seeds.txt`. Protocol changes shift what a seed does, so a
+//! miss falls back to a search. The long run always searches, and checks how many seeds that takes.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use torc_protocol::mutant::Mutant;
+use torc_ring::{ConflictMode, ReadRepair};
+use torc_sim::mutants::{TRANSCRIPT_ONLY, broken, first_seed};
+use torc_sim::{Plan, run};
+
+/// Seeds within which the last one has to be found, and half of them.
+const SEEDS_MAX: u64 = 1_000;
+const MEDIAN_MAX: u64 = 50;
+const OPS: u64 = 500;
+/// One line for each mutant: its name and a seed that exposes it.
+const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/mutant_seeds.txt");
+
+/// Whether a world has what the bug needs to do harm. For those that take more than that, others would only be counted
+/// in vain.
+fn may_show(mutant: Mutant, plan: &Plan) -> bool {
+    match mutant {
+        Mutant::RecoveryIgnoresRegion => {
+            plan.faults.power > 0 && plan.faults.changes == 0 && plan.conflict == ConflictMode::Lww
+        }
+        Mutant::RecoveringCounts | Mutant::NumberReused => plan.faults.power > 0,
+        Mutant::EpochSurvivesRestart => plan.rolls_back_unnoticed() && plan.faults.images > 0,
+        Mutant::RoleWithoutCloses => plan.sloppy && plan.floor_interval > 0,
+        Mutant::PromiseMissesCopy
+        | Mutant::UnchosenDelivered
+        | Mutant::LocalAcceptors
+        | Mutant::UndecidedDeletionUnindexed => plan.conflict == ConflictMode::Linearizable,
+        Mutant::ScanVotesUnsynced | Mutant::CopyVotesUnsynced => {
+            plan.conflict == ConflictMode::Linearizable && !plan.fsync
+        }
+        Mutant::RemoteStandIn => plan.sloppy,
+        Mutant::FloorSkipsRegion => plan.floor_interval > 0,
+        Mutant::ShardsShareIds => plan.is_contended(),
+        Mutant::LockAppliedTwice => plan.faults.late_steps > 0,
+        Mutant::StreamReadUnrepaired => {
+            plan.conflict == ConflictMode::Lww && plan.repair != ReadRepair::Blocking
+        }
+        Mutant::FailedReadSkipped => plan.faults.read_errors > 0,
+        Mutant::LostLogsUncounted | Mutant::OldCopiesLogged => {
+            plan.floor_interval > 0 && plan.faults.changes > 0
+        }
+        _ => true,
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Found {
+    seed: u64,
+    /// Seeds that the search ran; 0 if the known seed hit.
+    searched: u64,
+}
+
+fn known_seed(table: &str, mutant: Mutant) -> Option<u64> {
+    let prefix = format!("{mutant:?} ");
+    table
+        .lines()
+        .find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
+}
+
+fn find(mutant: Mutant, known: Option<u64>) -> Result<Found, String> {
+    let plan = |seed| Plan {
+        mutant: Some(mutant),
+        ..Plan::draw(seed, OPS)
+    };
+    if let Some(seed) = known
+        && let Some((_, violation)) = run(&plan(seed), false).violation
+        && broken(mutant).contains(&violation.invariant)
+    {
+        return Ok(Found { seed, searched: 0 });
+    }
+    let plans = (first_seed(mutant)..)
+        .map(plan)
+        .filter(|plan| may_show(mutant, plan));
+    for (plan, searched) in plans.zip(1..=SEEDS_MAX) {
+        if let Some((_, violation)) = run(&plan, false).violation {
+            let seed = plan.seed;
+            eprintln!("{mutant:?}: seed {seed}, after {searched} seeds: {violation}");
+            return if broken(mutant).contains(&violation.invariant) {
+                Ok(Found { seed, searched })
+            } else {
+                Err(format!("seed {seed} broke another invariant: {violation}"))
+            };
+        }
+    }
+    Err(format!("not found within {SEEDS_MAX} seeds"))
+}
+
+fn simulated() -> Vec<Mutant> {
+    let all = Mutant::ALL.iter().copied();
+    all.filter(|it| !TRANSCRIPT_ONLY.contains(it)).collect()
+}
+
+/// Returns the results in the order of [`simulated`].
+#[allow(clippy::disallowed_methods)] // each thread runs whole worlds of its own
+fn find_all(table: &str) -> Vec<Result<Found, String>> {
+    let mutants = simulated();
+    let results: Vec<_> = mutants.iter().map(|_| OnceLock::new()).collect();
+    let next = AtomicUsize::new(0);
+    let work = || loop {
+        let index = next.fetch_add(1, Ordering::Relaxed);
+        let Some(&mutant) = mutants.get(index) else {
+            return;
+        };
+        results[index].get_or_init(|| find(mutant, known_seed(table, mutant)));
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..crate::threads() {
+            scope.spawn(work);
+        }
+    });
+    results
+        .into_iter()
+        .map(|result| result.into_inner().expect("every mutant ran"))
+        .collect()
+}
+
+/// Run beside the other tests: see scripts/test.sh.
+mod aside {
+    use super::*;
+
+    #[test]
+    #[allow(clippy::disallowed_methods)] // the table is the test's file; no world sees it
+    fn every_deliberate_bug_is_found() {
+        let table = std::fs::read_to_string(TABLE).expect("the seed table");
+        let results = find_all(if crate::is_long() { "" } else { &table });
+        let (mut rows, mut searches, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+        for (mutant, result) in simulated().iter().zip(results) {
+            match result {
+                Ok(found) => {
+                    rows.push(format!("{mutant:?} {}\n", found.seed));
+                    searches.push(found.searched);
+                }
+                Err(reason) => failures.push(format!("{mutant:?}: {reason}")),
+            }
+        }
+        let misses = searches.iter().filter(|&&seeds| seeds > 0).count();
+        if crate::setting("UPDATE_MUTANT_SEEDS") == Some(1) {
+            std::fs::write(TABLE, rows.concat()).expect("a writable seed table");
+        } else if misses > 0 && !crate::is_long() {
+            println!("NOTE: {misses} mutants needed a search; run `make mutant-seeds`");
+        }
+        assert!(failures.is_empty(), "{failures:#?}");
+        if crate::is_long() {
+            searches.sort_unstable();
+            let median = searches[searches.len() / 2];
+            assert!(median <= MEDIAN_MAX, "half of them need {median} seeds");
+        }
+    }
+
+    #[test]
+    fn a_known_seed_is_replayed_and_a_stale_one_starts_a_search() {
+        let mutant = Mutant::SupersededUntold;
+        let first = find(mutant, None).unwrap();
+        let table = format!("{mutant:?}Twice 9999\n{mutant:?} {}\n", first.seed);
+        let replayed = find(mutant, known_seed(&table, mutant)).unwrap();
+        assert_eq!((replayed.seed, replayed.searched), (first.seed, 0));
+        let mut results = (0..100).map(|seed| find(mutant, Some(seed)).unwrap());
+        assert_eq!(results.find(|found| found.searched > 0), Some(first));
+    }
+}

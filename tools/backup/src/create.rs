@@ -1,0 +1,435 @@
+//! Creates a backup.
+//!
+//! Full, incremental and resumed backups are one algorithm: list every key, and store those whose
+//! state no reusable segment holds. A resumed backup therefore also holds every write acknowledged
+//! before the second start.
+//!
+//! A bucket that cannot be read, was re-created or is being restored makes the backup partial, and does
+//! not stop it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::TryStreamExt as _;
+use torc_client::Quorum;
+use torc_client::api::UnfinishedRestore;
+use torc_client::bulk::Fetched;
+
+use crate::base::{Base, fingerprint};
+use crate::manifest::{Bucket, Manifest, Segment, describe_missing};
+use crate::pace::{Pacer, RETRY_TIMEOUT, has_status, now_ms, retry};
+use crate::repository::{Listing, State, marker};
+use crate::settings::Settings;
+use crate::source::{Listed, Source};
+use crate::writer::SegmentWriter;
+use crate::{Cluster, Error, Progress, Recipients, Repository, Summary};
+
+/// Maximum time between two saves of the running manifest, which also tell `prune` that the backup is alive.
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// How long requests are retried once a bucket has failed, so that many unreadable ones do not take hours.
+const RETRY_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(5);
+
+/// Allowance for clock skew in microseconds, or for writes to one key while the floor is ahead of the clock.
+const REVISION_MARGIN: u64 = 10_000_000;
+
+/// What to back up, and how.
+#[derive(Default)]
+pub struct CreateOptions {
+    /// The buckets; empty for all.
+    pub buckets: Vec<String>,
+    /// Reuse nothing from completed backups.
+    pub full: bool,
+    /// Keys to encrypt to.
+    pub recipients: Recipients,
+    /// Limit on the keys and values fetched, in bytes per second.
+    pub rate: Option<u64>,
+    /// Replicas to read. By default enough to overlap each bucket's `w`, and at least a majority.
+    pub r: Option<Quorum>,
+    /// How long an unreadable bucket is retried before it is left out; a minute by default.
+    pub retry_timeout: Option<Duration>,
+}
+
+/// Backs up a running cluster. The backup is partial unless [`Summary::missing`] is empty.
+///
+/// # Errors
+/// When no bucket can be read or the destination fails. Earlier backups are unaffected.
+pub async fn create(
+    cluster: &Cluster,
+    repository: &Repository,
+    options: &CreateOptions,
+    progress: &mut dyn FnMut(Progress<'_>),
+) -> Result<Summary, Error> {
+    let started_ms = now_ms();
+    let ring = cluster.ring().await?;
+    let listing = repository.list().await?;
+    let restores = cluster.restores().await?.unwrap_or_default();
+    let mut manifest = Manifest {
+        id: listing.next_id(started_ms),
+        cluster: ring.cluster,
+        started_ms,
+        full: true,
+        selection: options.buckets.clone(),
+        recipients: options.recipients.names.clone(),
+        secured: cluster.is_secured().await?,
+        ..Manifest::default()
+    };
+    manifest.selection.sort();
+    manifest.selection.dedup();
+    select_buckets(cluster, &restores, &mut manifest).await?;
+    let superseded = inherit_segments(repository, &listing, &mut manifest, options.full).await?;
+    let mut backup = Backup {
+        cluster,
+        repository,
+        options,
+        manifest,
+        token_seed: ring.token_seed,
+        partition_bits: ring.partition_bits,
+        started: Instant::now(),
+        saved: Instant::now(),
+        has_unsaved_segments: false,
+        retry_timeout: options.retry_timeout.unwrap_or(RETRY_TIMEOUT),
+    };
+    backup.save(State::Running).await?;
+    let failures = backup.copy_buckets(restores, progress).await?;
+    backup.settle(failures).await?;
+    // A prune that started before the running manifest existed may have removed a reused file.
+    let listing = repository.list().await?;
+    backup
+        .manifest
+        .segments()
+        .flat_map(Segment::files)
+        .try_for_each(|file| listing.check(file))?;
+    backup.save(State::Complete).await?;
+
+    let mut summary = backup.manifest.summary();
+    if let Err(error) = repository.write(marker(&summary.id), Vec::new()).await {
+        summary.warnings.push(error.to_string());
+    }
+    for id in superseded.iter().chain([&backup.manifest.id]) {
+        if let Err(error) = repository.delete(&State::Running.path(id)).await {
+            summary.warnings.push(error.to_string());
+        }
+    }
+    let buckets = backup.manifest.complete_buckets().cloned().collect();
+    if let Err(error) = cluster.admin.record_backup(buckets).await {
+        summary.warnings.push(format!(
+            "the backup was saved, but the cluster did not record it: {error}"
+        ));
+    }
+    Ok(summary)
+}
+
+/// Adds the selected buckets to the manifest, and records those that should exist but do not.
+async fn select_buckets(
+    cluster: &Cluster,
+    restores: &BTreeMap<String, UnfinishedRestore>,
+    manifest: &mut Manifest,
+) -> Result<(), Error> {
+    let all = Settings::of_all_buckets(&cluster.admin).await?;
+    let names = &manifest.selection;
+    let is_selected = |name: &String| names.is_empty() || names.contains(name);
+    for name in names.iter().chain(restores.keys()) {
+        if is_selected(name) && Settings::find(&all, name).is_none() {
+            let reason = restores.get(name).map(being_restored);
+            let reason = reason.unwrap_or_else(|| "does not exist".to_owned());
+            manifest.missing.insert(name.clone(), reason);
+        }
+    }
+    let buckets = all.into_iter().map(|settings| Bucket {
+        name: settings.text("name").to_owned(),
+        id: settings.number("id") as u32,
+        highest_revision: settings.number("revision_floor"),
+        settings: settings.for_backup(),
+        segments: Vec::new(),
+    });
+    manifest.buckets = buckets.filter(|bucket| is_selected(&bucket.name)).collect();
+    if manifest.buckets.is_empty() && !manifest.is_whole() {
+        return Err(Error::Refused(describe_missing(&manifest.missing)));
+    }
+    Ok(())
+}
+
+fn being_restored(restore: &UnfinishedRestore) -> String {
+    format!(
+        "had an unfinished restore of backup {} (repeat that `torc restore`, or give it up with --abandon)",
+        restore.backup
+    )
+}
+
+/// Gives each bucket the segments of its newest complete backup and of interrupted backups since.
+/// Returns the ids of the interrupted backups that this one supersedes.
+async fn inherit_segments(
+    repository: &Repository,
+    listing: &Listing,
+    manifest: &mut Manifest,
+    full: bool,
+) -> Result<Vec<String>, Error> {
+    let running = listing.running.iter().map(|id| (id, State::Running));
+    let mut candidates: Vec<_> = running
+        .chain(listing.complete.iter().map(|id| (id, State::Complete)))
+        .collect();
+    candidates.sort();
+    let mut open: Vec<&mut Bucket> = manifest.buckets.iter_mut().collect();
+    let mut superseded = Vec::new();
+    let mut checks_encryption = !full && manifest.recipients.is_empty();
+    for (id, state) in candidates.into_iter().rev() {
+        if open.is_empty() && state == State::Complete {
+            continue;
+        }
+        let earlier = match repository.load(state, id).await {
+            Err(error @ Error::Damaged { .. }) => {
+                manifest.warnings.push(error.to_string());
+                continue;
+            }
+            other => other?,
+        };
+        if std::mem::take(&mut checks_encryption) && !earlier.recipients.is_empty() {
+            return Err(Error::Usage(
+                "the previous backup is encrypted; pass --recipient, or --full to stop encrypting"
+                    .to_owned(),
+            ));
+        }
+        if earlier.cluster != manifest.cluster {
+            continue;
+        }
+        if state == State::Running && earlier.selection == manifest.selection {
+            superseded.push(id.clone());
+        }
+        let stays_full = state == State::Running && earlier.full;
+        let is_reusable = earlier.recipients == manifest.recipients && (stays_full || !full);
+        for old in earlier.buckets {
+            let Some(at) = open.iter().position(|bucket| bucket.id == old.id) else {
+                continue;
+            };
+            let bucket = &mut *open[at];
+            bucket.highest_revision = bucket.highest_revision.max(old.highest_revision);
+            for segment in old.segments.into_iter().filter(|_| is_reusable) {
+                manifest.full &= stays_full;
+                match listing
+                    .check(&segment.data)
+                    .and(listing.check(&segment.index))
+                {
+                    Ok(()) => bucket.segments.push(segment),
+                    Err(error) => manifest
+                        .warnings
+                        .push(format!("{error}; its keys were stored again")),
+                }
+            }
+            // A running manifest also names the segments that it had inherited.
+            if is_reusable || state == State::Complete {
+                open.swap_remove(at);
+            }
+        }
+    }
+    Ok(superseded)
+}
+
+struct Backup<'a> {
+    cluster: &'a Cluster,
+    repository: &'a Repository,
+    options: &'a CreateOptions,
+    manifest: Manifest,
+    token_seed: u64,
+    partition_bits: u8,
+    started: Instant,
+    saved: Instant,
+    has_unsaved_segments: bool,
+    retry_timeout: Duration,
+}
+
+impl Backup<'_> {
+    /// Copies each bucket. Returns why the copies of some are unusable, by bucket id.
+    async fn copy_buckets(
+        &mut self,
+        mut restores: BTreeMap<String, UnfinishedRestore>,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<BTreeMap<u32, Error>, Error> {
+        let mut pacer = Pacer::new(self.options.rate);
+        let mut failures = BTreeMap::new();
+        for at in 0..self.manifest.buckets.len() {
+            let copied = match self.copy_bucket(at, &mut pacer, progress).await {
+                Err(error @ Error::Io { .. }) => return Err(error),
+                other => other,
+            };
+            let Bucket { name, id, .. } = &self.manifest.buckets[at];
+            // Requests address a bucket by name, so they may have reached its successor. Ids are never reused.
+            let current = match retry(|| self.cluster.admin.bucket(name)).await {
+                Err(error) if has_status(&error, &[404]) => None,
+                other => other?.settings.id,
+            };
+            if current != Some(*id) {
+                let error = format!("bucket `{name}` was deleted during the backup");
+                failures.insert(*id, Error::Refused(error));
+            } else if let Err(error) = copied {
+                failures.insert(*id, error);
+                self.retry_timeout = self.retry_timeout.min(RETRY_TIMEOUT_AFTER_FAILURE);
+            }
+            let before = restores.remove(name);
+            restores = self.cluster.restores().await?.unwrap_or_default();
+            if let Some(restore) = before.as_ref().or(restores.get(name)) {
+                let reason = being_restored(restore);
+                self.manifest.missing.insert(name.clone(), reason);
+            }
+        }
+        Ok(failures)
+    }
+
+    /// Removes unusable copies from the manifest, and records the buckets that exist without one.
+    async fn settle(&mut self, mut failures: BTreeMap<u32, Error>) -> Result<(), Error> {
+        let existing = Settings::of_all_buckets(&self.cluster.admin).await?;
+        let manifest = &mut self.manifest;
+        let mut first_error = None;
+        for bucket in std::mem::take(&mut manifest.buckets) {
+            let name = bucket.name.clone();
+            let current = Settings::find(&existing, &name).map(|it| it.number("id") as u32);
+            let error = match (current, failures.remove(&bucket.id)) {
+                (Some(id), _) if id != bucket.id => {
+                    let reason = "was deleted and created again during the backup";
+                    manifest.missing.insert(name.clone(), reason.to_owned());
+                    Error::Refused(format!("bucket `{name}` {reason}"))
+                }
+                (_, None) => {
+                    manifest.buckets.push(bucket);
+                    continue;
+                }
+                (Some(_), Some(error)) => {
+                    let cause = match &error {
+                        Error::Cluster(cause) => cause.to_string(),
+                        other => other.to_string(),
+                    };
+                    let reason = format!("could not be read ({cause})");
+                    manifest.missing.insert(name, reason);
+                    error
+                }
+                (None, Some(_)) => {
+                    manifest.missing.remove(&name);
+                    let warning =
+                        format!("bucket `{name}` was deleted during the backup, and is left out");
+                    manifest.warnings.push(warning.clone());
+                    Error::Refused(warning)
+                }
+            };
+            first_error.get_or_insert(error);
+        }
+        match first_error.filter(|_| manifest.buckets.is_empty()) {
+            Some(Error::Cluster(source)) => Err(Error::Unreadable {
+                buckets: manifest.missing.keys().cloned().collect(),
+                source,
+            }),
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
+    }
+
+    async fn copy_bucket(
+        &mut self,
+        at: usize,
+        pacer: &mut Pacer,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<(), Error> {
+        let repository = self.repository;
+        let bucket = &self.manifest.buckets[at];
+        let mut source = Source::consistent(&self.cluster.client, &bucket.settings, self.options.r);
+        source.retry_timeout = self.retry_timeout;
+        let source = Arc::new(source);
+        let step = format!(
+            "backing up {} ({} of {})",
+            bucket.name,
+            at + 1,
+            self.manifest.buckets.len()
+        );
+        let token = bucket.settings.tokens(self.token_seed, self.partition_bits);
+        let of_listed =
+            |listed: &Listed| fingerprint(token(&listed.key), &listed.key, &listed.etag);
+        let of_fetched =
+            |read: &Fetched| fingerprint(token(&read.entry.key), &read.entry.key, &read.etag);
+        // Tokens are uniform, so the position in token order is the share that is done.
+        let fraction_at = |key: &[u8]| token(key) as f64 / u64::MAX as f64;
+        let mut base = Base::new(&bucket.segments);
+        let mut writer = SegmentWriter::new(
+            repository,
+            &self.options.recipients,
+            &self.manifest.id,
+            bucket.id,
+        );
+        let inherited = bucket.segments.len();
+        let mut highest_revision = bucket.highest_revision;
+        let mut keys = 0;
+        let mut pages = source.pages();
+        while let Some(mut page) = pages.next().await? {
+            let page_end = page.last().map(|listed| fraction_at(&listed.key));
+            if source.is_lww {
+                let listed = page.len();
+                base.remove_stored(repository, &mut page, of_listed).await?;
+                keys += (listed - page.len()) as u64;
+            }
+            let mut batches = source.values(page, pacer);
+            while let Some(mut batch) = batches.try_next().await? {
+                keys += batch.len() as u64;
+                let fraction = batch.last().map(|read| fraction_at(&read.entry.key));
+                highest_revision = batch
+                    .iter()
+                    .filter_map(|read| read.revision)
+                    .fold(highest_revision, u64::max);
+                if !source.is_lww {
+                    base.remove_stored(repository, &mut batch, of_fetched)
+                        .await?;
+                }
+                for read in batch {
+                    writer.push(&read, of_fetched(&read)).await?;
+                }
+                self.checkpoint(at, &mut writer).await?;
+                progress(Progress {
+                    step: &step,
+                    keys,
+                    fraction,
+                });
+            }
+            self.checkpoint(at, &mut writer).await?;
+            progress(Progress {
+                step: &step,
+                keys,
+                fraction: page_end,
+            });
+        }
+        writer.flush(0).await?;
+        self.checkpoint(at, &mut writer).await?;
+
+        self.manifest.warnings.append(&mut base.warnings);
+        let bucket = &mut self.manifest.buckets[at];
+        if bucket.settings.is_linearizable() {
+            // A deleted key's revision cannot be read. It followed the clock in microseconds, or counted
+            // up from the floor if that was ahead.
+            let unseen = bucket.settings.current_revision() + REVISION_MARGIN;
+            bucket.highest_revision = highest_revision.max(unseen);
+        }
+        bucket.segments.splice(..inherited, base.into_segments()?);
+        debug_assert_eq!(bucket.keys(), keys);
+        self.manifest.warnings.extend(source.warnings());
+        Ok(())
+    }
+
+    /// Adds uploaded segments to the manifest and saves it, less often as the backup grows.
+    async fn checkpoint(&mut self, at: usize, writer: &mut SegmentWriter) -> Result<(), Error> {
+        let uploaded = writer.take_uploaded().await?;
+        self.has_unsaved_segments |= !uploaded.is_empty();
+        self.manifest.buckets[at].segments.extend(uploaded);
+        let age = self.saved.elapsed();
+        if age > CHECKPOINT_INTERVAL_MAX
+            || self.has_unsaved_segments && age > self.started.elapsed() / 20
+        {
+            self.save(State::Running).await?;
+        }
+        Ok(())
+    }
+
+    async fn save(&mut self, state: State) -> Result<(), Error> {
+        self.manifest.written_ms = now_ms();
+        self.repository.save(state, &self.manifest).await?;
+        self.saved = Instant::now();
+        self.has_unsaved_segments = false;
+        Ok(())
+    }
+}

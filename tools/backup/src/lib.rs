@@ -1,0 +1,151 @@
+//! Logical backup, restore and export of a cluster, through its HTTP API.
+//!
+//! A backup is a manifest that names immutable segment files and says which of their records it
+//! includes. An incremental backup reuses the segments of earlier ones, but never needs their manifests.
+//! Invariants: a manifest is written only after every file that it names. Its marker is written after
+//! it and removed before it, so a marker without a manifest means loss, never an interruption. The
+//! format is specified in `docs/backup.md`.
+
+mod base;
+mod choice;
+mod codec;
+mod create;
+mod export;
+mod maintain;
+mod manifest;
+mod pace;
+mod placement;
+mod records;
+mod repository;
+mod restore;
+mod resume;
+mod settings;
+mod source;
+mod target;
+#[cfg(test)]
+mod tests;
+mod verify;
+mod writer;
+
+pub use codec::{Identities, Recipients};
+pub use create::{CreateOptions, create};
+pub use export::{ExportOptions, Exported, export};
+pub use maintain::{Pruned, Report, list, prune, verify};
+pub use manifest::Summary;
+pub use repository::Repository;
+pub use restore::{Restore, RestoreOptions, Restored};
+pub use resume::abandon_restore;
+
+use std::collections::BTreeMap;
+
+use torc_client::api::UnfinishedRestore;
+use torc_client::{Admin, Client};
+
+use crate::pace::{has_status, retry};
+
+/// The data and admin listeners of one cluster.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    /// Client of the data listeners.
+    pub client: Client,
+    /// Client of the admin listeners.
+    pub admin: Admin,
+}
+
+impl Cluster {
+    /// Returns the ring, after checking that both clients reach the same cluster.
+    async fn ring(&self) -> Result<torc_client::RingView, Error> {
+        let ring = self.client.ring().await?;
+        if ring.cluster != self.admin.ring().await?.cluster {
+            return Err(Error::Usage(
+                "--node and --admin belong to different clusters".to_owned(),
+            ));
+        }
+        Ok(ring)
+    }
+
+    /// Returns the unfinished restores by bucket, or `None` if the cluster's version cannot record them.
+    async fn restores(&self) -> Result<Option<BTreeMap<String, UnfinishedRestore>>, Error> {
+        match retry(|| self.admin.restores()).await {
+            Err(error) if has_status(&error, &[404, 409]) => Ok(None),
+            other => Ok(Some(other?.restores)),
+        }
+    }
+
+    /// Whether the cluster requires tokens.
+    async fn is_secured(&self) -> Result<bool, Error> {
+        Ok(retry(|| self.admin.auth()).await?.enabled)
+    }
+}
+
+/// The progress of one step, such as backing up a bucket.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress<'a> {
+    /// What is being done.
+    pub step: &'a str,
+    /// Keys done in this step.
+    pub keys: u64,
+    /// Share of the step that is done, 0..=1, if known.
+    pub fraction: Option<f64>,
+}
+
+/// Why a backup, restore or export failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// An argument is invalid.
+    #[error("{0}")]
+    Usage(String),
+    /// The state of the cluster or the destination does not allow it.
+    #[error("{0}")]
+    Refused(String),
+    /// A file of a backup is missing or corrupt.
+    #[error("{file} {reason}")]
+    Damaged {
+        /// The file, relative to the destination.
+        file: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// An intact file is encrypted to another key.
+    #[error("the backup cannot be decrypted with this --identity: it was encrypted to another key")]
+    WrongKey,
+    /// Reading or writing failed.
+    #[error("failed to {action}")]
+    Io {
+        /// What was attempted.
+        action: String,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The output of an export cannot be written.
+    #[error("failed to write the export")]
+    Output(#[source] std::io::Error),
+    /// None of the buckets of a backup could be read.
+    #[error("no bucket could be read ({})", buckets.join(", "))]
+    Unreadable {
+        /// Their names.
+        buckets: Vec<String>,
+        /// Why the first could not.
+        source: torc_client::Error,
+    },
+    /// A request to the cluster failed.
+    #[error("a request to the cluster failed")]
+    Cluster(#[from] torc_client::Error),
+}
+
+impl Error {
+    fn damaged(file: &str, reason: impl Into<String>) -> Self {
+        Self::Damaged {
+            file: file.to_owned(),
+            reason: reason.into(),
+        }
+    }
+
+    fn io(action: impl Into<String>, source: impl Into<std::io::Error>) -> Self {
+        Self::Io {
+            action: action.into(),
+            source: source.into(),
+        }
+    }
+}

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tungstenite::{Message, WebSocket};
 
-use crate::{http, process, wait};
+use crate::{http, process, shim, wait};
 
 /// How long a browser may take to start, and a page to show something: other tests share the machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -36,6 +36,7 @@ pub struct Browser {
     next: u64,
     complaints: Vec<String>,
     requests: Vec<String>,
+    failed_requests: Vec<String>,
     pictures: PathBuf,
     profile: TempDir,
 }
@@ -84,6 +85,7 @@ impl Browser {
             .arg(format!("--user-data-dir={}", profile.path().display()))
             .arg("about:blank")
             .env("HOME", profile.path())
+            .env("LD_PRELOAD", shim::browser_library())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
@@ -96,6 +98,7 @@ impl Browser {
             next: 0,
             complaints: Vec::new(),
             requests: Vec::new(),
+            failed_requests: Vec::new(),
             pictures: PathBuf::from("."),
             profile,
         };
@@ -159,13 +162,15 @@ impl Browser {
                 let thrown = &parameters["exceptionDetails"];
                 self.complaints.push(format!("exception: {thrown}"));
             }
-            // A failed request is the page's business, and may be what is tested.
-            Some("Log.entryAdded")
-                if parameters["entry"]["level"] == "error"
-                    && parameters["entry"]["source"] != "network" =>
-            {
+            Some("Log.entryAdded") if parameters["entry"]["level"] == "error" => {
                 let entry = &parameters["entry"];
-                self.complaints.push(format!("log: {entry}"));
+                // A failed request is no complaint, because it may be what is tested.
+                if entry["source"] == "network" {
+                    let failure = format!("{}: {}", entry["url"], entry["text"]);
+                    self.failed_requests.push(failure);
+                } else {
+                    self.complaints.push(format!("log: {entry}"));
+                }
             }
             Some("Network.requestWillBeSent") => {
                 let url = parameters["request"]["url"].as_str().unwrap_or_default();
@@ -219,8 +224,8 @@ impl Browser {
         if let Err(error) = looked {
             let text = self.eval("document.body.innerText");
             panic!(
-                "{error}\nthe page: {text}\ncomplaints: {:?}",
-                self.complaints
+                "{error}\nthe page: {text}\ncomplaints: {:?}\nfailed requests: {:?}",
+                self.complaints, self.failed_requests
             );
         }
     }

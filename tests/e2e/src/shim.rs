@@ -12,30 +12,34 @@ use std::sync::OnceLock;
 
 use tempfile::TempDir;
 
-const SOURCE: &str = include_str!("../shim/shim.c");
-
-/// The compiled library. It stays in the system's folder for temporary files, named after its source, so
-/// that test processes share it.
+/// Returns the compiled library for nodes.
 pub fn library() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| {
-        let mut hasher = DefaultHasher::new();
-        SOURCE.hash(&mut hasher);
-        let name = format!("torc-e2e-shim-{:016x}.so", hasher.finish());
-        let library = std::env::temp_dir().join(name);
-        if !library.is_file() {
-            compile(&library);
-        }
-        library
-    })
+    BUILT.get_or_init(|| build(include_str!("../shim/shim.c")))
 }
 
-fn compile(library: &Path) {
+/// Returns the compiled library that hides network changes from a browser.
+pub(crate) fn browser_library() -> PathBuf {
+    build(include_str!("../shim/browser.c"))
+}
+
+/// The library stays in the temporary directory, named after its source, so that test processes share it.
+fn build(code: &str) -> PathBuf {
+    let mut hasher = DefaultHasher::new();
+    code.hash(&mut hasher);
+    let name = format!("torc-e2e-shim-{:016x}.so", hasher.finish());
+    let library = std::env::temp_dir().join(name);
+    if !library.is_file() {
+        compile(code, &library);
+    }
+    library
+}
+
+fn compile(code: &str, library: &Path) {
     let folder = TempDir::with_prefix("torc-e2e-shim-")
         .unwrap_or_else(|error| panic!("make a folder for the shim: {error}"));
     let (source, fresh) = (folder.path().join("shim.c"), folder.path().join("shim.so"));
-    fs::write(&source, SOURCE)
-        .unwrap_or_else(|error| panic!("write {}: {error}", source.display()));
+    fs::write(&source, code).unwrap_or_else(|error| panic!("write {}: {error}", source.display()));
     let mut command = Command::new("gcc");
     command.args(["-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-o"]);
     command.arg(&fresh).arg(&source).arg("-lpthread");

@@ -4,6 +4,7 @@ use serde_json::json;
 use torc_e2e::browser::Browser;
 use torc_e2e::cluster::Cluster;
 use torc_e2e::http::Request;
+use torc_e2e::netns::{self, Netns};
 
 use super::start;
 
@@ -93,4 +94,27 @@ fn a_stored_script_does_not_run_after_it_was_fetched() {
         let seen = browser.eval("[window.ran === true, window.origin]");
         assert_eq!(seen, json!([false, "null"]), "{media}");
     }
+}
+
+/// Other tests add and remove addresses while a browser runs: see `shim/browser.c`.
+#[test]
+fn the_test_browser_ignores_network_changes() {
+    if let Err(why) = netns::available() {
+        return torc_e2e::skip(why);
+    }
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = open_console();
+    cluster.nodes[0].put("/kv/default/k", "value");
+    // The browser opens six connections and queues the other watches.
+    browser.eval(
+        "fetch('/kv/default/k').then((read) => {
+            const options = { cache: 'no-store', headers: { 'If-None-Match': read.headers.get('ETag') } };
+            const watch = () => fetch('/kv/default/k?wait=3s', options).then((it) => it.status, String);
+            window.watches = Promise.all(Array.from({ length: 8 }, watch));
+        })",
+    );
+    let _network = Netns::lay(1).expect("a network");
+    assert_eq!(browser.eval("window.watches"), json!(vec![304; 8]));
 }

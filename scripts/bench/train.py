@@ -4,14 +4,19 @@
     train.py TORC_BINARY
 
 It sends requests of every kind, under load and to idle nodes, while one node restarts and another joins.
+It needs redis-cli and redis-benchmark (`make services`).
 """
 
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
-from clusters import BUCKET, Node, Server, Torc, run
-from rows import Bench, Load, Scale
+import batches
+import data_rows
+import resp_rows
+from clusters import BUCKET, Node, Server, Torc
+from rows import Bench, Load, Scale, changes_consumer
 
 KEYS = 50_000
 # At this rate, most requests meet an idle node.
@@ -26,45 +31,74 @@ def stop(node: Node) -> None:
     node.kill()
 
 
-def work(bench: Bench, cluster: Torc) -> None:
-    def load(mix: str, *flags: str, seconds: float = 5, value_bytes: int = 1024, conflict: str = "") -> None:
-        if conflict:
-            command = [cluster.server.binary, "bucket", "create", conflict, f"--conflict={conflict}"]
-            run([*command, f"--admin=127.0.0.1:{cluster.nodes[0].admin_port}"], cluster.directory, 60)
-        result = bench.run(Load(mix, value_bytes=value_bytes, bucket=conflict or BUCKET), seconds, "--no-load", *flags)
-        print(f"{' '.join([mix, *flags]):40} {result['throughput']:8.0f}/s  errors {result['errors']}", flush=True)
+def load(bench: Bench, what: Load, *flags: str) -> None:
+    result = bench.run(what, what.seconds, "--no-load", *flags)
+    name = " ".join([what.bucket, what.mix, *flags])
+    print(f"{name:50} {result['throughput']:8.0f}/s  errors {result['errors']}", flush=True)
 
+
+def bucket(cluster: Torc, name: str, **settings: str) -> str:
+    data_rows.call(cluster.nodes[0].admin_port, f"/buckets/{name}", "PUT", settings)
+    cluster.wait_until(f"the bucket {name}", lambda: cluster.is_ready(name))
+    return name
+
+
+def common_requests(bench: Bench, cluster: Torc) -> None:
     bench.fill()
-    load("put=1")
-    load("get=1")
-    load("get=1", "-r", "one")
-    load("get=6,put=3,delete=1", LIGHT, seconds=10)
-    if cluster.server.settings["durability"] == "os":
-        load("scan=1")
-        load("get=1,put=1", value_bytes=64 << 10, conflict="lww")
-        load("get=1,put=1", seconds=2, conflict="siblings")
-        load("get=1,cas=1", conflict="linearizable")
-        stop(cluster.nodes[1])
-        load("get=1,put=1", LIGHT)
-        cluster.start()
-        cluster.add_node()
-        cluster.wait_until("the join", cluster.is_ready)
-        load("get=1,put=1", LIGHT, seconds=10)
+    load(bench, Load("put=1", 5))
+    load(bench, Load("get=1", 5))
+    load(bench, Load("get=1", 3), "-r", "one")
+    load(bench, Load("get=6,put=3,delete=1", 10), LIGHT)
+    registers = bucket(cluster, "registers", conflict="linearizable")
+    load(bench, Load("get=1,cas=2", 6, keys=KEYS // 10, bucket=registers))
+    accounts = bucket(cluster, "accounts", conflict="linearizable")
+    load(bench, Load("transfer=1", 6, keys=KEYS // 10, bucket=accounts))
+
+
+def other_requests(bench: Bench, cluster: Torc) -> None:
+    load(bench, Load("scan=1,prefix=4", 5))
+    load(bench, Load("get=1,put=1", 3, value_bytes=64 << 10, bucket=bucket(cluster, "large")))
+    load(bench, Load("get=1,put=1", 2, bucket=bucket(cluster, "carts", conflict="siblings")))
+    load(bench, Load("incr=1", 3, keys=100, bucket=bucket(cluster, "counters", conflict="linearizable")))
+    batches.write(cluster, range(KEYS), 1024)
+    batches.read_everywhere(cluster, KEYS)
+    data_rows.restore(bench)
+    for _, test, pipeline in resp_rows.TESTS:
+        resp_rows.on_torc(test, pipeline, Bench(cluster, bench.generator, Scale(fixed_seconds=2), KEYS // 10))
+    data_rows.call(cluster.nodes[0].admin_port, f"/buckets/{BUCKET}", "PUT", {"changes": "256MiB"})
+    load(bench, Load("put=1", 1))
+    changes_consumer(Bench(cluster, bench.generator, Scale(fixed_seconds=3), KEYS))
+
+
+def membership_changes(bench: Bench, cluster: Torc) -> None:
+    stop(cluster.nodes[1])
+    load(bench, Load("get=1,put=1", 5), LIGHT)
+    cluster.start()
+    cluster.add_node()
+    cluster.wait_until("the join", cluster.is_ready)
+    load(bench, Load("get=1,put=1", 10), LIGHT)
+
+
+def train(binary: str, settings: dict[str, str], *parts: Callable[[Bench, Torc], None]) -> None:
+    with tempfile.TemporaryDirectory(prefix="torc-train-") as directory:
+        cluster = Torc(Server(binary, settings), Path(directory), 3)
+        cluster.serves_resp = True
+        try:
+            cluster.create()
+            bench = Bench(cluster, binary, Scale(), KEYS)
+            for part in parts:
+                part(bench, cluster)
+            cluster.stop()
+        finally:
+            cluster.kill()
 
 
 def main() -> None:
     if len(sys.argv) != 2:
         raise SystemExit(__doc__)
-    for durability in ("os", "fsync"):
-        with tempfile.TemporaryDirectory(prefix="torc-train-") as directory:
-            cluster = Torc(Server(sys.argv[1], {"durability": durability}), Path(directory), 3)
-            try:
-                cluster.create()
-                work(Bench(cluster, sys.argv[1], Scale(), KEYS), cluster)
-                for node in cluster.nodes:
-                    stop(node)
-            finally:
-                cluster.kill()
+    train(sys.argv[1], {"durability": "fsync"}, common_requests)
+    # With this memory, most reads miss the record cache.
+    train(sys.argv[1], {"durability": "os", "memory": "256MiB"}, common_requests, other_requests, membership_changes)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 # For maintainers: profiles a cluster at work, for scripts/release.sh.
 #
 # Worth it after changes to what each request runs through, and due when the compiler is a new one. Takes the time of
-# a release build and two minutes. Needs llvm-profdata of the compiler's LLVM (`rustup component add llvm-tools`), or
+# a release build and three minutes. Needs llvm-profdata of the compiler's LLVM (`rustup component add llvm-tools`), or
 # the path of one in LLVM_PROFDATA. Profile-guided optimisation: https://doc.rust-lang.org/rustc/profile-guided-optimization.html
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -21,8 +21,9 @@ rm -rf "$raw"
 scripts/bench/train.py "$CARGO_TARGET_DIR/profile/release/torc"
 
 mkdir -p scripts/profile
-rm -f scripts/profile/*.profdata
+rm -f scripts/profile/*.profdata.gz
 out=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata
 "$merge" merge --sparse -o "$out" "$raw"
+gzip --best --no-name "$out"
 sha256sum Cargo.toml Cargo.lock >scripts/profile/inputs.sha256
-echo "wrote $out"
+echo "wrote $out.gz"

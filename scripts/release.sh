@@ -10,7 +10,7 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 
 target=x86_64-unknown-linux-gnu
-profile=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata
+profile=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata.gz
 if [ ! -e "$profile" ] || [ "$(rustc -vV | sed -n 's/^host: //p')" != "$target" ]; then
   echo "release: building without a compiler profile: there is none for this compiler" >&2
 elif ! sha256sum --status --check scripts/profile/inputs.sha256; then
@@ -21,7 +21,7 @@ else
   copy=$TORC_CACHE_DIR/tools/$(sha256sum "$profile" | cut -c 1-16).profdata
   if [ ! -e "$copy" ]; then
     mkdir -p "$TORC_CACHE_DIR/tools"
-    cp "$profile" "$copy.$$" && mv "$copy.$$" "$copy"
+    gzip -dc "$profile" >"$copy.$$" && mv "$copy.$$" "$copy"
   fi
   # Code that has changed since the profile was made is compiled without it, and nothing is said about that.
   set -- --config "target.$target.rustflags = ['-Cprofile-use=$copy', '-Cllvm-args=-no-pgo-warn-mismatch']" "$@"

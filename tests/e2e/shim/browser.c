@@ -1,7 +1,7 @@
 /* A library for LD_PRELOAD that hides network changes from Chromium.
  *
  * Chromium fails its queued requests, also to loopback, with ERR_NETWORK_CHANGED whenever the host gains or loses an
- * address, as it does when another test starts a container. It has no flag against that. */
+ * address, as it does when another test starts a container. */
 #include <linux/netlink.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>

@@ -5,10 +5,14 @@
 
 #[path = "../../tests/fuzz/src/edits.rs"]
 mod edits;
+#[path = "../../tests/fuzz/src/fetch.rs"]
+mod fetch;
 #[path = "../src/resp/float.rs"]
 mod float;
 #[path = "../src/resp/glob.rs"]
 mod glob;
+#[path = "../../client/src/fetch/items.rs"]
+mod items;
 #[path = "../src/resp/request.rs"]
 mod request;
 #[path = "../../tests/fuzz/src/resp.rs"]
@@ -18,6 +22,7 @@ mod targets;
 #[path = "../../tests/fuzz/src/transaction.rs"]
 mod transaction;
 
+use torc_client::bulk::{EntryValue, Expiry};
 use torc_node::config::{
     Durability, Settings, SettingsError, Start, format_duration, format_size, parse_config,
 };
@@ -47,6 +52,21 @@ mod aside {
         let mut ops = ops.expect("three operations").into_iter();
         assert!(ops.all(|op| syntax::parse_line(op).is_ok()));
         edits::feed(&[seed.to_vec()], transaction::body);
+    }
+
+    #[test]
+    fn any_fetch_line_is_parsed_or_refused() {
+        let seed = include_bytes!("../../tests/fuzz/seeds/fetch_line/listed.json");
+        assert!(syntax::parse_fetch_line(seed).is_some());
+        assert!(syntax::parse_fetch_line(br#"["k",null,"1-1-1"]"#).is_none());
+        edits::feed(&[seed.to_vec()], fetch::line);
+    }
+
+    #[test]
+    fn any_fetch_response_is_whole_or_refused() {
+        let seed = include_bytes!("../../tests/fuzz/seeds/fetch_response/two");
+        assert!(items::decode(seed[1..].to_vec().into(), 2).is_some());
+        edits::feed(&[seed.to_vec()], fetch::response);
     }
 
     #[test]

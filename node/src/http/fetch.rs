@@ -2,13 +2,10 @@
 //!
 //! It saves a backup or an export the cost of a coordinated read and of JSON for each value.
 
-use std::borrow::Cow;
-
 use bytes::{BufMut as _, Bytes};
 use http::Response;
 use http::header::CONTENT_TYPE;
 use hyper::body::Incoming;
-use serde::Deserialize;
 use torc_protocol::context::parse_etag;
 use torc_protocol::record::Record;
 use torc_protocol::version::Digest;
@@ -19,23 +16,10 @@ use super::openapi::{Binary, params};
 use super::problem::{Problem, Refused};
 use super::query::KeyQuery;
 use super::response::Reply;
-use super::syntax::Encoding;
-use super::{Call, batch, keys};
+use super::{Call, batch, keys, syntax};
 
 /// Room for the maximum number of the longest keys in base64.
 const BODY_BYTES_MAX: usize = 2 << 20;
-/// Room for the longest key with every byte escaped.
-const LINE_BYTES_MAX: usize = 8 << 10;
-
-/// A line of the request. Other fields are ignored, so a line of a listing is one.
-#[derive(Deserialize)]
-struct Line<'a> {
-    #[serde(borrow)]
-    key: Cow<'a, str>,
-    encoding: Option<Encoding>,
-    #[serde(borrow)]
-    etag: Cow<'a, str>,
-}
 
 /// Fetch listed versions from this node
 ///
@@ -70,8 +54,7 @@ pub(super) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
 
 /// Returns the key of a line of `text`, and its digest unless the ETag is none of torc's.
 fn parse(text: &Bytes, line: &[u8]) -> Result<(Bytes, Option<Digest>), Refused> {
-    let parsed = (line.len() <= LINE_BYTES_MAX).then(|| serde_json::from_slice::<Line<'_>>(line));
-    let Some(Ok(line)) = parsed else {
+    let Some(line) = syntax::parse_fetch_line(line) else {
         return Err(Problem::bad_json(
             r#"each line must be {"key":…,"etag":…} in at most 8 KiB, optionally with "encoding":"base64""#,
         ));

@@ -1,4 +1,4 @@
-//! The JSON syntax of batch lines and transactions. It depends on no other module, so the fuzzer compiles it alone.
+//! The JSON syntax of batches, transactions and fetches. It depends on no other module, so the fuzzer compiles it alone.
 //!
 //! Invariant: parsing needs memory in proportion to the values, whatever else the text holds. JSON trees and error
 //! messages can be a hundred times larger than their text, so all other fields are bounded before they are parsed.
@@ -14,6 +14,8 @@ use torc_client::api::QuorumSetting;
 
 /// Maximum size of an operation without its value, in bytes.
 pub const FIELDS_BYTES_MAX: usize = 64 << 10;
+/// Room for the longest key with every byte escaped.
+const FETCH_LINE_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of the parser's message in an error, in characters. It may quote the text.
 const MESSAGE_LEN_MAX: usize = 400;
 
@@ -154,4 +156,27 @@ pub fn split_transaction(body: &[u8], ops_max: usize) -> Result<Option<Vec<&[u8]
         Some(index) => Err(format!("ops[{index}] is not an object; {FORMAT}")),
         None => Ok(ops),
     }
+}
+
+/// A line of a `_fetch` request. Other fields are ignored, so a line of a listing is one.
+#[derive(Debug, Deserialize)]
+pub struct FetchLine<'a> {
+    /// The key, in `encoding`.
+    #[serde(borrow)]
+    pub key: Cow<'a, str>,
+    pub(super) encoding: Option<Encoding>,
+    /// The ETag of the wanted version.
+    #[serde(borrow)]
+    pub etag: Cow<'a, str>,
+}
+
+/// Parses a line of a `_fetch` request. Returns `None` if it is malformed or too long.
+#[must_use]
+pub fn parse_fetch_line(text: &[u8]) -> Option<FetchLine<'_>> {
+    // serde reads a struct from an array too.
+    let is_object = text.trim_ascii_start().starts_with(b"{");
+    if !is_object || text.len() > FETCH_LINE_BYTES_MAX {
+        return None;
+    }
+    serde_json::from_slice(text).ok()
 }

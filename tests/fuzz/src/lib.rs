@@ -24,6 +24,7 @@ mod http {
     pub mod syntax;
 }
 
+use torc_client::bulk::{EntryValue, Expiry};
 use torc_import::{Columns, Format, JsonLayout, Options, Reader, Record};
 
 use self::http::path::{KeyPathError, parse_key_path};
@@ -36,6 +37,8 @@ use self::settings::config::{
 mod float;
 #[path = "../../../node/src/resp/glob.rs"]
 mod glob;
+#[path = "../../../client/src/fetch/items.rs"]
+mod items;
 #[allow(dead_code)]
 #[path = "../../../tools/backup/src/records.rs"]
 mod records;
@@ -43,6 +46,7 @@ mod records;
 mod request;
 
 pub mod backup;
+pub mod fetch;
 pub mod import;
 pub mod node;
 pub mod protocol;

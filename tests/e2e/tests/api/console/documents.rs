@@ -96,6 +96,19 @@ fn a_stored_script_does_not_run_after_it_was_fetched() {
     }
 }
 
+#[test]
+fn a_module_that_does_not_load_is_reported() {
+    if Browser::is_missing() {
+        return;
+    }
+    let (cluster, mut browser) = open_console();
+    let is_reported = "document.getElementById('load-failure').checkVisibility()";
+    assert_eq!(browser.eval(is_reported), json!(false));
+    browser.call("Network.setBlockedURLs", &json!({"urls": ["*/ring.js"]}));
+    browser.open(&format!("http://{}/?again", cluster.nodes[0].http));
+    browser.until("the failure to be shown", is_reported);
+}
+
 /// Other tests add and remove addresses while a browser runs: see `shim/browser.c`.
 #[test]
 fn the_test_browser_ignores_network_changes() {

@@ -47,6 +47,20 @@ pub struct Options {
     pub environment: Vec<(String, String)>,
     /// Content of a `torc.toml` for all nodes.
     pub config: Option<String>,
+    /// How long [`Node::ask`] waits for a response.
+    pub request_max: Duration,
+}
+
+impl Options {
+    /// Options for nodes that use a broker, with this `torc.toml`. A broker syncs every message before it confirms
+    /// it, which can outlast the default deadline on a disk that other tests keep busy.
+    pub fn with_broker(config: &str) -> Self {
+        Self {
+            config: Some(format!("deadline = \"20s\"\n{config}")),
+            request_max: Duration::from_secs(30),
+            ..Self::default()
+        }
+    }
 }
 
 impl Default for Options {
@@ -58,6 +72,7 @@ impl Default for Options {
             arguments: Vec::new(),
             environment: Vec::new(),
             config: None,
+            request_max: REQUEST_MAX,
         }
     }
 }

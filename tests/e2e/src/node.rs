@@ -224,7 +224,7 @@ impl Node {
     /// # Errors
     /// When there is no answer, as text.
     pub fn ask(&self, request: &Request) -> Result<Response, String> {
-        http::send(self.http, request, REQUEST_MAX).map_err(|error| error.to_string())
+        http::send(self.http, request, self.options.request_max).map_err(|error| error.to_string())
     }
 
     /// One request to the admin listener.

@@ -15,7 +15,7 @@ use crate::{ports, wait};
 
 const STARTED_MAX: Duration = Duration::from_secs(20);
 /// Above the longest that nginx itself waits for a quick read's nodes: three times 5 s.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+const ANSWER_MAX: Duration = Duration::from_secs(30);
 
 /// Both configurations.
 pub const BOTH: [&str; 2] = ["nginx.conf", "nginx-hash.conf"];

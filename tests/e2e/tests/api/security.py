@@ -296,7 +296,7 @@ class TestSideServices:
         bucket = site.run("torc token create bucket --role write --bucket other")
 
         def put(token):
-            prefer = {"Prefer": "respond-async"}
+            prefer = {"Prefer": "respond-async", "X-Torc-Deadline": "20s"}
             return site.http("PUT", "8081/kv/default/app/k", token, headers=prefer, data="v")
 
         write = "8081" + put(own).headers["Location"]

@@ -13,8 +13,8 @@ use torc_e2e::http::{self, Client, HttpError, Request, Response};
 use torc_e2e::wait;
 
 use super::stack::{Compose, Stack, docker, has_engine};
+use super::{ANSWER_MAX, enqueue};
 
-const ANSWER_MAX: Duration = Duration::from_secs(30);
 /// For a change to be decided on and made.
 const CHANGE_MAX: Duration = Duration::from_secs(240);
 const WRITERS: usize = 4;
@@ -221,13 +221,10 @@ fn workers_follow_the_queue(stack: &Stack) {
     for worker in &base {
         signal("STOP", worker);
     }
-    let mut client = Client::new(stack.http, ANSWER_MAX);
     for at in 0..QUEUED {
         let target = format!("/kv/default/queued-{at}");
         let request = Request::put(&target, at.to_string()).header("prefer", "respond-async");
-        let answer = send(&mut client, stack.http, &request)
-            .unwrap_or_else(|error| panic!("{target}: {error}"));
-        assert_eq!(answer.status, 202, "{}", answer.text());
+        enqueue(stack, request);
     }
     let added = || -> Vec<String> {
         let added = stack.added();
@@ -284,7 +281,7 @@ fn nodes_follow_the_load_and_workers_the_queue_and_nothing_is_lost() {
     wait_left(&stack, &node);
     eprintln!("{node} has left");
     for (key, number) in &acknowledged {
-        let answer = ask(stack.http, &format!("/kv/default/{key}"));
+        let answer = ask(stack.http, &format!("/kv/default/{key}?deadline=20s"));
         let found = answer.as_ref().ok().and_then(Value::as_u64);
         if found.is_none_or(|found| found < *number) {
             failures.push(format!(

@@ -27,7 +27,7 @@ use stack::{Compose, Stack, docker, docker_folder, has_engine, succeed};
 
 /// What the platform promises on a machine that is not busy with other things.
 const HEALTHY_SECONDS_MAX: u64 = 120;
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+const ANSWER_MAX: Duration = Duration::from_secs(30);
 const SEEN_MAX: Duration = Duration::from_secs(60);
 
 /// Processes that wanted to run in the last minute, for each core.
@@ -163,13 +163,34 @@ fn check_containers(stack: &Stack) {
     assert_eq!(published, ["nginx", "prometheus"].map(str::to_owned).into());
 }
 
+/// Nodes and brokers sync every write, which can outlast the default deadline on a disk that other tests keep busy.
+fn with_long_deadline(request: Request) -> Request {
+    request.header("x-torc-deadline", "20s")
+}
+
+/// Sends a write until the queue accepts it, as a client does while the broker is unavailable.
+fn enqueue(stack: &Stack, request: Request) {
+    let request = with_long_deadline(request);
+    wait::slowly_until("the queue to accept a write", SEEN_MAX, || {
+        let failure = match http::send(stack.http, &request, ANSWER_MAX) {
+            Ok(answer) if answer.status == 503 => answer.text(),
+            // Nginx closes connections when it reloads.
+            Err(error @ http::HttpError::Closed { .. }) => error.to_string(),
+            answer => {
+                let answer = answer.expect("a response");
+                assert_eq!(answer.status, 202, "{}", answer.text());
+                return Ok(());
+            }
+        };
+        eprintln!("{} was not queued: {failure}", request.target());
+        Err(failure)
+    });
+}
+
 fn put(stack: &Stack, target: &str, value: &str) {
-    let answer = http::send(
-        stack.http,
-        &Request::put(target, value.as_bytes()),
-        ANSWER_MAX,
-    )
-    .unwrap_or_else(|error| panic!("PUT {target}: {error}"));
+    let request = with_long_deadline(Request::put(target, value));
+    let answer = http::send(stack.http, &request, ANSWER_MAX)
+        .unwrap_or_else(|error| panic!("PUT {target}: {error}"));
     assert_eq!(answer.status, 204, "PUT {target}: {}", answer.text());
 }
 
@@ -360,8 +381,7 @@ fn a_write_goes_through_queue_worker_and_cache(stack: &Stack) {
         }
     });
     let put = Request::put("/kv", r#"{"data":{"key":"queued","value":"v"}}"#);
-    let answer = ask(&put).unwrap_or_else(|error| panic!("PUT /kv: {error}"));
-    assert_eq!(answer.status, 202, "{}", answer.text());
+    enqueue(stack, put);
     wait::slowly_until("the queued write, from the cache", SEEN_MAX, || {
         let answer = ask(&Request::get("/kv?key=queued"))?;
         let data = &answer.json()["data"];
@@ -403,7 +423,7 @@ fn it_comes_up_again_after_a_failover_of_redis(stack: &Stack) {
     stack.up("full");
     let read = http::send(
         stack.http,
-        &Request::get("/kv/default/while-it-is-away"),
+        &with_long_deadline(Request::get("/kv/default/while-it-is-away")),
         ANSWER_MAX,
     );
     let read = read.unwrap_or_else(|error| panic!("{error}"));

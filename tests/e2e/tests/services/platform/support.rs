@@ -53,11 +53,7 @@ impl Platform {
             wish.cache,
             list(&rabbit.addresses())
         );
-        let options = Options {
-            config: Some(config.clone()),
-            ..Options::default()
-        };
-        let cluster = Cluster::start(3, options);
+        let cluster = Cluster::start(3, Options::with_broker(&config));
         let nginx = Proxy::start("nginx.conf", &cluster.addresses());
         let platform = Self {
             nginx,

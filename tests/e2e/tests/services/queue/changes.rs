@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use torc_e2e::cluster::{Cluster, Formation};
+use torc_e2e::cluster::{Cluster, Formation, Options};
 use torc_e2e::http::Request;
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::wait;
 
-use super::support::{Heard, SOON, config, listen, options, wait_connected};
+use super::support::{Heard, SOON, config, listen, wait_connected};
 
 /// Three nodes that tell of their changes, and who listens to them.
 fn followed() -> (Rabbit, Cluster, Heard) {
     let rabbit = Rabbit::start(1);
     let config = config(&rabbit, "changes = true");
-    let cluster = Cluster::start(3, options(&config));
+    let cluster = Cluster::start(3, Options::with_broker(&config));
     cluster.nodes.iter().for_each(wait_connected);
     let heard = listen(rabbit.addresses()[0], "default.#");
     (rabbit, cluster, heard)
@@ -141,7 +141,7 @@ fn changes_beyond_the_bound_are_counted_and_told_as_a_gap() {
     }
     let mut rabbit = Rabbit::start(1);
     let config = config(&rabbit, "changes = true\nchanges_max = 10");
-    let cluster = Cluster::start(1, options(&config));
+    let cluster = Cluster::start(1, Options::with_broker(&config));
     let node = &cluster.nodes[0];
     wait_connected(node);
     let heard = listen(rabbit.addresses()[0], "#");

@@ -2,10 +2,10 @@
 
 use std::thread;
 
-use torc_e2e::cluster::Cluster;
+use torc_e2e::cluster::{Cluster, Options};
 use torc_e2e::services::rabbit::Rabbit;
 
-use super::support::{config, options, put_async, wait_connected};
+use super::support::{config, put_async, wait_connected};
 
 #[test]
 fn an_oversized_write_gets_413_and_fails_no_other_write() {
@@ -15,14 +15,14 @@ fn an_oversized_write_gets_413_and_fails_no_other_write() {
     let rabbit = Rabbit::start(1);
     let limit = "application:set_env(rabbit, max_message_size, 500000), persistent_term:put(max_message_size, 500000).";
     rabbit.control(&["eval", limit]).expect("set the limit");
-    let cluster = Cluster::start(1, options(&config(&rabbit, "")));
+    let cluster = Cluster::start(1, Options::with_broker(&config(&rabbit, "")));
     let node = &cluster.nodes[0];
     wait_connected(node);
     thread::scope(|threads| {
         for (size, count, status) in [(10, 100, 202), (400_000, 5, 202), (900_000, 5, 413)] {
             threads.spawn(move || {
                 for _ in 0..count {
-                    let request = put_async("/kv/default/k?deadline=30s", vec![b'x'; size]);
+                    let request = put_async("/kv/default/k", vec![b'x'; size]);
                     let response = node.ask(&request).expect("a response");
                     assert_eq!(response.status, status, "{}", response.text());
                     if status == 413 {

@@ -14,7 +14,7 @@ use lapin::options::{
 use lapin::types::{AMQPValue, FieldTable, LongString};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, Consumer};
 use serde_json::Value;
-use torc_e2e::cluster::{Node, Options};
+use torc_e2e::cluster::Node;
 use torc_e2e::http::{Request, Response};
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::wait;
@@ -32,13 +32,6 @@ pub(crate) fn config(rabbit: &Rabbit, more: &str) -> String {
         .map(|address| format!("\"{address}\""))
         .collect();
     format!("[queue]\nbrokers = [{}]\n{more}\n", brokers.join(", "))
-}
-
-pub(crate) fn options(config: &str) -> Options {
-    Options {
-        config: Some(config.to_owned()),
-        ..Options::default()
-    }
 }
 
 pub(crate) fn wait_connected(node: &Node) {

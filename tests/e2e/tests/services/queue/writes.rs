@@ -5,15 +5,14 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use torc_e2e::cluster::{Cluster, Formation, Node, REQUEST_MAX};
+use torc_e2e::cluster::{Cluster, Formation, Node, Options, REQUEST_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::services::beside::Worker;
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::wait;
 
 use super::support::{
-    SOON, config, location, options, publish, put_async, state, wait_connected, wait_drained,
-    wait_state,
+    SOON, config, location, publish, put_async, state, wait_connected, wait_drained, wait_state,
 };
 
 #[test]
@@ -23,7 +22,7 @@ fn a_queued_write_is_applied_by_a_worker_and_every_node_says_so() {
     }
     let mut rabbit = Rabbit::start(1);
     let config = config(&rabbit, "");
-    let mut cluster = Cluster::start(3, options(&config));
+    let mut cluster = Cluster::start(3, Options::with_broker(&config));
     cluster.nodes.iter().for_each(wait_connected);
     let [one, two, three] = &cluster.nodes[..] else {
         unreachable!("three nodes")
@@ -221,7 +220,7 @@ fn a_write_that_waited_too_long_is_reported_as_failed_and_goes_to_the_dead_lette
     }
     let rabbit = Rabbit::start(1);
     let config = config(&rabbit, "lifetime = \"15s\"");
-    let cluster = Cluster::start(1, options(&config));
+    let cluster = Cluster::start(1, Options::with_broker(&config));
     let node = &cluster.nodes[0];
     wait_connected(node);
     let accepted = node
@@ -260,7 +259,7 @@ fn whoever_is_given_another_length_uses_the_queue_as_it_is() {
         return;
     }
     let rabbit = Rabbit::start(1);
-    let cluster = Cluster::start(1, options(&config(&rabbit, "")));
+    let cluster = Cluster::start(1, Options::with_broker(&config(&rabbit, "")));
     let node = &cluster.nodes[0];
     wait_connected(node);
     let other = config(&rabbit, "length = 1000");
@@ -348,7 +347,7 @@ fn every_accepted_write_is_applied_once_in_effect_whatever_happens_to_worker_and
     let each = count() / WRITERS as u32;
     let mut rabbit = Rabbit::start(1);
     let config = config(&rabbit, "");
-    let mut cluster = Cluster::start(3, options(&config));
+    let mut cluster = Cluster::start(3, Options::with_broker(&config));
     cluster.nodes.iter().for_each(wait_connected);
     let nodes = cluster.addresses();
     let mut worker = Worker::start(cluster.folder(), &config, &nodes, &["--prefetch", "32"]);
@@ -442,7 +441,7 @@ fn a_queue_of_three_brokers_goes_on_when_one_is_killed() {
     }
     let mut rabbit = Rabbit::start(3);
     let config = config(&rabbit, "");
-    let cluster = Cluster::start(1, options(&config));
+    let cluster = Cluster::start(1, Options::with_broker(&config));
     let node = &cluster.nodes[0];
     wait_connected(node);
     let worker = Worker::start(cluster.folder(), &config, &cluster.addresses(), &[]);

@@ -20,6 +20,8 @@ pub use crate::node::{Node, shown};
 
 /// How long a node may take to be ready. Generous: two cores, unoptimised builds, other tests.
 pub const READY_MAX: Duration = Duration::from_secs(30);
+/// How long nodes may take to join. They join one after another, and each join is work for every partition.
+const JOINED_MAX: Duration = Duration::from_secs(180);
 /// How long a node may take to stop in order (`operations.md` promises 10 s).
 pub const STOP_MAX: Duration = Duration::from_secs(10);
 /// How long an ordinary request may take; above the store's own default deadline of 2 s.
@@ -53,7 +55,7 @@ pub struct Options {
 
 impl Options {
     /// Options for nodes that use a broker, with this `torc.toml`. A broker syncs every message before it confirms
-    /// it, which can outlast the default deadline on a disk that other tests keep busy.
+    /// it, which can outlast the default deadline while other tests load the machine.
     pub fn with_broker(config: &str) -> Self {
         Self {
             config: Some(format!("deadline = \"20s\"\n{config}")),
@@ -200,10 +202,10 @@ impl Cluster {
     /// all that run alive.
     pub fn wait_members(&self, size: usize) {
         for node in self.nodes.iter().filter(|node| node.is_launched()) {
-            node.wait_ready();
+            node.wait_ready_for(JOINED_MAX);
             wait::until(
                 &format!("{size} members on {}", node.name),
-                READY_MAX,
+                JOINED_MAX,
                 || match (node.members()?, node.is_changing()?) {
                     (members, false) if members.len() == size => Ok(()),
                     (members, changing) => {

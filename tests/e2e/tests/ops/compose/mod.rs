@@ -163,7 +163,7 @@ fn check_containers(stack: &Stack) {
     assert_eq!(published, ["nginx", "prometheus"].map(str::to_owned).into());
 }
 
-/// Nodes and brokers sync every write, which can outlast the default deadline on a disk that other tests keep busy.
+/// Nodes and brokers sync every write, which can outlast the default deadline while other tests load the machine.
 fn with_long_deadline(request: Request) -> Request {
     request.header("x-torc-deadline", "20s")
 }

@@ -211,7 +211,6 @@ fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
             &mut unwritten,
             &mut random,
         ));
-        pretend_reboot(&cluster.nodes[2]);
         disk = Disk::of(&cluster.nodes[2].data).expect("read the data folder");
         cluster.nodes[2].start(&Formation::Known);
         wait::until("the node to count again", READY_MAX, || {
@@ -291,6 +290,7 @@ fn cut_power(
     let lost = disk.cut(random);
     fs::remove_dir_all(&node.data).expect("remove the data folder");
     disk.write_to(&node.data).expect("write the data folder");
+    pretend_reboot(node);
     fs::remove_file(journal).expect("remove the journal");
     lost
 }

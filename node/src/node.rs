@@ -167,7 +167,7 @@ pub async fn run(
     };
     if opened.dirty_boot {
         warn!(
-            "power failure detected with unsynced acknowledged writes; recovering them from other \
+            "a power failure may have lost acknowledged writes; recovering them from other \
              replicas before this node counts for reads again"
         );
     }

@@ -25,13 +25,14 @@ use crate::schema::RECORDS;
 use crate::{blobs, mark, open, tune};
 
 /// Fails unless recovery will find every write that `prior`, the last run's mark, records as durable.
+/// Returns whether a power cut has left a gap among the later writes.
 pub(crate) fn check(
     place: &DataDir,
     options: &Options,
     prior: mark::State,
     boot: [u8; 16],
-) -> Result<(), StorageError> {
-    let (mut expected, mut found) = (prior.expected(boot), 0);
+) -> Result<bool, StorageError> {
+    let (mut expected, mut found, mut last) = (prior.expected(boot), 0, 0);
     if place.has_db() {
         let path = place.db();
         // The data directory itself holds no WAL, so this view shows the MANIFEST alone.
@@ -40,10 +41,11 @@ pub(crate) fn check(
             .latest_sequence_number();
         let replayed = View::open(&path, &path, options)?;
         replayed.check_files()?;
-        let last = replayed.db.latest_sequence_number();
+        last = replayed.db.latest_sequence_number();
         found = last.min(flushed + replayed.memtable_entries()?);
-        // The mark may lag. Only a power cut without fsync can leave a gap between two WALs.
-        if !prior.is_dirty(boot) {
+        // The mark may lag. Only a power cut can leave a gap, where it took unsynced writes from the older of two
+        // WALs. `Sync::Lazy` writes are unsynced under every durability.
+        if !prior.suspect && !prior.lost_power(boot) {
             expected = expected.max(last);
         }
     }
@@ -54,7 +56,7 @@ pub(crate) fn check(
             found,
         });
     }
-    Ok(())
+    Ok(found < last)
 }
 
 /// Returns the SST and blob files that the MANIFEST does not name. Fails unless the database passes [`check`].

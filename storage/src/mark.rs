@@ -54,16 +54,21 @@ pub(crate) struct State {
 impl State {
     /// The sequence number that recovery must reach, given the current boot id.
     pub(crate) fn expected(&self, boot: [u8; 16]) -> u64 {
-        if self.clean || self.boot == boot {
-            self.written
-        } else {
+        if self.lost_power(boot) {
             self.synced
+        } else {
+            self.written
         }
+    }
+
+    /// Whether the machine has rebooted without a clean close.
+    pub(crate) fn lost_power(&self, boot: [u8; 16]) -> bool {
+        !self.clean && self.boot != boot
     }
 
     /// Whether a power cut may have lost acknowledged records.
     pub(crate) fn is_dirty(&self, boot: [u8; 16]) -> bool {
-        self.suspect || (!self.clean && !self.always_synced && self.boot != boot)
+        self.suspect || (self.lost_power(boot) && !self.always_synced)
     }
 
     fn encode(&self) -> [u8; SLOT_LEN] {

@@ -55,7 +55,7 @@ pub struct Opened {
     /// Pending hints, by target and slot.
     pub hints: Vec<HintTotal>,
     /// Whether acknowledged records may be missing, because the machine lost power before they were synced
-    /// (`interval`, `os`). Stays set across restarts until [`Store::settle_dirty_boot`].
+    /// (`interval`, `os`) or left a gap in the WALs. Stays set across restarts until [`Store::settle_dirty_boot`].
     pub dirty_boot: bool,
     /// Whether the directory is new.
     pub created: bool,
@@ -136,9 +136,21 @@ impl Store {
         }
         let cache = tune::cache(&options);
         let rocks = tune::database(&options);
-        manifest::check(&place.db())?;
-        if let Some(prior) = prior {
-            audit::check(&place, &options, prior, boot)?;
+        if let Some(mut prior) = prior {
+            let audit = || {
+                manifest::check(&place.db())?;
+                audit::check(&place, &options, prior, boot)
+            };
+            let has_gap = if prior.lost_power(boot) {
+                manifest::drop_torn_tail(&place.db(), &rocks, audit)?
+            } else {
+                audit()?
+            };
+            // A gap cannot be told from lost data. Opening flushes the WALs and hides it, so record it first.
+            if has_gap && !prior.is_dirty(boot) {
+                prior.suspect = true;
+                prior = Mark::begin(place.path(), prior)?.state();
+            }
             start.counter = prior.counter;
             start.suspect = prior.is_dirty(boot);
         }

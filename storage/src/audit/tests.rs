@@ -9,9 +9,10 @@ use torc_protocol::store::{Found, Query, Write};
 use torc_ring::Token;
 
 use crate::manifest::HEADER;
+use crate::mark::{self, Mark};
 use crate::schema::RECORDS;
 use crate::testing::{Writer, key, record};
-use crate::{Options, StorageError, Store};
+use crate::{Opened, Options, StorageError, Store};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -44,11 +45,11 @@ fn temporary() -> tempfile::TempDir {
     in_memory.or_else(|_| tempfile::tempdir()).unwrap()
 }
 
-fn open(path: &Path) -> Result<Store, StorageError> {
+fn open(path: &Path) -> Result<(Store, Opened), StorageError> {
     let mut options = Options::new(path);
     (options.reserve, options.record_cache) = (0, 0);
     (options.write_buffer, options.block_cache) = (1 << 20, 1 << 20);
-    Store::open(options).map(|(store, _)| store)
+    Store::open(options)
 }
 
 fn numbered(number: u64) -> RecordKey {
@@ -69,7 +70,7 @@ impl Image {
         let root = temporary();
         let (mut files, mut puts) = (Files::new(), 0);
         for run in history.split(|step| matches!(step, Restart)) {
-            let store = open(root.path()).unwrap();
+            let (store, _) = open(root.path()).unwrap();
             let mut writer = Writer::new(&store);
             let (db, records) = (&store.inner().db, store.inner().family(RECORDS));
             for step in run {
@@ -106,26 +107,46 @@ impl Image {
         offsets
     }
 
-    /// Returns whether the image opens. Panics if it opens without a write, or is modified though refused.
+    fn oldest_wal(&self) -> PathBuf {
+        let is_wal = |path: &&PathBuf| path.extension().is_some_and(|end| end == "log");
+        self.files.keys().find(is_wal).unwrap().clone()
+    }
+
+    /// Changes the mark's boot id, as a power cut does.
+    fn rebooted(mut self) -> Self {
+        let root = temporary();
+        let bytes = self.files.get_mut(Path::new(mark::FILE_NAME)).unwrap();
+        fs::write(root.path().join(mark::FILE_NAME), &bytes).unwrap();
+        let mut state = Mark::read(root.path()).unwrap().unwrap();
+        state.boot = [0xee; 16];
+        *bytes = fs::read(Mark::begin(root.path(), state).unwrap().path()).unwrap();
+        self
+    }
+
     fn opens(&self, case: &str) -> bool {
+        self.opened(case).is_some()
+    }
+
+    /// Returns `None` if the image is refused. Panics if it opens without a write, or is modified though refused.
+    fn opened(&self, case: &str) -> Option<Opened> {
         let root = temporary();
         fs::create_dir(root.path().join("db")).unwrap();
         for (path, bytes) in &self.files {
             fs::write(root.path().join(path), bytes).unwrap();
         }
-        let store = match open(root.path()) {
-            Ok(store) => store,
+        let (store, opened) = match open(root.path()) {
+            Ok(both) => both,
             Err(error) => {
                 let untouched = read_files(root.path()) == self.files;
                 assert!(untouched, "{case}: files changed before: {error}");
-                return false;
+                return None;
             }
         };
         for number in 1..=self.puts {
             let found = store.query(&Query::Record(numbered(number)));
             assert_eq!(found, Ok(Found::Record(Some(record(number)))), "{case}");
         }
-        true
+        Some(opened)
     }
 }
 
@@ -144,15 +165,58 @@ fn truncated_manifest_never_loses_writes() {
 #[test]
 fn a_flush_edit_torn_by_a_power_cut_opens() {
     // The flushed WAL waits to be recycled, so the files are those from before the edit was synced.
-    let mut image = Image::after(&[Put, Flush, Put]);
+    let mut image = Image::after(&[Put, Flush, Put]).rebooted();
     let before = Image::after(&[Put]).manifest().len();
     assert!(before < image.manifest().len());
     for at in (before..image.manifest().len()).step_by(13).rev() {
+        let mut with_hole = image.clone();
+        with_hole.manifest()[before..at].fill(0);
+        assert!(with_hole.opens("torn"), "zeros up to {at}");
         image.manifest()[at..].fill(0);
-        image.opens(&format!("zeros from {at}"));
+        assert!(image.opens("torn"), "zeros from {at}");
         image.manifest().truncate(at);
         assert!(image.opens("torn"), "cut at {at}");
     }
+}
+
+#[test]
+fn a_damaged_manifest_is_not_repaired_at_the_cost_of_a_write() {
+    // Restarting deletes the flushed WAL, so each edit that names an SST file is needed.
+    let mut image = Image::after(&[Put, Restart, Put]).rebooted();
+    let refused = image.record_offsets().into_iter().filter(|at| {
+        let mut damaged = image.clone();
+        damaged.manifest()[at + HEADER] ^= 1;
+        !damaged.opens(&format!("record at {at}"))
+    });
+    assert!(refused.count() > 0);
+}
+
+#[test]
+fn a_damaged_manifest_is_refused_without_a_power_cut() {
+    let mut image = Image::after(&[Put, Flush, Put]);
+    *image.manifest().last_mut().unwrap() ^= 1;
+    assert!(!image.opens("last edit damaged"));
+}
+
+#[test]
+fn a_power_cut_that_leaves_a_gap_after_the_synced_writes_opens() {
+    // The second write was not synced and is lost. The third reached the next WAL before it was acknowledged.
+    let mut synced = Image::after(&[Put]);
+    let mut image = Image::after(&[Put, Put, Flush, Put]);
+    image.manifest().truncate(synced.manifest().len());
+    let wal = image.oldest_wal();
+    let wal_len = synced.files[&wal].len();
+    image.files.get_mut(&wal).unwrap().truncate(wal_len);
+    image.puts = synced.puts;
+    assert!(!image.clone().rebooted().opens("the lost write was synced"));
+
+    let mark = PathBuf::from(mark::FILE_NAME);
+    image
+        .files
+        .insert(mark.clone(), synced.files[&mark].clone());
+    assert!(!image.opens("no power cut"));
+    assert!(image.rebooted().opened("power cut").unwrap().dirty_boot);
+    assert!(!synced.rebooted().opened("no gap").unwrap().dirty_boot);
 }
 
 #[test]
@@ -161,9 +225,7 @@ fn losing_the_older_of_two_live_wals_is_refused() {
     let before = Image::after(&[Put]).manifest().len();
     image.manifest().truncate(before);
     assert!(image.opens("killed during a flush"));
-    let is_wal = |path: &&PathBuf| path.extension().is_some_and(|end| end == "log");
-    let older = image.files.keys().find(is_wal).unwrap().clone();
-    image.files.remove(&older);
+    image.files.remove(&image.oldest_wal());
     assert!(!image.opens("older WAL lost"));
 }
 

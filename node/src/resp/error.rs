@@ -26,6 +26,8 @@ pub(super) struct Error {
     pub(super) status: u16,
     /// Whether it belongs in the audit log.
     pub(super) is_denial: bool,
+    /// Whether an argument that Redis accepts exceeds a limit of torc.
+    pub(super) is_over_limit: bool,
 }
 
 impl Error {
@@ -38,6 +40,7 @@ impl Error {
             text: Cow::Borrowed(text),
             status: 400,
             is_denial: false,
+            is_over_limit: false,
         }
     }
 
@@ -46,6 +49,7 @@ impl Error {
             text: format!("{code} {message}").into(),
             status,
             is_denial: matches!(status, 401 | 403),
+            is_over_limit: false,
         }
     }
 

@@ -258,12 +258,16 @@ fn positive_expiry(arg: &[u8], format: TimeFormat, command: &str) -> Result<Expi
 fn expiry(time: i64, format: TimeFormat, command: &str) -> Result<Expiry, Error> {
     let ms = time.checked_mul(format.unit_ms.into());
     let ms = ms.ok_or_else(|| invalid_expiry(command, ""))?;
+    let over_limit = |reason| Error {
+        is_over_limit: true,
+        ..invalid_expiry(command, reason)
+    };
     match (u64::try_from(ms).unwrap_or(0), format.is_absolute) {
         (0, _) => Ok(PAST),
         (ms @ ..=EXPIRES_MS_MAX, true) => Ok(Expiry::At(ms)),
         (ms @ ..=TTL_MS_MAX, false) => Ok(Expiry::After(ms)),
-        (_, true) => Err(invalid_expiry(command, ": the limit is the year 9999")),
-        (_, false) => Err(invalid_expiry(command, ": the limit is 36500 days")),
+        (_, true) => Err(over_limit(": the limit is the year 9999")),
+        (_, false) => Err(over_limit(": the limit is 36500 days")),
     }
 }
 

@@ -26,8 +26,8 @@ const COMMAND_BYTES: usize = 256;
 pub(super) struct Transaction {
     state: State,
     watched: Vec<Observed>,
-    /// The bucket of the watched keys.
-    bucket: Option<BucketId>,
+    /// The database and bucket of the watched keys.
+    bucket: Option<(usize, BucketId)>,
     has_failed_watch: bool,
     /// The memory of the queue and the watched keys.
     bytes: usize,
@@ -148,6 +148,10 @@ impl Session {
     async fn prepare(&self, command: &Command, args: &[Bytes]) -> Result<Queued, Error> {
         let op = match command.kind {
             Kind::Key(_, parse) => match parse(args) {
+                // Redis would run the command, so the others must not run without it.
+                Err(error) | Ok(Op::GetEx(_, Err(error))) if error.is_over_limit => {
+                    return Err(error);
+                }
                 Ok(op) => op,
                 Err(error) => return Ok(Queued::Reply(error.into())),
             },
@@ -191,7 +195,7 @@ impl Session {
         }
         let observed = self.keys().observe(self.request(), &bucket, new).await?;
         self.transaction.watched.extend(observed);
-        self.transaction.bucket = Some(bucket.id());
+        self.transaction.bucket = Some((self.database, bucket.id()));
         Ok(())
     }
 
@@ -220,6 +224,10 @@ impl Session {
         }
         let _slot = self.admit(keys.access())?;
         let bucket = self.bucket().await?;
+        let was_recreated = |(database, id)| database == self.database && id != bucket.id();
+        if transaction.bucket.is_some_and(was_recreated) {
+            return Ok(Reply::NullArray);
+        }
         transaction.check_bucket(bucket.id())?;
         let evaluate = |draft: &mut Draft| {
             let reply_to = |queued: &Queued| match queued {
@@ -238,7 +246,7 @@ impl Session {
 
 impl Transaction {
     fn check_bucket(&self, bucket: BucketId) -> Result<(), Error> {
-        if self.bucket.is_none_or(|watched| watched == bucket) {
+        if self.bucket.is_none_or(|(_, watched)| watched == bucket) {
             return Ok(());
         }
         Err(Error::invalid(

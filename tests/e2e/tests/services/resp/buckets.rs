@@ -133,6 +133,31 @@ fn comparisons_and_watches_guard_writes() {
 }
 
 #[test]
+fn an_expiry_over_the_limit_or_a_recreated_bucket_fails_the_whole_transaction() {
+    let nodes = Nodes::start(1, "");
+    let mut client = nodes.client();
+    for command in [
+        "SET k 2 EX 9999999999",
+        "SETEX k 9999999999 2",
+        "GETEX k EX 9999999999",
+        "EXPIRE k 9999999999",
+        "EXPIREAT k 999999999999",
+    ] {
+        client.expect(&format!(
+            "MULTI => +OK
+            SET k 1 => +QUEUED
+            {command} => -ERR invalid expire time...
+            EXEC => -EXECABORT...
+            EXISTS k => :0"
+        ));
+    }
+    client.expect("SET k 1 => +OK\nWATCH k => +OK");
+    nodes.cluster.nodes[0].assert_command("bucket delete atomic --yes", 0, "");
+    nodes.cluster.create_linearizable_bucket("atomic");
+    client.expect("MULTI => +OK\nSET k 2 => +QUEUED\nEXEC => *-1\nEXISTS k => :0");
+}
+
+#[test]
 fn bucket_settings_and_rate_limits_apply() {
     let nodes = Nodes::start(1, "[limits]\nrate = 50");
     let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());

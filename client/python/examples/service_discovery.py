@@ -1,6 +1,7 @@
 """Service discovery with heartbeats. Start `torc demo`, then run `python service_discovery.py [NODES]`."""
 
 import contextlib
+import logging
 import sys
 import threading
 from collections.abc import Iterator
@@ -16,9 +17,11 @@ def registered(registry: torc.Bucket, service: str, address: str, ttl: float = 1
 
     def heartbeat() -> None:
         while not done.wait(ttl / 3):
-            # After an outage, the next put registers the instance again.
-            with contextlib.suppress(torc.Unavailable, torc.OutcomeUnknown):
+            try:
                 registry.put(key, address, ttl=ttl)
+            except torc.TorcError as error:
+                # After an outage or a read-only period, the next put registers the instance again.
+                logging.getLogger(__name__).warning("heartbeat failed: %s", error)
 
     registry.put(key, address, ttl=ttl)
     thread = threading.Thread(target=heartbeat, daemon=True)

@@ -19,9 +19,20 @@ Write = Put | Delete | Incr | Expire | Check
 Values = list[Value | None]
 
 
-def pending(data: Data, content_type: str | None = None) -> Value:
+def pending(data: Data, content_type: str | None, expires_ms: int | None) -> Value:
     """Returns a value that is not committed yet, and so has no ETag."""
-    return Value(as_bytes(data), content_type or default_type(data), "", None, None, None)
+    return Value(as_bytes(data), content_type or default_type(data), "", expires_ms, None, None)
+
+
+def expiry_after(write: Put | Incr | Expire, old: Value | None) -> int | None:
+    """Estimates a write's expiry. The server counts from the commit, by its own clock, and knows the bucket's TTL."""
+    if old and (keeps_ttl(write) or (isinstance(write, Incr) and write.ttl is None)):
+        return old.expires_ms
+    return None if write.ttl is None else round((time.time() + write.ttl) * 1000)
+
+
+def keeps_ttl(write: Write) -> bool:
+    return isinstance(write, Put | Incr) and write.keep_ttl
 
 
 class Run:
@@ -48,7 +59,7 @@ class Run:
         if isinstance(given, str | bytes):
             raise TypeError("expected several keys; use get() for one")
         keys = [as_bytes(key) for key in given]
-        replaced = {as_bytes(write.key) for write in self.writes if isinstance(write, Put | Delete)}
+        replaced = {as_bytes(it.key) for it in self.writes if isinstance(it, Put | Delete) and not keeps_ttl(it)}
         if unread := [key for key in dict.fromkeys(keys) if key not in self.reads and key not in replaced]:
             try:
                 found = yield from self.fetch(unread)
@@ -71,17 +82,16 @@ class Run:
         for write in self.writes_to(key):
             match write:
                 case Put():
-                    value = pending(write.value, write.content_type)
+                    value = pending(write.value, write.content_type, expiry_after(write, value))
                 case Delete():
                     value = None
                 case Incr():
                     # A value that is not a number makes the commit fail.
                     with suppress(ValueError):
-                        value = pending(str(int(value.data if value else 0) + write.by))
+                        total = int(value.data if value else 0) + write.by
+                        value = pending(str(total), None, expiry_after(write, value))
                 case Expire() if value:
-                    # An estimate: the server counts from the commit, by its own clock.
-                    expires_ms = None if write.ttl is None else round((time.time() + write.ttl) * 1000)
-                    value = replace(pending(value.data, value.content_type), expires_ms=expires_ms)
+                    value = pending(value.data, value.content_type, expiry_after(write, value))
         return value
 
     def checks(self) -> dict[bytes, Check]:
@@ -190,7 +200,10 @@ class Writes:
 
 
 class Transaction(Writes):
-    """The argument of the function of `Bucket.transaction`. Reads see its own writes, and repeat their results."""
+    """The argument of the function of `Bucket.transaction`. Reads see its own writes, and repeat their results.
+
+    The expiry of its own write is an estimate, and leaves out the bucket's default TTL.
+    """
 
     def __init__(self, run: Run, execute: Callable[[Steps[Values]], Values]) -> None:
         super().__init__(run)

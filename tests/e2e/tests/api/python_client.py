@@ -5,6 +5,7 @@ import contextlib
 import gc
 import importlib
 import inspect
+import itertools
 import multiprocessing
 import os
 import random
@@ -511,6 +512,21 @@ class TestClient:
         atomic.put(key, "v", ttl=3600)
         atomic.transaction(extend)
 
+    def test_transaction_sees_the_expiry_of_its_own_writes(self, atomic, key):
+        def write(txn):
+            txn.put(key, "1", keep_ttl=True)
+            assert txn.get(key).expires_ms == stored
+            txn.incr(key)
+            assert (txn.get(key).text, txn.get(key).expires_ms) == ("2", stored)
+            txn.put(key, "3", ttl=7200)
+            assert txn.get(key).expires_ms > stored + 3_000_000
+            txn.put(key, "4")
+            assert txn.get(key).expires_ms is None
+
+        atomic.put(key, "0", ttl=3600)
+        stored = atomic.get(key).expires_ms
+        atomic.transaction(write)
+
     def test_transaction_copies_buffers(self, atomic, key):
         def fill(txn):
             name, value = bytearray(f"{key}0".encode()), bytearray(b"0")
@@ -790,6 +806,13 @@ def app(environ, respond):
             assert next(changes) == ["a"]
         assert (next(changes), exit_codes([child])) == ([], [-signal.SIGKILL])
         assert pages.call_count == 4, "heartbeats woke the watcher"
+
+    def test_service_discovery_outlasts_refused_heartbeats(self, torc):
+        registry = Mock()
+        refusal = torc.TorcError("423", {"status": 423})
+        registry.put.side_effect = itertools.chain([None, refusal], itertools.repeat(None))
+        with importlib.import_module("service_discovery").registered(registry, "api", "a", ttl=0.03):
+            security.until(lambda: registry.put.call_count > 2)
 
     def test_job_queue(self, atomic, pool):
         queue, done = importlib.import_module("job_queue"), []

@@ -18,6 +18,7 @@ import { tokensPage } from "./tokens.js";
 import { topPage } from "./top.js";
 
 const REFRESH_MS = 2000;
+const LATE_MS = 5000;
 const PAGES = new Map(Object.entries({
   overview: overviewPage, metrics: metricsPage, top: topPage, keys: keysPage,
   changes: changesPage, buckets: bucketsPage, ring: ringPage, tokens: tokensPage,
@@ -91,9 +92,10 @@ function askForToken() {
 async function update() {
   const secret = sessionStorage.getItem(TOKEN);
   let isReachable = false;
+  // A hung node must not keep its last verdict until the request times out.
+  const late = setTimeout(showHealth, LATE_MS, "not responding", "warn");
   try {
-    await identify();
-    await observe();
+    await identify().then(observe).finally(() => clearTimeout(late));
     isReachable = true;
     showSession();
     const caller = JSON.stringify([session.enforced, session.token]);

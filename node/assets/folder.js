@@ -50,7 +50,7 @@ export async function deleteFolder(bucket, prefix, onProgress) {
   if (count === 0 && !isPartial) throw new Refused("Nothing was deleted", `No key begins with ${prefix}.`);
   const amount = `${isPartial ? "at least " : ""}${plural(count, "key")}`;
   const agreed = await confirmed(`Delete ${amount}?`, `Delete ${amount}`,
-    make("p", {}, "This deletes every key that begins with ", code(marked(prefix)), ` from the bucket ${bucket}, and cannot be undone.`),
+    make("p", {}, "This deletes every key that begins with ", code(marked(prefix)), ` from the bucket ${bucket}, including any written since this count. It cannot be undone.`),
     make("ul", {}, examples.map((name) => make("li", {}, code(name)))), count > examples.length && hint(`and ${number(count - examples.length)} more`));
   return agreed ? deleteKeys(bucket, prefix, onProgress) : null;
 }

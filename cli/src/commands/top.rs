@@ -9,7 +9,7 @@ use torc_client::{Text, plural};
 
 use crate::support::args::AdminArgs;
 use crate::support::output::{self, Output};
-use crate::support::{connect, escape};
+use crate::support::{connect, errors, escape};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Above the time that a node waits for the others.
@@ -46,7 +46,12 @@ pub(crate) async fn run(args: TopArgs) -> anyhow::Result<ExitCode> {
     let mut screen = render(&top);
     if !refreshes {
         format.print(&top, screen)?;
-        return Ok(ExitCode::SUCCESS);
+        let has_figures = top.nodes.iter().any(|node| node.state == "ok");
+        return Ok(ExitCode::from(if has_figures {
+            0
+        } else {
+            errors::UNREACHABLE
+        }));
     }
     loop {
         // Moves the cursor home, and clears the screen.

@@ -212,6 +212,7 @@ fn history_and_slow_operations_name_a_node_that_stops_responding() {
         assert!(node["latest"].is_null() && node["operations_per_second"].is_null());
     }
     first.wait_command("top", "node-3 (dead)");
+    first.assert_command("top --member node-3", 3, "no figures from node-3");
     let dead = admin(first, &Request::get("/metrics/history?node=node-3"), 200);
     assert_eq!(dead["points"], json!([]));
     let node = wait_for(first, "/cluster", |view| {

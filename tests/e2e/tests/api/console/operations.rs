@@ -59,6 +59,8 @@ fn an_operator_monitors_the_cluster_and_changes_its_ring() {
         browser.shows("#result", state);
     }
 
+    cluster.nodes[0].pause();
+    browser.shows("#health", "not responding");
     cluster.nodes[0].kill();
     browser.shows("#health", "unreachable");
     browser.shows("#offline", "Retrying");

@@ -174,7 +174,7 @@ fn hint(error: &ClientError) -> Option<&'static str> {
             if problem.kind.ends_with(":quorum") || problem.kind.ends_with(":unavailable") =>
         {
             Some(
-                "`torc status` shows which nodes are down; -r and -w can lower the number of replicas required",
+                "`torc status` shows which nodes are down; commands that take -r or -w can require fewer replicas",
             )
         }
         _ => None,

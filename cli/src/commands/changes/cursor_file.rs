@@ -25,8 +25,7 @@ impl CursorFile {
     /// Reads the file, if it exists, and checks that it can be replaced.
     pub(super) fn open(path: &Path, prefix: &[u8]) -> anyhow::Result<Self> {
         let mut file = Self {
-            // Replace the target of a symbolic link, not the link.
-            path: fs::canonicalize(path).or_else(|_| std::path::absolute(path))?,
+            path: link_target(path)?,
             prefix_hex: prefix.iter().fold(String::new(), |mut hex, byte| {
                 let _ = write!(hex, "{byte:02x}");
                 hex
@@ -103,6 +102,20 @@ impl CursorFile {
     }
 }
 
+/// Follows symbolic links, also to a file that does not exist yet, so that the target is replaced and not the link.
+fn link_target(path: &Path) -> io::Result<PathBuf> {
+    let mut path = std::path::absolute(path)?;
+    // Linux's limit. Reading the file then reports the loop.
+    for _ in 0..40 {
+        let Ok(target) = fs::read_link(&path) else {
+            break;
+        };
+        path.pop();
+        path.push(target);
+    }
+    Ok(path)
+}
+
 /// Returns the cursor, or `None` for an empty file. A node checks whether it is intact.
 fn parse(text: &str, prefix_hex: &str) -> anyhow::Result<Option<String>> {
     let words = text.trim_start_matches('\u{feff}').split_whitespace();
@@ -148,6 +161,20 @@ mod tests {
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         assert!(CursorFile::open(directory.path(), b"").is_err());
         assert!(CursorFile::open(&directory.path().join("no/file"), b"").is_err());
+    }
+
+    #[test]
+    fn a_link_to_a_new_file_is_followed() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        for (link, target) in [("link", "real"), ("loop", "loop")] {
+            std::os::unix::fs::symlink(target, path(link)).unwrap();
+        }
+        let mut file = CursorFile::open(&path("link"), b"").unwrap();
+        file.save("A").unwrap();
+        assert_eq!(fs::read_to_string(path("real")).unwrap(), "A\n");
+        assert!(path("link").is_symlink());
+        assert!(CursorFile::open(&path("loop"), b"").is_err());
     }
 
     #[test]

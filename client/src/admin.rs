@@ -1,4 +1,4 @@
-//! A node's admin listener: the ring, a key's owners, the picture of the whole.
+//! A client of the admin listener: the ring, buckets, a key's replicas and the cluster's status.
 
 mod monitor;
 mod operations;
@@ -16,16 +16,16 @@ use utoipa::ToSchema;
 use crate::api::{
     BucketDetails, BucketList, BucketUpdate, Buckets, PlanReport, RingEdit, RingEdits,
 };
-use crate::call::{Operation, Repeat};
+use crate::call::{Operation, Retry};
 use crate::change::{BucketView, BucketWish, Change, ChangeView, Decided, PlanView};
-use crate::client::{Client, found};
+use crate::client::{Client, require_found};
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::options::{ClientConfig, Routing};
 use crate::ring::{OwnersView, RingReport, RingView, VerifyView};
 use crate::status::{Status, StatusReport};
 use crate::text::encode;
-use crate::transport::{Answer, Call};
+use crate::transport::{Call, Response};
 
 /// A node's anti-entropy status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -50,10 +50,10 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// A client of these admin addresses; the first that answers is taken.
+    /// Creates a client of these admin addresses. It uses the first one that responds.
     ///
     /// # Errors
-    /// When no address is given, or one is none.
+    /// When no address is given, or one is invalid.
     pub fn new(addresses: Vec<String>, deadline: Duration) -> Result<Self, Error> {
         Self::with_credentials(addresses, deadline, Credentials::default())
     }
@@ -78,10 +78,10 @@ impl Admin {
         })
     }
 
-    /// The ring.
+    /// Returns the ring.
     ///
     /// # Errors
-    /// When no node could be asked, or the one asked refused.
+    /// When no node responds, or the request is refused.
     pub async fn ring(&self) -> Result<RingView, Error> {
         self.client.ring().await
     }
@@ -94,7 +94,7 @@ impl Admin {
         self.get("/ring".to_owned()).await?.json("the ring")
     }
 
-    /// Who holds a key.
+    /// Returns the replicas of a key.
     ///
     /// # Errors
     /// Like [`Admin::ring`].
@@ -103,7 +103,7 @@ impl Admin {
         self.get(target).await?.json("a key's replicas")
     }
 
-    /// What each owner of a key holds of it.
+    /// Returns the state of a key on each of its replicas.
     ///
     /// # Errors
     /// Like [`Admin::ring`].
@@ -112,7 +112,7 @@ impl Admin {
         self.get(target).await?.json("a replica comparison")
     }
 
-    /// What the cluster looks like from one of its nodes, with a verdict.
+    /// Returns the cluster's status as one node sees it, with a health verdict.
     ///
     /// # Errors
     /// Like [`Admin::ring`].
@@ -132,7 +132,7 @@ impl Admin {
         } else {
             None
         };
-        // A node of an earlier version, or one that starts, cannot say; the verdict stands without it.
+        // An older node, or one that is starting, cannot report this. The verdict does not depend on it.
         let agreement = self.agreement().await.ok().map(|seen| seen.age_seconds);
         Ok(StatusReport::judge(
             &ring,
@@ -142,7 +142,7 @@ impl Admin {
         ))
     }
 
-    /// Has the node compare all of its copies with their other owners' before anything else.
+    /// Makes the node compare all of its replicas with their peers, ahead of other anti-entropy work.
     ///
     /// # Errors
     /// Like [`Admin::ring`].
@@ -151,12 +151,12 @@ impl Admin {
             method: Method::POST,
             ..Call::get("/repair".to_owned())
         };
-        let operation = self.client.operation(call, Repeat::Freely);
-        let answer = found(self.client.run(&operation, None).await?)?;
-        answer.json("the anti-entropy status")
+        let operation = self.client.operation(call, Retry::Always);
+        let response = require_found(self.client.run(&operation, None).await?)?;
+        response.json("the anti-entropy status")
     }
 
-    /// How far the node's copies are known to agree with their other owners'.
+    /// Returns the node's anti-entropy status: how recently its replicas were verified against their peers.
     ///
     /// # Errors
     /// Like [`Admin::ring`].
@@ -166,24 +166,24 @@ impl Admin {
             .json("the anti-entropy status")
     }
 
-    /// Whether the node says that it is ready; `Ok(Err(reason))` when it says that it is not.
+    /// Checks whether the node is ready. Returns `Ok(Err(reason))` if it reports that it is not.
     ///
     /// # Errors
-    /// When it could not be asked.
+    /// When the node does not respond.
     pub async fn ready(&self) -> Result<Result<(), String>, Error> {
         let mut operation = self.operation("/health/ready".to_owned());
         operation.attempts_max = 1;
         match self.client.run(&operation, None).await {
-            Ok(answer) => found(answer).map(|_| Ok(())),
+            Ok(response) => require_found(response).map(|_| Ok(())),
             Err(Error::Refused { problem, .. }) => Ok(Err(problem.to_string())),
             Err(error) => Err(error),
         }
     }
 
-    /// What these changes of the ring would do; nothing is changed.
+    /// Returns the effect that these ring changes would have, without changing anything.
     ///
     /// # Errors
-    /// When no node could be asked, or the one asked refused: the changes cannot be made.
+    /// When no node responds, or the request is refused because the changes are not possible.
     pub async fn plan(&self, changes: &[Change]) -> Result<PlanView, Error> {
         Ok(self.plan_with_warnings(changes).await?.plan)
     }
@@ -208,8 +208,8 @@ impl Admin {
         self.post("/ring/plan", &body).await?.json("a plan")
     }
 
-    /// Begins these changes. Answers when a majority of the members has stored the decision; the data
-    /// moves from then on. With `version`, only if the configuration is still that of the plan.
+    /// Starts these changes. Returns once a majority of the members has stored the decision; the data moves afterwards.
+    /// With `version`, it commits only if the configuration still has that version, the plan's.
     ///
     /// # Errors
     /// Like [`Admin::plan`]; also when a change is running, and when the outcome is unknown.
@@ -235,7 +235,7 @@ impl Admin {
             .json("a committed change")
     }
 
-    /// Takes the running change of the ring back.
+    /// Aborts the running ring change.
     ///
     /// # Errors
     /// Like [`Admin::commit`]; also when none is running.
@@ -246,16 +246,16 @@ impl Admin {
             .json("a committed change")
     }
 
-    /// Where the ring stands: what moves, and how far it is.
+    /// Returns the status of the ring change: which data moves, and its progress.
     ///
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn change(&self) -> Result<ChangeView, Error> {
-        let answer = self.get("/ring/change".to_owned()).await?;
-        answer.json("the ring change status")
+        let response = self.get("/ring/change".to_owned()).await?;
+        response.json("the ring change status")
     }
 
-    /// All buckets.
+    /// Returns all buckets.
     ///
     /// # Errors
     /// Like [`Admin::ring`].
@@ -264,14 +264,14 @@ impl Admin {
         Ok(buckets.into_iter().map(|bucket| bucket.settings).collect())
     }
 
-    /// Makes a bucket, or changes its settings.
+    /// Creates a bucket, or changes its settings.
     ///
     /// # Errors
     /// Like [`Admin::commit`].
-    pub async fn put_bucket(&self, name: &str, wish: &BucketWish) -> Result<BucketView, Error> {
-        let body = serde_json::to_vec(wish).unwrap_or_default();
-        let answer = self.send(Method::PUT, bucket(name), body).await?;
-        answer.json("a bucket")
+    pub async fn put_bucket(&self, name: &str, settings: &BucketWish) -> Result<BucketView, Error> {
+        let body = serde_json::to_vec(settings).unwrap_or_default();
+        let response = self.send(Method::PUT, bucket(name), body).await?;
+        response.json("a bucket")
     }
 
     /// Returns all buckets, with the settings that [`BucketView`] lacks.
@@ -279,8 +279,8 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn bucket_details(&self) -> Result<Vec<crate::api::Bucket>, Error> {
-        let answer = self.get("/buckets".to_owned()).await?;
-        Ok(answer.json::<Buckets>("the buckets")?.buckets)
+        let response = self.get("/buckets".to_owned()).await?;
+        Ok(response.json::<Buckets>("the buckets")?.buckets)
     }
 
     /// Returns one bucket, with the progress of its index.
@@ -311,8 +311,8 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn list_buckets(&self) -> Result<Vec<BucketDetails>, Error> {
-        let answer = self.get("/buckets".to_owned()).await?;
-        Ok(answer.json::<BucketList>("the buckets")?.buckets)
+        let response = self.get("/buckets".to_owned()).await?;
+        Ok(response.json::<BucketList>("the buckets")?.buckets)
     }
 
     /// Creates or changes a bucket, with the settings that [`crate::api::BucketRequest`] lacks.
@@ -325,8 +325,8 @@ impl Admin {
         update: &BucketUpdate,
     ) -> Result<BucketDetails, Error> {
         let body = serde_json::to_vec(update).unwrap_or_default();
-        let answer = self.send(Method::PUT, bucket(name), body).await?;
-        answer.json("a bucket")
+        let response = self.send(Method::PUT, bucket(name), body).await?;
+        response.json("a bucket")
     }
 
     /// Makes an existing bucket refuse writes, or take them again. After `true` has succeeded, no write is in
@@ -370,8 +370,8 @@ impl Admin {
         struct Untyped {
             buckets: Vec<serde_json::Map<String, serde_json::Value>>,
         }
-        let answer = self.get("/buckets".to_owned()).await?;
-        Ok(answer.json::<Untyped>("the buckets")?.buckets)
+        let response = self.get("/buckets".to_owned()).await?;
+        Ok(response.json::<Untyped>("the buckets")?.buckets)
     }
 
     /// Creates or changes a bucket, with settings as [`Admin::buckets_json`] returns them.
@@ -407,32 +407,36 @@ impl Admin {
         Ok(())
     }
 
-    pub(crate) async fn post(&self, target: &str, body: &impl Serialize) -> Result<Answer, Error> {
+    pub(crate) async fn post(
+        &self,
+        target: &str,
+        body: &impl Serialize,
+    ) -> Result<Response, Error> {
         let body = serde_json::to_vec(body).unwrap_or_default();
         self.send(Method::POST, target.to_owned(), body).await
     }
 
-    /// What changes something is asked of the next node only when the one before was not reached.
+    /// Sends a request that changes state. It is retried on the next node only if it certainly had no effect.
     pub(crate) async fn send(
         &self,
         method: Method,
         target: String,
         body: Vec<u8>,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Response, Error> {
         let mut call = Call::get(target);
         (call.method, call.body) = (method, body.into());
         let json = HeaderValue::from_static("application/json");
         call.headers.insert(CONTENT_TYPE, json);
-        let operation = self.client.operation(call, Repeat::IfNotWritten);
-        found(self.client.run(&operation, None).await?)
+        let operation = self.client.operation(call, Retry::IfNotWritten);
+        require_found(self.client.run(&operation, None).await?)
     }
 
-    pub(crate) async fn get(&self, target: String) -> Result<Answer, Error> {
-        found(self.client.run(&self.operation(target), None).await?)
+    pub(crate) async fn get(&self, target: String) -> Result<Response, Error> {
+        require_found(self.client.run(&self.operation(target), None).await?)
     }
 
     fn operation(&self, target: String) -> Operation {
-        self.client.operation(Call::get(target), Repeat::Freely)
+        self.client.operation(Call::get(target), Retry::Always)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Many operations in one request. Not a transaction: each has its own answer.
+//! Batches: many operations in one request. A batch is not a transaction: each operation has its own result.
 
 use std::io::BufRead as _;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use torc_ring::Quorum;
 
-use crate::call::Repeat;
-use crate::client::{Client, found};
+use crate::call::Retry;
+use crate::client::{Client, require_found};
 use crate::error::Error;
 use crate::options::{millis, ttl_or_never};
 use crate::register::Condition;
 use crate::text::{Text, encode};
 use crate::transport::Call;
 
-/// Greatest number of operations in a batch.
+/// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 1_000;
 
 /// One operation of a batch.
@@ -44,7 +44,7 @@ pub enum BatchOp {
     },
 }
 
-/// What became of one operation.
+/// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchReply {
     /// HTTP status that the operation would have had on its own.
@@ -52,16 +52,16 @@ pub struct BatchReply {
     /// A read value, as text or base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// `base64` where the value is.
+    /// `base64` if the value is base64-encoded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encoding: Option<String>,
-    /// Everything else in the answer: entity tag, the members of a problem document.
+    /// All other fields of the result, such as the entity tag or those of a problem document.
     #[serde(flatten)]
     pub more: Map<String, Json>,
 }
 
 impl BatchReply {
-    /// The value that was read.
+    /// Returns the value that was read.
     #[must_use]
     pub fn value(&self) -> Option<Bytes> {
         Text::from_json(self.value.clone()?, self.encoding.as_deref()).bytes()
@@ -231,11 +231,11 @@ impl BatchOp {
 }
 
 impl Client {
-    /// Does all of `operations`, in any order; answers in theirs.
+    /// Runs `operations` in any order, and returns their results in the order given.
     ///
     /// # Errors
-    /// When there are too many, or the batch as a whole was not answered: [`Error::outcome`] then says
-    /// whether some of its writes may have been stored.
+    /// When there are too many operations, or the batch fails as a whole. [`Error::outcome`] then tells whether some of
+    /// its writes may have been stored.
     pub async fn batch(
         &self,
         bucket: &str,
@@ -258,7 +258,7 @@ impl Client {
         self.batch_lines(bucket, &lines).await
     }
 
-    /// The same with operations that are lines of JSON already.
+    /// Like [`Client::batch`], for operations that are already lines of JSON.
     ///
     /// # Errors
     /// Like [`Client::batch`].
@@ -297,13 +297,13 @@ impl Client {
             headers,
             body: body.into(),
         };
-        let operation = self.operation(call, Repeat::IfNotWritten);
-        let answer = found(self.run(&operation, None).await?)?;
+        let operation = self.operation(call, Retry::IfNotWritten);
+        let response = require_found(self.run(&operation, None).await?)?;
         let malformed = || Error::Malformed {
-            node: answer.node.clone(),
+            node: response.node.clone(),
             what: "one line of JSON per operation",
         };
-        let mut rest = &answer.body[..];
+        let mut rest = &response.body[..];
         let all = std::iter::from_fn(|| {
             let start = rest;
             // Unlike `split`, this searches many bytes at a time.
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_keep_what_they_carry() {
+    fn replies_keep_all_fields() {
         let line = r#"{"status":200,"value":"/w==","encoding":"base64","etag":"\"1\""}"#;
         let reply: BatchReply = serde_json::from_str(line).expect("json");
         assert_eq!(reply.value().as_deref(), Some(&[255][..]));

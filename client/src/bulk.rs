@@ -11,8 +11,8 @@ use torc_ring::Quorum;
 
 use crate::api::Limits;
 use crate::batch::BATCH_OPERATIONS_MAX;
-use crate::call::Repeat;
-use crate::client::{Client, found};
+use crate::call::Retry;
+use crate::client::{Client, require_found};
 use crate::error::{Error, Outcome};
 use crate::list::Page;
 use crate::options::millis;
@@ -255,9 +255,9 @@ impl Client {
             cluster: String,
             buckets: Vec<BucketIdentity>,
         }
-        let operation = self.operation(Call::get("/ring".to_owned()), Repeat::Freely);
+        let operation = self.operation(Call::get("/ring".to_owned()), Retry::Always);
         let Ring { cluster, buckets } =
-            found(self.run(&operation, None).await?)?.json("the ring")?;
+            require_found(self.run(&operation, None).await?)?.json("the ring")?;
         let bucket = buckets.into_iter().find(|bucket| bucket.name == name);
         Ok(bucket.map(|bucket| BucketIdentity { cluster, ..bucket }))
     }
@@ -267,9 +267,9 @@ impl Client {
     /// # Errors
     /// When no node responds. The status is 404 from a node older than 0.3.0.
     pub async fn limits(&self) -> Result<Limits, Error> {
-        let mut operation = self.operation(Call::get("/limits".to_owned()), Repeat::Freely);
+        let mut operation = self.operation(Call::get("/limits".to_owned()), Retry::Always);
         operation.hedge_after = None;
-        found(self.run(&operation, None).await?)?.json("the limits")
+        require_found(self.run(&operation, None).await?)?.json("the limits")
     }
 
     /// Lists one page of keys in token order. The request is never hedged, since a large page is slow on any node.
@@ -278,7 +278,7 @@ impl Client {
     /// When no node responds, or the request is refused.
     pub async fn list_page(&self, bucket: &str, request: &PageRequest) -> Result<Page, Error> {
         let call = Call::get(format!("/kv/{}", encode(bucket.as_bytes())));
-        let mut operation = self.operation(call, Repeat::Freely);
+        let mut operation = self.operation(call, Retry::Always);
         operation.hedge_after = None;
         let query = &mut operation.query;
         query.push_some(
@@ -289,7 +289,7 @@ impl Client {
         query.push_some("limit", request.limit);
         query.push_some("r", request.r);
         query.push("order", "token".to_owned());
-        found(self.run(&operation, None).await?)?.json("a list of keys")
+        require_found(self.run(&operation, None).await?)?.json("a list of keys")
     }
 
     /// Reads keys with their metadata. Returns a result for each key, in order.

@@ -1,7 +1,7 @@
-//! One operation: attempts on several nodes, one verdict on each.
+//! Runs one operation: makes attempts on several nodes, and decides after each whether to retry.
 //!
-//! Invariant: a write is sent a second time only when the first certainly stored nothing, unless the caller
-//! asked for more. Source of hedging: Dean and Barroso, "The Tail at Scale" (2013).
+//! Invariant: a write is retried only if the previous attempt certainly stored nothing, unless the caller opted in to
+//! more. Source of hedging: Dean and Barroso, "The Tail at Scale" (2013).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,56 +15,56 @@ use crate::error::{Cause, Error, Outcome};
 use crate::nodes::Node;
 use crate::options::{Query, millis};
 use crate::problem::Problem;
-use crate::transport::{Answer, Call, SendError, Transport};
+use crate::transport::{Call, Response, SendError, Transport};
 
-/// How long the node may take.
+/// The header that tells the node how much time it has.
 const DEADLINE: HeaderName = HeaderName::from_static("x-torc-deadline");
-/// Time beyond the deadline that a node has to say that it passed.
+/// Extra time after the deadline, in which a node can report its own timeout.
 const GRACE: Duration = Duration::from_millis(250);
-/// Pause before all candidates are asked once more; doubled each time, and half of it is drawn at random.
-const PAUSE_FIRST: Duration = Duration::from_millis(40);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The initial backoff before another round over all candidates. It doubles each round, with up to 50% jitter.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(40);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// What a repetition may do.
+/// The retry policy of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
-    /// Nothing: a read.
-    Freely,
-    /// Harm, unless the attempt before stored nothing.
+pub(crate) enum Retry {
+    /// Always retry: the operation is a read.
+    Always,
+    /// Retry only if the previous attempt stored nothing.
     IfNotWritten,
-    /// Harm that the caller accepts: a write with `retry_unknown`.
+    /// Retry even after an unknown outcome: a write with `retry_unknown`.
     EvenIfUnknown,
 }
 
-/// An operation.
+/// A request with its deadline and retry policy.
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) call: Call,
     pub(crate) query: Query,
     pub(crate) deadline: Duration,
-    /// Time that the node is asked to wait beyond the deadline, for watches.
-    pub(crate) patience: Duration,
-    pub(crate) repeat: Repeat,
+    /// The time that a long poll waits, in addition to the deadline.
+    pub(crate) long_poll: Duration,
+    pub(crate) retry: Retry,
     pub(crate) hedge_after: Option<Duration>,
     pub(crate) attempts_max: usize,
     /// Whether the caller handles `300 Multiple Choices`.
     pub(crate) takes_siblings: bool,
 }
 
-/// What one attempt means for the operation.
-enum Verdict {
-    /// The answer.
-    Done(Answer),
-    /// No other node would say anything else, or asking might do harm.
+/// The decision after one attempt.
+enum Decision {
+    /// Return this response.
+    Done(Response),
+    /// Fail: another node would respond the same, or a retry would be unsafe.
     Final(Error),
-    /// Another node may be asked.
-    Elsewhere {
+    /// Retry on another node.
+    Retryable {
         error: Error,
         retry_after: Option<Duration>,
     },
 }
 
-type Attempt = (Arc<Node>, Result<Answer, SendError>);
+type Attempt = (Arc<Node>, Result<Response, SendError>);
 
 impl Operation {
     /// Turns a read into a long poll for a state other than `etag`.
@@ -72,17 +72,17 @@ impl Operation {
         let etag = HeaderValue::from_str(etag).map_err(|error| Error::BadRequest(error.into()))?;
         self.call.headers.insert(IF_NONE_MATCH, etag);
         self.query.push("wait", millis(wait));
-        self.patience = wait;
+        self.long_poll = wait;
         self.hedge_after = None;
         Ok(())
     }
 
-    /// Runs it on `candidates`, best first; there is at least one.
+    /// Runs the operation on `candidates`, which are in order of preference and must not be empty.
     pub(crate) async fn run(
         &self,
         transport: &Transport,
         candidates: &[Arc<Node>],
-    ) -> Result<Answer, Error> {
+    ) -> Result<Response, Error> {
         let mut was_unknown = false;
         let result = self
             .try_nodes(transport, candidates, &mut was_unknown)
@@ -92,7 +92,7 @@ impl Operation {
         }
         // The last attempt's failure says nothing about the earlier ones.
         result
-            .and_then(crate::client::found)
+            .and_then(crate::client::require_found)
             .map_err(Error::after_possible_write)
     }
 
@@ -102,12 +102,12 @@ impl Operation {
         transport: &Transport,
         candidates: &[Arc<Node>],
         was_unknown: &mut bool,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Response, Error> {
         let began = Instant::now();
-        let end = began + self.deadline + self.patience + GRACE;
+        let end = began + self.deadline + self.long_poll + GRACE;
         let mut running = FuturesUnordered::new();
         let mut tried = 0;
-        let mut pause = PAUSE_FIRST;
+        let mut backoff = BACKOFF_INITIAL;
         running.push(self.attempt(transport, pick(candidates, tried), began));
         tried += 1;
         loop {
@@ -122,27 +122,29 @@ impl Operation {
                     continue;
                 }
             };
-            let (error, retry_after) = match self.judge(&node, result, tried) {
-                Verdict::Done(answer) => return Ok(answer),
-                Verdict::Final(error) => return Err(error),
-                Verdict::Elsewhere { error, retry_after } => (error, retry_after),
+            let (error, retry_after) = match self.classify(&node, result, tried) {
+                Decision::Done(response) => return Ok(response),
+                Decision::Final(error) => return Err(error),
+                Decision::Retryable { error, retry_after } => (error, retry_after),
             };
-            *was_unknown |= self.repeat != Repeat::Freely && error.outcome() == Outcome::Unknown;
+            *was_unknown |= self.retry != Retry::Always && error.outcome() == Outcome::Unknown;
             if !running.is_empty() {
                 continue;
             }
-            // Everybody was asked once: a pause, before the same nodes are asked again.
-            let rest = if tried % candidates.len() == 0 {
-                let drawn = pause.mul_f64(rand::random_range(0.5..1.0));
-                pause = (pause * 2).min(PAUSE_MAX);
-                retry_after.map_or(drawn, |asked| asked.min(PAUSE_MAX).max(drawn))
+            // Back off after each full round over the candidates.
+            let delay = if tried % candidates.len() == 0 {
+                let jittered = backoff.mul_f64(rand::random_range(0.5..1.0));
+                backoff = (backoff * 2).min(BACKOFF_MAX);
+                retry_after.map_or(jittered, |requested| {
+                    requested.min(BACKOFF_MAX).max(jittered)
+                })
             } else {
                 Duration::ZERO
             };
-            if tried >= self.attempts_max || Instant::now() + rest + GRACE >= end {
+            if tried >= self.attempts_max || Instant::now() + delay + GRACE >= end {
                 return Err(error);
             }
-            tokio::time::sleep(rest).await;
+            tokio::time::sleep(delay).await;
             running.push(self.attempt(transport, pick(candidates, tried), began));
             tried += 1;
         }
@@ -158,66 +160,66 @@ impl Operation {
             call.headers.insert(DEADLINE, deadline);
         }
         let result = transport
-            .send(&node, &call, left + self.patience + GRACE)
+            .send(&node, &call, left + self.long_poll + GRACE)
             .await;
         (node, result)
     }
 
-    fn judge(&self, node: &Node, result: Result<Answer, SendError>, tried: usize) -> Verdict {
-        let elsewhere = |error| Verdict::Elsewhere {
+    fn classify(&self, node: &Node, result: Result<Response, SendError>, tried: usize) -> Decision {
+        let retryable = |error| Decision::Retryable {
             error,
             retry_after: None,
         };
         let node = node.authority().to_owned();
         match result {
-            Ok(answer) if is_answer(answer.status) => Verdict::Done(answer),
-            Ok(answer) if answer.status == StatusCode::MULTIPLE_CHOICES => {
+            Ok(response) if is_expected_status(response.status) => Decision::Done(response),
+            Ok(response) if response.status == StatusCode::MULTIPLE_CHOICES => {
                 if self.takes_siblings {
-                    Verdict::Done(answer)
+                    Decision::Done(response)
                 } else {
-                    Verdict::Final(crate::siblings::unexpected(answer))
+                    Decision::Final(crate::siblings::unexpected(response))
                 }
             }
-            Ok(answer) => self.judge_refusal(&answer),
-            Err(SendError::Unsendable(error)) => Verdict::Final(error.into()),
+            Ok(response) => self.classify_refusal(&response),
+            Err(SendError::Unsendable(error)) => Decision::Final(error.into()),
             Err(SendError::Failed(cause @ Cause::Connect(_))) => {
-                elsewhere(Error::Unreachable { tried, node, cause })
+                retryable(Error::Unreachable { tried, node, cause })
             }
-            Err(SendError::Failed(cause)) => match self.repeat {
-                Repeat::Freely => elsewhere(Error::Unreachable { tried, node, cause }),
-                Repeat::EvenIfUnknown => elsewhere(Error::Unknown { node, cause }),
-                Repeat::IfNotWritten => Verdict::Final(Error::Unknown { node, cause }),
+            Err(SendError::Failed(cause)) => match self.retry {
+                Retry::Always => retryable(Error::Unreachable { tried, node, cause }),
+                Retry::EvenIfUnknown => retryable(Error::Unknown { node, cause }),
+                Retry::IfNotWritten => Decision::Final(Error::Unknown { node, cause }),
             },
         }
     }
 
-    fn judge_refusal(&self, answer: &Answer) -> Verdict {
-        let retry_after = answer
+    fn classify_refusal(&self, response: &Response) -> Decision {
+        let retry_after = response
             .header(RETRY_AFTER.as_str())
             .and_then(|seconds| seconds.parse().ok());
-        let problem = Problem::read(answer.status, retry_after, &answer.body);
-        let worth_it = problem.is_clusters_fault()
-            && match self.repeat {
-                Repeat::Freely | Repeat::EvenIfUnknown => true,
-                Repeat::IfNotWritten => problem.outcome() == Outcome::NotWritten,
+        let problem = Problem::read(response.status, retry_after, &response.body);
+        let is_retryable = problem.is_clusters_fault()
+            && match self.retry {
+                Retry::Always | Retry::EvenIfUnknown => true,
+                Retry::IfNotWritten => problem.outcome() == Outcome::NotWritten,
             };
         let error = Error::Refused {
-            node: answer.node.clone(),
+            node: response.node.clone(),
             problem: Box::new(problem),
         };
-        if worth_it {
-            Verdict::Elsewhere {
+        if is_retryable {
+            Decision::Retryable {
                 error,
                 retry_after: retry_after.map(Duration::from_secs),
             }
         } else {
-            Verdict::Final(error)
+            Decision::Final(error)
         }
     }
 }
 
-/// Whether the caller makes sense of it, rather than reading it as a refusal.
-fn is_answer(status: StatusCode) -> bool {
+/// Returns whether the caller interprets this status itself, instead of receiving a refusal.
+fn is_expected_status(status: StatusCode) -> bool {
     status.is_success() || matches!(status, StatusCode::NOT_MODIFIED | StatusCode::NOT_FOUND)
 }
 

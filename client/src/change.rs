@@ -1,4 +1,4 @@
-//! Changes of the ring and of buckets, as a node's admin listener takes and shows them.
+//! Ring changes and bucket settings, as the admin API accepts and returns them.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -210,17 +210,17 @@ pub struct Decided {
     pub ring_version: u64,
 }
 
-/// What the first seconds of a change say of the rest is mostly wrong.
+/// The time after which a change's remaining duration is estimated. Earlier estimates are mostly wrong.
 const ESTIMATE_AFTER_SECONDS: f64 = 5.0;
 
 impl ChangeView {
-    /// Whether nothing is proposed and nothing moves.
+    /// Returns whether no change is proposed or running.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.phase == "idle"
     }
 
-    /// Names of the members that the change waits for: those that have not said to be complete.
+    /// Returns the names of the members that the change waits for, because they have not reported completion.
     pub fn incomplete(&self) -> impl Iterator<Item = &str> {
         self.nodes
             .iter()
@@ -228,11 +228,11 @@ impl ChangeView {
             .map(|node| node.name.as_str())
     }
 
-    /// Partitions that are complete, those that have to be, and bytes received, all nodes together.
+    /// Returns the completed partitions, total partitions and received bytes, summed over all nodes.
     #[must_use]
     pub fn progress(&self) -> ProgressView {
-        let said = self.nodes.iter().filter_map(|node| node.progress);
-        said.fold(ProgressView::default(), |sum, node| ProgressView {
+        let reported = self.nodes.iter().filter_map(|node| node.progress);
+        reported.fold(ProgressView::default(), |sum, node| ProgressView {
             covered: false,
             done: sum.done + node.done,
             total: sum.total + node.total,
@@ -240,15 +240,16 @@ impl ChangeView {
         })
     }
 
-    /// About how many seconds the rest will take at the pace until now; `None` while that says little.
+    /// Estimates the remaining seconds from the rate so far. Returns `None` if there is too little data.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
         let progress = self.progress();
-        let passed = self.running_seconds?;
-        let some =
-            passed >= ESTIMATE_AFTER_SECONDS && progress.done > 0 && progress.done < progress.total;
-        let rest = || passed * (progress.total - progress.done) as f64 / progress.done as f64;
-        some.then(|| rest().ceil() as u64)
+        let elapsed = self.running_seconds?;
+        let can_estimate = elapsed >= ESTIMATE_AFTER_SECONDS
+            && progress.done > 0
+            && progress.done < progress.total;
+        let remaining = || elapsed * (progress.total - progress.done) as f64 / progress.done as f64;
+        can_estimate.then(|| remaining().ceil() as u64)
     }
 }
 
@@ -280,29 +281,29 @@ pub struct BucketView {
     pub sloppy: bool,
 }
 
-/// What a bucket is to be like; what is `None` stays as it is, or gets its default.
+/// Bucket settings to change. A field that is `None` keeps its value, or gets its default in a new bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct BucketWish {
     /// Replicas of each key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub n: Option<u8>,
-    /// `one`, `quorum`, `all`, `local`, `each` or a number.
+    /// The read quorum: `one`, `quorum`, `all`, `local`, `each` or a number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub r: Option<String>,
-    /// Likewise.
+    /// The write quorum, in the same format as `r`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub w: Option<String>,
-    /// `lww`.
+    /// The conflict mode, such as `lww`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conflict: Option<String>,
-    /// `Some(None)` takes it away.
-    #[allow(clippy::option_option)] // left out is another thing than null
+    /// The default time to live. `Some(None)` removes it.
+    #[allow(clippy::option_option)] // `null` differs from an omitted field
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Option<String>>,
     /// `blocking`, `async` or `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_repair: Option<String>,
-    /// Whether others may stand in for dead owners.
+    /// Whether fallback replicas may substitute for replicas that are down.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
 }

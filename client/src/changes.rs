@@ -14,8 +14,8 @@ use torc_ring::Quorum;
 pub use self::follow::{FollowEvent, Follower};
 pub use self::mirror::Mirror;
 use crate::api;
-use crate::call::Repeat;
-use crate::client::{Client, Meta, Value, found};
+use crate::call::Retry;
+use crate::client::{Client, Meta, Value, require_found};
 use crate::error::Error;
 use crate::options::millis;
 use crate::text::{Text, encode};
@@ -125,10 +125,10 @@ impl Client {
         };
         let json = HeaderValue::from_static("application/json");
         call.headers.insert(CONTENT_TYPE, json);
-        let mut operation = self.operation(call, Repeat::Freely);
-        (operation.patience, operation.hedge_after) = (wait, None);
-        let answer = found(self.run(&operation, None).await?)?;
-        let page: api::ChangesPage = answer.json("a page of changes")?;
+        let mut operation = self.operation(call, Retry::Always);
+        (operation.long_poll, operation.hedge_after) = (wait, None);
+        let response = require_found(self.run(&operation, None).await?)?;
+        let page: api::ChangesPage = response.json("a page of changes")?;
         let change = |item| match item {
             api::ChangeItem::Put(entry) => KeyState::decode(*entry).map(KeyChange::Put),
             api::ChangeItem::Delete { key, encoding } => {
@@ -137,7 +137,7 @@ impl Client {
         };
         let changes: Option<_> = page.changes.into_iter().map(change).collect();
         Ok(Changes {
-            changes: changes.ok_or_else(|| bad_base64(answer.node))?,
+            changes: changes.ok_or_else(|| bad_base64(response.node))?,
             cursor: page.cursor,
             more: page.more,
             r: page
@@ -149,7 +149,7 @@ impl Client {
 }
 
 impl KeyState {
-    /// Returns `None` if something is not the base64 that it claims to be.
+    /// Returns `None` if a key or value is invalid base64.
     fn decode(entry: api::ScanKey) -> Option<Self> {
         let listed = entry.listed;
         let (etag, encoding) = (format!("\"{}\"", listed.etag), listed.encoding.as_deref());

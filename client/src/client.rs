@@ -1,4 +1,4 @@
-//! The client: one method for each thing that a node does with keys.
+//! The client, with one method for each basic key operation.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 
-use crate::call::{Operation, Repeat};
+use crate::call::{Operation, Retry};
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::nodes::{Nodes, host_and_port};
@@ -17,22 +17,22 @@ use crate::options::{ClientConfig, Query, ReadOptions, Routing, WriteOptions};
 use crate::problem::Problem;
 use crate::ring::{RingReport, RingView, Routes};
 use crate::text::encode;
-use crate::transport::{Answer, Call, Transport};
+use crate::transport::{Call, Response, Transport};
 
 /// The causal context of what was read or written.
 const CONTEXT: HeaderName = HeaderName::from_static("x-torc-context");
-/// When the value's time is over, in milliseconds since 1970.
+/// The value's expiry, in milliseconds since 1970.
 const EXPIRES: HeaderName = HeaderName::from_static("x-torc-expires");
-/// `true` when a newer version was there already.
+/// `true` if a newer version was already stored.
 const SUPERSEDED: HeaderName = HeaderName::from_static("x-torc-superseded");
-/// Least time between two fetches of the ring, also after errors.
-const RING_PAUSE: Duration = Duration::from_secs(1);
+/// The minimum interval between two fetches of the ring, also after errors.
+const RING_FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// A client of one cluster. Cheap to clone; clones share connections.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
-    /// Only in a [`Client::sticky`] client: the node that answered last.
+    /// Only in a [`Client::sticky`] client: the node that responded last.
     last_node: Option<Arc<Mutex<Option<String>>>>,
 }
 
@@ -48,25 +48,25 @@ struct RoutesState {
     routes: Option<Arc<Routes>>,
     /// The region whose replicas `routes` lists.
     region: Option<String>,
-    /// When the last fetch was begun.
+    /// The start of the last fetch.
     fetched: Option<Instant>,
     is_fetching: bool,
-    /// An answer suggested that the ring has changed.
-    is_doubtful: bool,
+    /// Whether a failure suggested that the ring has changed.
+    may_be_stale: bool,
 }
 
-/// What goes with a value.
+/// The metadata of a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
     /// Its version, as an entity tag with its quotes.
     pub etag: Option<String>,
-    /// What was sent with it when it was put.
+    /// The content type with which it was stored.
     pub content_type: Option<String>,
-    /// As HTTP writes dates, to the second.
+    /// The time of its last write as an HTTP date, accurate to the second.
     pub last_modified: Option<String>,
     /// Length of the value in bytes.
     pub length: Option<u64>,
-    /// When it expires, in milliseconds since 1970; `None` for a value that stays.
+    /// When it expires, in milliseconds since 1970; `None` if it never does.
     pub expires_ms: Option<u64>,
 }
 
@@ -75,44 +75,44 @@ pub struct Meta {
 pub struct Value {
     /// The bytes.
     pub bytes: Bytes,
-    /// What goes with it.
+    /// Its metadata.
     pub meta: Meta,
 }
 
 /// The state of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Read<T = Value> {
-    /// The value; `None` when there is none (any more).
+    /// The value; `None` if the key is absent, deleted or expired.
     pub value: Option<T>,
-    /// For [`WriteOptions::context`]; also there when the key was deleted.
+    /// The causal context, for [`WriteOptions::context`]. A deleted key has one too.
     pub context: Option<String>,
 }
 
 /// An acknowledged write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Written {
-    /// Version of the key now.
+    /// The key's current version.
     pub etag: Option<String>,
-    /// For [`WriteOptions::context`] of a later write.
+    /// The causal context, for [`WriteOptions::context`] of a later write.
     pub context: Option<String>,
-    /// A newer version was there already: this write is not what a reader sees.
+    /// Whether a newer version was already stored, so that reads do not return this write.
     pub superseded: bool,
 }
 
-/// What a watch saw.
+/// The result of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Watched {
-    /// Another state than the one known.
+    /// The key has changed; this is its new state.
     Changed(Read),
-    /// None until the time was over.
+    /// The key did not change before the timeout.
     Unchanged,
 }
 
 impl Client {
-    /// A client of these nodes. Connects to none of them yet.
+    /// Creates a client of the configured nodes. It does not connect yet.
     ///
     /// # Errors
-    /// When no node is given, or an address is none.
+    /// When no node is given, or an address is invalid.
     pub fn new(config: ClientConfig) -> Result<Self, Error> {
         Self::with_credentials(config, Credentials::default())
     }
@@ -136,8 +136,8 @@ impl Client {
         })
     }
 
-    /// Returns a client that shares this one's connections, and stays with the node that last answered it.
-    /// Use it for a series of watches or writes, each of which a hung node would otherwise delay.
+    /// Returns a client that shares this one's connections, and keeps using the node that responded last. Use it for a
+    /// series of watches or writes, each of which a hung node would otherwise delay.
     #[must_use]
     pub fn sticky(&self) -> Self {
         Self {
@@ -146,7 +146,7 @@ impl Client {
         }
     }
 
-    /// The settings that this client was made with.
+    /// Returns the client's settings.
     pub fn config(&self) -> &ClientConfig {
         &self.inner.config
     }
@@ -154,7 +154,7 @@ impl Client {
     /// Reads a key.
     ///
     /// # Errors
-    /// When no node could be asked, or the one asked refused.
+    /// When no node responds, or the request is refused.
     pub async fn get(
         &self,
         bucket: &str,
@@ -162,11 +162,11 @@ impl Client {
         options: &ReadOptions,
     ) -> Result<Read, Error> {
         let operation = self.read_operation(Method::GET, bucket, key, options);
-        let answer = self.run(&operation, Some((bucket, key))).await?;
-        read(answer)
+        let response = self.run(&operation, Some((bucket, key))).await?;
+        read(response)
     }
 
-    /// Reads what goes with a key's value, without the value.
+    /// Reads a key's metadata, without its value.
     ///
     /// # Errors
     /// Like [`Client::get`].
@@ -177,14 +177,14 @@ impl Client {
         options: &ReadOptions,
     ) -> Result<Read<Meta>, Error> {
         let operation = self.read_operation(Method::HEAD, bucket, key, options);
-        let answer = self.run(&operation, Some((bucket, key))).await?;
-        let context = answer.header(CONTEXT.as_str());
-        // The answer to HEAD has no body that could tell a missing key from a missing bucket.
-        let value = (answer.status != StatusCode::NOT_FOUND).then(|| meta(&answer));
+        let response = self.run(&operation, Some((bucket, key))).await?;
+        let context = response.header(CONTEXT.as_str());
+        // The response to HEAD has no body that could distinguish a missing key from a missing bucket.
+        let value = (response.status != StatusCode::NOT_FOUND).then(|| meta(&response));
         Ok(Read { value, context })
     }
 
-    /// Waits until the state of a key is another one than `etag`, but not longer than `wait`.
+    /// Waits until a key's ETag changes. `known` is the last known ETag and the maximum time to wait.
     ///
     /// # Errors
     /// Like [`Client::get`].
@@ -198,17 +198,17 @@ impl Client {
         let (etag, wait) = known;
         let mut operation = self.read_operation(Method::GET, bucket, key, options);
         operation.wait_for_change(etag, wait)?;
-        let answer = self.run(&operation, Some((bucket, key))).await?;
-        if answer.status == StatusCode::NOT_MODIFIED {
+        let response = self.run(&operation, Some((bucket, key))).await?;
+        if response.status == StatusCode::NOT_MODIFIED {
             return Ok(Watched::Unchanged);
         }
-        read(answer).map(Watched::Changed)
+        read(response).map(Watched::Changed)
     }
 
     /// Stores a value.
     ///
     /// # Errors
-    /// [`Error::outcome`] says whether it may have been stored all the same.
+    /// When the write is not acknowledged. [`Error::outcome`] tells whether it may still have been stored.
     pub async fn put(
         &self,
         bucket: &str,
@@ -220,7 +220,7 @@ impl Client {
             .await
     }
 
-    /// Deletes a key, whether or not it is there.
+    /// Deletes a key. Succeeds even if the key is absent.
     ///
     /// # Errors
     /// Like [`Client::put`].
@@ -234,14 +234,14 @@ impl Client {
             .await
     }
 
-    /// The ring, as one of the nodes shows it.
+    /// Returns the ring as one of the nodes sees it.
     ///
     /// # Errors
-    /// When no node could be asked.
+    /// When no node responds.
     pub async fn ring(&self) -> Result<RingView, Error> {
-        let operation = self.operation(Call::get("/ring".to_owned()), Repeat::Freely);
-        let answer = found(self.run(&operation, None).await?)?;
-        answer.json("the ring")
+        let operation = self.operation(Call::get("/ring".to_owned()), Retry::Always);
+        let response = require_found(self.run(&operation, None).await?)?;
+        response.json("the ring")
     }
 
     async fn write(
@@ -253,11 +253,11 @@ impl Client {
         options: &WriteOptions,
     ) -> Result<Written, Error> {
         let operation = self.write_operation(method, bucket, key, body, options)?;
-        let answer = found(self.run(&operation, Some((bucket, key))).await?)?;
+        let response = require_found(self.run(&operation, Some((bucket, key))).await?)?;
         Ok(Written {
-            etag: answer.header(ETAG.as_str()),
-            context: answer.header(CONTEXT.as_str()),
-            superseded: answer
+            etag: response.header(ETAG.as_str()),
+            context: response.header(CONTEXT.as_str()),
+            superseded: response
                 .headers
                 .get(SUPERSEDED)
                 .is_some_and(|value| value == "true"),
@@ -289,9 +289,9 @@ impl Client {
             headers,
             body,
         };
-        let mut operation = self.operation(call, Repeat::IfNotWritten);
+        let mut operation = self.operation(call, Retry::IfNotWritten);
         if self.inner.config.retry_unknown {
-            operation.repeat = Repeat::EvenIfUnknown;
+            operation.retry = Retry::EvenIfUnknown;
         }
         operation.query = options.query();
         operation.deadline = options.deadline.unwrap_or(self.inner.config.deadline);
@@ -309,21 +309,21 @@ impl Client {
             method,
             ..Call::get(key_target(bucket, key))
         };
-        let mut operation = self.operation(call, Repeat::Freely);
+        let mut operation = self.operation(call, Retry::Always);
         operation.query = options.query();
         operation.deadline = options.deadline.unwrap_or(self.inner.config.deadline);
         operation
     }
 
-    pub(crate) fn operation(&self, call: Call, repeat: Repeat) -> Operation {
+    pub(crate) fn operation(&self, call: Call, retry: Retry) -> Operation {
         let hedge_after = self.inner.config.hedge_after;
         Operation {
             call,
             query: Query::default(),
             deadline: self.inner.config.deadline,
-            patience: Duration::ZERO,
-            repeat,
-            hedge_after: hedge_after.filter(|_| repeat == Repeat::Freely),
+            long_poll: Duration::ZERO,
+            retry,
+            hedge_after: hedge_after.filter(|_| retry == Retry::Always),
             attempts_max: self.inner.config.attempts_max.max(1),
             takes_siblings: false,
         }
@@ -332,15 +332,15 @@ impl Client {
     pub(crate) async fn run(
         &self,
         operation: &Operation,
-        place: Option<(&str, &[u8])>,
-    ) -> Result<Answer, Error> {
+        routing_key: Option<(&str, &[u8])>,
+    ) -> Result<Response, Error> {
         // A node refuses a write of the empty key, but responds to a read with the bucket's listing.
-        if operation.repeat == Repeat::Freely && place.is_some_and(|(_, key)| key.is_empty()) {
+        if operation.retry == Retry::Always && routing_key.is_some_and(|(_, key)| key.is_empty()) {
             return Err(Error::empty_key());
         }
-        let routes = place.and_then(|_| self.routes());
+        let routes = routing_key.and_then(|_| self.routes());
         let last_node = self.last_node.as_ref().and_then(|it| it.lock().clone());
-        let mut owners = match (&routes, place) {
+        let mut owners = match (&routes, routing_key) {
             (Some(routes), Some((bucket, key))) => routes.owners(bucket, key),
             _ => Vec::new(),
         };
@@ -351,15 +351,15 @@ impl Client {
         let candidates = self.inner.nodes.candidates(owners, operation.attempts_max);
         let result = operation.run(&self.inner.transport, &candidates).await;
         if result.as_ref().is_err_and(Error::is_clusters_fault) {
-            self.inner.routes.lock().is_doubtful = true;
+            self.inner.routes.lock().may_be_stale = true;
         }
-        if let (Some(last_node), Ok(answer)) = (&self.last_node, &result) {
-            *last_node.lock() = Some(answer.node.clone());
+        if let (Some(last_node), Ok(response)) = (&self.last_node, &result) {
+            *last_node.lock() = Some(response.node.clone());
         }
         result
     }
 
-    /// The tables as they were fetched last; a new fetch is begun in the background when it is time.
+    /// Returns the cached routes, and starts a background refresh if one is due.
     fn routes(&self) -> Option<Arc<Routes>> {
         if self.inner.config.routing != Routing::Ring {
             return None;
@@ -368,13 +368,15 @@ impl Client {
         let age = state.fetched.map(|at| at.elapsed());
         let due = match age {
             None => true,
-            Some(age) if state.is_doubtful || state.routes.is_none() => age >= RING_PAUSE,
+            Some(age) if state.may_be_stale || state.routes.is_none() => {
+                age >= RING_FETCH_INTERVAL_MIN
+            }
             Some(age) => age >= self.inner.config.ring_refresh,
         };
         if due && !state.is_fetching {
             state.is_fetching = true;
             state.fetched = Some(Instant::now());
-            state.is_doubtful = false;
+            state.may_be_stale = false;
             let client = Self {
                 last_node: None,
                 ..self.clone()
@@ -384,8 +386,8 @@ impl Client {
         state.routes.clone()
     }
 
-    /// Bounded by the operation's deadline; errors leave the present tables in place, and the next request
-    /// after a pause tries again.
+    /// Fetches the ring, within the operation's deadline. After an error the current routes stay in place, and the
+    /// first request after [`RING_FETCH_INTERVAL_MIN`] tries again.
     async fn refresh_routes(&self) {
         #[derive(serde::Deserialize)]
         struct Layouts {
@@ -397,17 +399,17 @@ impl Client {
             #[serde(default)]
             colocate: u8,
         }
-        let operation = self.operation(Call::get("/ring".to_owned()), Repeat::Freely);
-        let fetched = self.run(&operation, None).await.and_then(|answer| {
+        let operation = self.operation(Call::get("/ring".to_owned()), Retry::Always);
+        let fetched = self.run(&operation, None).await.and_then(|response| {
             Ok((
-                answer.json::<RingReport>("the ring")?,
-                answer.json::<Layouts>("the ring")?,
+                response.json::<RingReport>("the ring")?,
+                response.json::<Layouts>("the ring")?,
             ))
         });
         let mut state = self.inner.routes.lock();
         state.is_fetching = false;
         let Ok((RingReport { ring, regions }, layouts)) = fetched else {
-            state.is_doubtful = true;
+            state.may_be_stale = true;
             return;
         };
         for member in &ring.members {
@@ -424,12 +426,12 @@ impl Client {
             Some(region) => ring.within(region),
             None => ring,
         };
-        // A node that lags behind does not take the client back.
-        let present = state
+        // Ignore an older ring from a node that lags behind.
+        let current_version = state
             .routes
             .as_ref()
             .map_or(0, |routes| routes.config().version.0);
-        if (view.config_version > present || state.region.as_deref() != name)
+        if (view.config_version > current_version || state.region.as_deref() != name)
             && let Ok(routes) = Routes::compute(&view)
         {
             let layouts = layouts.buckets.iter().map(|it| (it.id, it.colocate));
@@ -455,21 +457,21 @@ pub(crate) fn header_value(text: &str) -> Result<HeaderValue, Error> {
     HeaderValue::from_str(text).map_err(|error| Error::BadRequest(error.into()))
 }
 
-/// A 404 that speaks of something else than a key is a refusal.
-pub(crate) fn found(answer: Answer) -> Result<Answer, Error> {
-    if answer.status != StatusCode::NOT_FOUND {
-        return Ok(answer);
+/// Turns a 404 response into a refusal. Use it where a 404 cannot mean an absent key.
+pub(crate) fn require_found(response: Response) -> Result<Response, Error> {
+    if response.status != StatusCode::NOT_FOUND {
+        return Ok(response);
     }
-    let problem = Problem::read(answer.status, None, &answer.body);
+    let problem = Problem::read(response.status, None, &response.body);
     Err(Error::Refused {
-        node: answer.node,
+        node: response.node,
         problem: Box::new(problem),
     })
 }
 
-pub(crate) fn read(answer: Answer) -> Result<Read, Error> {
-    let context = answer.header(CONTEXT.as_str());
-    let answer = match found(answer) {
+pub(crate) fn read(response: Response) -> Result<Read, Error> {
+    let context = response.header(CONTEXT.as_str());
+    let response = match require_found(response) {
         Err(Error::Refused { problem, .. }) if problem.kind.ends_with("no-such-key") => {
             return Ok(Read {
                 value: None,
@@ -478,22 +480,22 @@ pub(crate) fn read(answer: Answer) -> Result<Read, Error> {
         }
         other => other?,
     };
-    let meta = meta(&answer);
+    let meta = meta(&response);
     Ok(Read {
         value: Some(Value {
-            bytes: answer.body,
+            bytes: response.body,
             meta,
         }),
         context,
     })
 }
 
-fn meta(answer: &Answer) -> Meta {
-    let number = |name: &HeaderName| answer.header(name.as_str())?.parse().ok();
+fn meta(response: &Response) -> Meta {
+    let number = |name: &HeaderName| response.header(name.as_str())?.parse().ok();
     Meta {
-        etag: answer.header(ETAG.as_str()),
-        content_type: answer.header(CONTENT_TYPE.as_str()),
-        last_modified: answer.header(LAST_MODIFIED.as_str()),
+        etag: response.header(ETAG.as_str()),
+        content_type: response.header(CONTENT_TYPE.as_str()),
+        last_modified: response.header(LAST_MODIFIED.as_str()),
         length: number(&CONTENT_LENGTH),
         expires_ms: number(&EXPIRES),
     }

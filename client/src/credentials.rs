@@ -22,7 +22,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// Why a token or CA cannot be used. No message includes the token.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[allow(missing_docs)] // the messages say it
+#[allow(missing_docs)] // the messages document the variants
 pub enum CredentialsError {
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },

@@ -1,107 +1,107 @@
-//! What can go wrong, told apart by what the caller can do about it.
+//! Errors, classified by what the caller can do about them.
 
 use std::time::Duration;
 
 use crate::problem::Problem;
 
-/// What became of a write that was not acknowledged.
+/// The outcome of a write that was not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Nothing was stored, nor will be.
+    /// Nothing was stored, and nothing will be.
     NotWritten,
-    /// It may have been stored, or may still be.
+    /// The write may have been stored, or may be stored later.
     Unknown,
 }
 
-/// Why an attempt on one node came to nothing.
+/// The cause of a failed attempt on one node.
 #[derive(Debug, thiserror::Error)]
 pub enum Cause {
     /// No connection was made, so nothing was sent.
-    #[error("connection failed: {}", root(.0))]
+    #[error("connection failed: {}", root_cause(.0))]
     Connect(#[source] hyper_util::client::legacy::Error),
-    /// The connection broke while the request or the answer was under way.
+    /// The connection broke while the request or response was in flight.
     #[error("connection lost: {0}")]
     Broken(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// No whole answer came in time.
+    /// No complete response arrived before the deadline.
     #[error("no response within {} ms", .0.as_millis())]
     Deadline(Duration),
-    /// The answer has more bytes than the client takes.
+    /// The response exceeds the client's size limit.
     #[error("the response exceeds {limit} bytes")]
     TooLarge {
         /// `ClientConfig::answer_bytes_max`.
         limit: usize,
     },
-    /// The answer is not what this version of the client knows.
+    /// This version of the client cannot interpret the response.
     #[error("invalid response: {what}")]
     NotUnderstood {
-        /// What was looked for.
+        /// The expected content.
         what: &'static str,
     },
 }
 
-/// Why an operation failed.
+/// The error of a failed operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The client was given no nodes.
     #[error("no nodes configured; specify at least one data address, such as 127.0.0.1:8081")]
     NoNodes,
-    /// An address is none.
+    /// A node address is invalid.
     #[error("invalid node address `{given}`; expected HOST:PORT or http[s]://HOST[:PORT]")]
     BadNode {
-        /// What was given.
+        /// The invalid address.
         given: String,
     },
-    /// A request cannot be put into HTTP: for example a content type with a line break.
+    /// The request is not valid HTTP, for example because its content type has a line break.
     #[error("cannot send the request: {0}")]
     BadRequest(#[from] http::Error),
-    /// More operations than a batch may have.
+    /// A batch has too many operations.
     #[error("the batch has {given} operations; the limit is {limit}")]
     BatchTooLong {
-        /// Operations given.
+        /// The number of operations.
         given: usize,
         /// The limit.
         limit: usize,
     },
-    /// A node refused, and asking another one would change nothing or might do harm.
+    /// A node refused the request, and a retry on another node would not help or would be unsafe.
     #[error("{node} refused: {problem}")]
     Refused {
-        /// The node that answered, `host:port`.
+        /// The node that responded, as `host:port`.
         node: String,
-        /// What it said.
+        /// The reason that it gave.
         problem: Box<Problem>,
     },
-    /// No node could be asked. Nothing was written.
-    #[error("{}cannot reach {node}: {cause}", attempts(*tried))]
+    /// No node could be reached. Nothing was written.
+    #[error("{}cannot reach {node}: {cause}", attempts_prefix(*tried))]
     Unreachable {
-        /// Attempts made.
+        /// The number of attempts.
         tried: usize,
         /// The node of the last attempt.
         node: String,
-        /// What happened there.
+        /// The cause of that attempt's failure.
         cause: Cause,
     },
-    /// A write was sent, and no answer came: it may have been stored, or may still be.
+    /// A write was sent, but no response arrived. It may have been stored, or may be stored later.
     #[error(
         "the outcome of the write to {node} is unknown: {cause}; it may or may not have been stored"
     )]
     Unknown {
         /// The node of the last attempt.
         node: String,
-        /// What happened there.
+        /// The cause of that attempt's failure.
         cause: Cause,
     },
-    /// A node answered something that this version of the client does not know.
+    /// A node sent a response that this version of the client cannot interpret.
     #[error("unexpected response from {node}: expected {what}; is it a torc node of this version?")]
     Malformed {
-        /// The node that answered.
+        /// The node that responded.
         node: String,
-        /// What was expected.
+        /// The expected content.
         what: &'static str,
     },
 }
 
-/// What is at the bottom of it, such as `Connection refused`: the layers above only say that they failed.
-fn root(error: &dyn std::error::Error) -> String {
+/// Returns the root cause, such as `Connection refused`. The errors that wrap it add no information.
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut root = error;
     while let Some(source) = root.source() {
         root = source;
@@ -109,7 +109,7 @@ fn root(error: &dyn std::error::Error) -> String {
     root.to_string()
 }
 
-fn attempts(tried: usize) -> String {
+fn attempts_prefix(tried: usize) -> String {
     match tried {
         0 | 1 => String::new(),
         _ => format!("{tried} attempts failed; last error: "),
@@ -117,7 +117,7 @@ fn attempts(tried: usize) -> String {
 }
 
 impl Error {
-    /// Whether the cluster could not be reached or had no quorum, rather than having said no.
+    /// Returns whether the cluster was unreachable or had no quorum, as opposed to rejecting the request itself.
     #[must_use]
     pub fn is_clusters_fault(&self) -> bool {
         match self {
@@ -127,7 +127,7 @@ impl Error {
         }
     }
 
-    /// For a write: what became of it.
+    /// Returns the outcome of the write that failed with this error.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
@@ -176,7 +176,7 @@ impl Error {
         self
     }
 
-    /// What the node said, if it is one that answered.
+    /// Returns the node's problem document, if the request was refused.
     #[must_use]
     pub fn problem(&self) -> Option<&Problem> {
         match self {

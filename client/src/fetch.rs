@@ -10,8 +10,8 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
 
 use crate::bulk::{EntryValue, Expiry};
-use crate::call::Repeat;
-use crate::client::{Client, found};
+use crate::call::Retry;
+use crate::client::{Client, require_found};
 use crate::error::Error;
 use crate::text::encode;
 use crate::transport::Call;
@@ -32,7 +32,7 @@ impl Client {
         for (key, etag) in versions {
             body.push_str(r#"{"encoding":"base64","key":""#);
             STANDARD.encode_string(key, &mut body);
-            // No ETag of torc's needs escaping, and any other matches nothing.
+            // A torc ETag never needs escaping, and any other ETag matches nothing.
             let is_plain = |byte: u8| byte.is_ascii_hexdigit() || byte == b'-';
             let etag = etag.trim_matches('"');
             let etag = if etag.bytes().all(is_plain) { etag } else { "" };
@@ -45,11 +45,11 @@ impl Client {
         };
         let media = HeaderValue::from_static("application/x-ndjson");
         call.headers.insert(CONTENT_TYPE, media);
-        let mut operation = self.operation(call, Repeat::Freely);
+        let mut operation = self.operation(call, Retry::Always);
         operation.hedge_after = None;
-        let answer = found(self.run(&operation, None).await?)?;
-        items::decode(answer.body, versions.len()).ok_or(Error::Malformed {
-            node: answer.node,
+        let response = require_found(self.run(&operation, None).await?)?;
+        items::decode(response.body, versions.len()).ok_or(Error::Malformed {
+            node: response.node,
             what: "one item per key",
         })
     }

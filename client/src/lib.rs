@@ -1,18 +1,18 @@
 //! Client of a torc cluster.
 //!
-//! Keeps connections to several nodes, sends a key's request to one of the key's owners (it computes them
-//! from the ring, as the nodes do), and goes on to the next node where that cannot do harm:
+//! The client keeps connections to several nodes and sends each request to one of the key's replicas, which it computes
+//! from the ring as the nodes do. It retries on another node when that is safe:
 //!
-//! - a read is asked elsewhere after a failure, and (hedged) after a time without an answer;
-//! - a write is repeated only when it is certain that nothing of it was stored: the connection was refused,
-//!   or the node said so. A write whose fate is unknown ends in [`Error::Unknown`], because a repeated
-//!   blind write gets a new version and may bury what somebody else wrote in between.
+//! - A read is retried after a failure. It is also hedged: sent to a second node if the first is slow to respond.
+//! - A write is retried only if it certainly stored nothing: the connection was refused, or the node reported so. A
+//!   write with an unknown outcome fails with [`Error::Unknown`], because a retried blind write gets a new version and
+//!   may overwrite another client's write in between.
 //!
-//! In a cluster with several regions, a client stays in the region of its first node. It turns to given nodes of other
-//! regions only when those of its own fail.
+//! In a cluster with several regions, a client stays in the region of its first node. It uses configured nodes in other
+//! regions only when those in its own fail.
 //!
-//! Everything has a bound: a deadline on every operation, a limit on attempts, answers and connections.
-//! Needs a tokio runtime.
+//! Every operation has a deadline, and attempts, response sizes and connections are limited. The client needs a tokio
+//! runtime.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), torc_client::Error> {

@@ -5,22 +5,22 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::call::Repeat;
-use crate::client::{Client, found};
+use crate::call::Retry;
+use crate::client::{Client, require_found};
 use crate::error::Error;
 use crate::text::{Text, encode};
 use crate::transport::Call;
 
-/// What is to be listed.
+/// The options of [`Client::list`].
 #[derive(Clone, Debug, Default)]
 pub struct ListOptions {
-    /// Only keys that begin so; UTF-8, since a query is text. Empty: all.
+    /// Only keys with this prefix, which is UTF-8 because a query is text. Empty for all keys.
     pub prefix: String,
-    /// Keys on one page; the node's default otherwise.
+    /// Keys per page; the node's default otherwise.
     pub page: Option<usize>,
-    /// Where an earlier listing stopped.
+    /// The cursor at which an earlier listing stopped.
     pub cursor: Option<String>,
-    /// Time for each page; the client's default otherwise.
+    /// The timeout of each page; the client's default otherwise.
     pub deadline: Option<Duration>,
 }
 
@@ -46,7 +46,7 @@ pub struct ListedKey {
 }
 
 impl ListedKey {
-    /// The key.
+    /// Returns the key with its encoding.
     #[must_use]
     pub fn key(&self) -> Text {
         Text::from_json(self.key.clone(), self.encoding.as_deref())
@@ -65,38 +65,38 @@ pub struct Page {
     pub cursor: Option<String>,
 }
 
-/// A listing under way.
+/// A listing in progress.
 #[derive(Debug)]
 pub struct Pages {
     client: Client,
     bucket: String,
     options: ListOptions,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl Client {
-    /// Lists the keys of a bucket. Nothing is asked before the first page is.
+    /// Lists the keys of a bucket. No request is sent until [`Pages::next_page`] is called.
     pub fn list(&self, bucket: &str, options: ListOptions) -> Pages {
         Pages {
             client: self.clone(),
             bucket: bucket.to_owned(),
             options,
-            is_over: false,
+            is_finished: false,
         }
     }
 }
 
 impl Pages {
-    /// The next page; `None` after the last. After an error the same page can be asked for again.
+    /// Returns the next page, or `None` after the last. After an error, call it again to retry the same page.
     ///
     /// # Errors
-    /// When no node could be asked, or the one asked refused.
+    /// When no node responds, or the request is refused.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
-        if self.is_over {
+        if self.is_finished {
             return Ok(None);
         }
         let call = Call::get(format!("/kv/{}", encode(self.bucket.as_bytes())));
-        let mut operation = self.client.operation(call, Repeat::Freely);
+        let mut operation = self.client.operation(call, Retry::Always);
         let prefix = Some(&self.options.prefix).filter(|prefix| !prefix.is_empty());
         operation.query.push_some("prefix", prefix);
         operation.query.push_some("limit", self.options.page);
@@ -104,9 +104,9 @@ impl Pages {
             .query
             .push_some("cursor", self.options.cursor.as_ref());
         operation.deadline = self.options.deadline.unwrap_or(operation.deadline);
-        let answer = found(self.client.run(&operation, None).await?)?;
-        let page: Page = answer.json("a list of keys")?;
-        self.is_over = page.cursor.is_none();
+        let response = require_found(self.client.run(&operation, None).await?)?;
+        let page: Page = response.json("a list of keys")?;
+        self.is_finished = page.cursor.is_none();
         self.options.cursor.clone_from(&page.cursor);
         Ok(Some(page))
     }

@@ -36,7 +36,7 @@ pub struct Lease {
 /// Why a lease was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseLost {
-    /// The key expired, or somebody deleted or replaced it.
+    /// The key expired, or another client deleted or replaced it.
     #[error("the key expired, or was deleted or replaced")]
     Revoked,
     /// No renewal succeeded for four fifths of the TTL.
@@ -181,7 +181,7 @@ impl Lease {
         left: impl Fn() -> Duration + Copy,
     ) -> Result<Attempt, Error> {
         waiter.wait_for_turn(left).await?;
-        // Starting with a write has the node reject a bucket of another mode, whatever the key holds.
+        // Starting with a write makes the node reject a bucket of another mode, whatever the key holds.
         let holder = if waiter.has_waited() {
             self.read().await?
         } else {

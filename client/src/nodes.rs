@@ -1,7 +1,7 @@
-//! The nodes that a client knows, and which of them answered lately.
+//! The nodes that a client knows, and their recent failures.
 //!
-//! A node that failed is asked last for a while, twice as long after each further failure; it is never
-//! struck off, because the client may be the one that is cut off.
+//! A node that failed is tried last for a period that doubles with each further failure. It is never removed, because
+//! the client itself may be the one that is cut off.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,10 +13,10 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::error::Error;
 
-/// Greatest number of nodes that a client remembers: a cluster's limit, and as many again that have left.
+/// The maximum number of nodes that a client remembers: a cluster's limit, plus as many former members.
 const NODES_MAX: usize = 2_000;
-const AVOIDED_FIRST: Duration = Duration::from_millis(500);
-const AVOIDED_MAX: Duration = Duration::from_secs(16);
+const AVOID_INITIAL: Duration = Duration::from_millis(500);
+const AVOID_MAX: Duration = Duration::from_secs(16);
 
 /// One node's data listener.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Node {
         self.authority.as_str()
     }
 
-    pub(crate) fn on_answer(&self) {
+    pub(crate) fn on_response(&self) {
         *self.health.lock() = Health::default();
     }
 
@@ -56,9 +56,9 @@ impl Node {
 
     pub(crate) fn on_failure(&self, now: Instant) {
         let mut health = self.health.lock();
-        let doubled = AVOIDED_FIRST * (1 << health.failures.min(5));
+        let doubled = AVOID_INITIAL * (1 << health.failures.min(5));
         health.failures = health.failures.saturating_add(1);
-        health.avoid_until = Some(now + doubled.min(AVOIDED_MAX));
+        health.avoid_until = Some(now + doubled.min(AVOID_MAX));
     }
 
     fn is_avoided(&self, now: Instant) -> bool {
@@ -87,7 +87,7 @@ pub(crate) fn host_and_port(address: &str) -> String {
     reduced.unwrap_or_else(|| address.to_owned())
 }
 
-/// `host:port` out of that, or out of `http://host:port`.
+/// Parses `host:port` or `http://host:port`.
 fn parse(address: &str) -> Result<Authority, Error> {
     let bad = || Error::BadNode {
         given: address.chars().take(100).collect(),
@@ -112,43 +112,44 @@ fn parse(address: &str) -> Result<Authority, Error> {
     Ok(bare)
 }
 
-/// All nodes that a client knows: those it was given, and those that the ring names.
+/// All nodes that a client knows: the configured ones, and those that the ring names.
 #[derive(Debug)]
 pub(crate) struct Nodes {
-    given: Vec<Arc<Node>>,
+    configured: Vec<Arc<Node>>,
     known: RwLock<BTreeMap<String, Arc<Node>>>,
-    /// Who of those given comes first next; `None`: always the first.
-    turn: Option<AtomicUsize>,
+    /// The round-robin position among the configured nodes; `None` to always start with the first.
+    offset: Option<AtomicUsize>,
 }
 
 impl Nodes {
-    /// Those at these addresses; `in_turn` if not the first of them is to be asked each time.
-    pub(crate) fn new(addresses: &[String], in_turn: bool) -> Result<Self, Error> {
+    /// Creates the nodes at these addresses. Without `round_robin`, each request starts with the first.
+    pub(crate) fn new(addresses: &[String], round_robin: bool) -> Result<Self, Error> {
         let mut known = BTreeMap::new();
-        let mut given = Vec::new();
+        let mut configured = Vec::new();
         for address in addresses {
             let node = Arc::new(Node::new(address)?);
             if known
                 .insert(node.authority().to_owned(), Arc::clone(&node))
                 .is_none()
             {
-                given.push(node);
+                configured.push(node);
             }
         }
-        if given.is_empty() {
+        if configured.is_empty() {
             return Err(Error::NoNodes);
         }
-        // Clients that start at the same time do not all begin with the first node.
-        let turn = in_turn.then(|| AtomicUsize::new(rand::random_range(0..given.len())));
+        // A random start keeps clients that start together from all using the first node.
+        let offset = round_robin.then(|| AtomicUsize::new(rand::random_range(0..configured.len())));
         Ok(Self {
-            given,
+            configured,
             known: RwLock::new(known),
-            turn,
+            offset,
         })
     }
 
-    /// The node at an address that the ring names; `None` for what is no address, and beyond the bound.
-    fn at(&self, address: &str) -> Option<Arc<Node>> {
+    /// Returns the node at an address that the ring names; `None` if the address is invalid or [`NODES_MAX`] is
+    /// reached.
+    fn get_or_insert(&self, address: &str) -> Option<Arc<Node>> {
         if let Some(node) = self.known.read().get(address) {
             return Some(Arc::clone(node));
         }
@@ -161,9 +162,9 @@ impl Nodes {
         Some(Arc::clone(node))
     }
 
-    /// Returns the client's region: that of the first given node whose region is known.
+    /// Returns the client's region: that of the first configured node whose region is known.
     pub(crate) fn region(&self) -> Option<&str> {
-        let known = self.given.iter().find_map(|node| node.region.get());
+        let known = self.configured.iter().find_map(|node| node.region.get());
         known.map(String::as_str)
     }
 
@@ -174,8 +175,8 @@ impl Nodes {
         }
     }
 
-    /// Whom to ask, best first, at most `limit`: `owners`, then the given nodes in turn. Nodes of other regions
-    /// follow those of the client's, and those that failed lately come last.
+    /// Returns at most `limit` nodes in order of preference: `owners`, then the configured nodes in round-robin order.
+    /// Nodes of other regions follow those of the client's region, and nodes that failed recently come last.
     pub(crate) fn candidates<'a>(
         &self,
         owners: impl IntoIterator<Item = &'a str>,
@@ -184,13 +185,16 @@ impl Nodes {
         let now = Instant::now();
         let mut nodes: Vec<Arc<Node>> = owners
             .into_iter()
-            .filter_map(|address| self.at(address))
+            .filter_map(|address| self.get_or_insert(address))
             .collect();
-        let turn = self.turn.as_ref();
-        let turn = turn.map_or(0, |turn| {
-            turn.fetch_add(1, Ordering::Relaxed) % self.given.len()
+        let offset = self.offset.as_ref();
+        let offset = offset.map_or(0, |offset| {
+            offset.fetch_add(1, Ordering::Relaxed) % self.configured.len()
         });
-        for node in self.given[turn..].iter().chain(&self.given[..turn]) {
+        for node in self.configured[offset..]
+            .iter()
+            .chain(&self.configured[..offset])
+        {
             if !nodes
                 .iter()
                 .any(|other| other.authority() == node.authority())
@@ -215,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_with_and_without_scheme() {
+    fn addresses_parse_with_and_without_scheme() {
         for good in [
             "127.0.0.1:80",
             "http://127.0.0.1:80",
@@ -262,10 +266,10 @@ mod tests {
     }
 
     #[test]
-    fn owners_come_first_and_what_failed_comes_last() {
-        let given = ["a:1", "b:1", "a:1"].map(str::to_owned);
-        let nodes = Nodes::new(&given, true).expect("nodes");
-        assert_eq!(nodes.given.len(), 2);
+    fn replicas_come_first_and_failed_nodes_last() {
+        let configured = ["a:1", "b:1", "a:1"].map(str::to_owned);
+        let nodes = Nodes::new(&configured, true).expect("nodes");
+        assert_eq!(nodes.configured.len(), 2);
         let order = nodes.candidates(["c:1", "b:1"], 4);
         assert_eq!(names(&order), ["c:1", "b:1", "a:1"]);
         order[0].on_failure(Instant::now());
@@ -273,14 +277,14 @@ mod tests {
             names(&nodes.candidates(["c:1", "b:1"], 4)),
             ["b:1", "a:1", "c:1"]
         );
-        order[0].on_answer();
+        order[0].on_response();
         assert_eq!(names(&nodes.candidates(["c:1", "b:1"], 1)), ["c:1"]);
     }
 
     #[test]
     fn other_regions_are_used_only_after_failures() {
-        let given = ["a:1", "b:1", "c:1"].map(str::to_owned);
-        let nodes = Nodes::new(&given, true).expect("nodes");
+        let configured = ["a:1", "b:1", "c:1"].map(str::to_owned);
+        let nodes = Nodes::new(&configured, true).expect("nodes");
         for (address, region) in [("b:1", "us"), ("a:1", "eu"), ("c:1", "eu")] {
             nodes.set_region(address, region);
         }
@@ -295,9 +299,9 @@ mod tests {
     }
 
     #[test]
-    fn given_nodes_take_turns() {
-        let given = ["a:1", "b:1"].map(str::to_owned);
-        let nodes = Nodes::new(&given, true).expect("nodes");
+    fn configured_nodes_rotate() {
+        let configured = ["a:1", "b:1"].map(str::to_owned);
+        let nodes = Nodes::new(&configured, true).expect("nodes");
         let first = nodes.candidates([], 1);
         let second = nodes.candidates([], 1);
         assert_ne!(names(&first), names(&second));
@@ -305,9 +309,9 @@ mod tests {
     }
 
     #[test]
-    fn in_order_the_first_node_is_asked_until_it_fails() {
-        let given = ["a:1", "b:1"].map(str::to_owned);
-        let nodes = Nodes::new(&given, false).expect("nodes");
+    fn in_order_routing_uses_first_node_until_it_fails() {
+        let configured = ["a:1", "b:1"].map(str::to_owned);
+        let nodes = Nodes::new(&configured, false).expect("nodes");
         for _ in 0..3 {
             assert_eq!(names(&nodes.candidates([], 1)), ["a:1"]);
         }

@@ -1,4 +1,4 @@
-//! What a caller may choose, for a client and for a single request.
+//! The options of a client and of single requests.
 
 use std::time::Duration;
 
@@ -7,12 +7,13 @@ use torc_ring::Quorum;
 /// How a client picks the node for a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Routing {
-    /// One of the key's owners first, as the ring says; the ring is fetched in the background.
+    /// Prefers one of the key's replicas, according to the ring, which is fetched in the background.
     #[default]
     Ring,
-    /// The given nodes in turn. For a load balancer in front of the nodes, and for single requests.
+    /// Uses the configured nodes in round-robin order. Suits a load balancer in front of the nodes, and single
+    /// requests.
     InTurn,
-    /// The first of the given nodes that answers. For questions whose answers belong together.
+    /// Uses the first configured node that responds. Suits related requests that should all go to the same node.
     InOrder,
 }
 
@@ -21,32 +22,32 @@ pub enum Routing {
 pub struct ClientConfig {
     /// Data addresses, `host:port` or `http://host:port`; at least one.
     pub nodes: Vec<String>,
-    /// Time for an operation with all its attempts, unless the request names another. 2 s.
+    /// The timeout of an operation including all attempts, unless the request sets its own. Default: 2 s.
     pub deadline: Duration,
-    /// Time for a connection to be made. 1 s.
+    /// The timeout for establishing a connection. Default: 1 s.
     pub connect_timeout: Duration,
-    /// Time without an answer after which a read asks a second node too; `None`: never. 500 ms.
+    /// The time without a response after which a read is also sent to a second node; `None` for never. Default: 500 ms.
     pub hedge_after: Option<Duration>,
-    /// Greatest number of attempts of one operation, 1 at least. 4.
+    /// The maximum number of attempts per operation, at least 1. Default: 4.
     pub attempts_max: usize,
-    /// Idle connections kept to each node. 64.
+    /// The maximum number of idle connections to each node. Default: 64.
     pub idle_connections_max: usize,
-    /// Time for which an idle connection is kept; below the nodes' `limits.header_timeout`, so that it is
-    /// the client that hangs up. 5 s.
+    /// How long an idle connection is kept. Keep it below the nodes' `limits.header_timeout`, so that the client closes
+    /// the connection first. Default: 5 s.
     pub idle_timeout: Duration,
-    /// Greatest answer in bytes. 65 MiB: above the greatest value that a node can be set to.
+    /// The maximum response size in bytes. Default: 65 MiB, which exceeds the largest value that a node can allow.
     pub answer_bytes_max: usize,
-    /// How a node is picked.
+    /// The policy for choosing a node.
     pub routing: Routing,
-    /// Age after which the ring is fetched again. 10 s.
+    /// The age at which the ring is fetched again. Default: 10 s.
     pub ring_refresh: Duration,
-    /// Repeat writes whose outcome is unknown. Off: a repetition gets a new version, and may bury what
-    /// somebody else wrote in between. For keys that only one client writes it is harmless.
+    /// Whether to retry writes whose outcome is unknown. Off by default, because a retry gets a new version and may
+    /// overwrite another client's write in between. It is safe for keys that only one client writes.
     pub retry_unknown: bool,
 }
 
 impl ClientConfig {
-    /// The defaults, with these nodes.
+    /// Returns the default settings for these nodes.
     pub fn new<S: Into<String>>(nodes: impl IntoIterator<Item = S>) -> Self {
         Self {
             nodes: nodes.into_iter().map(Into::into).collect(),
@@ -69,7 +70,7 @@ impl ClientConfig {
 pub struct ReadOptions {
     /// Replicas to wait for; the bucket's default otherwise.
     pub r: Option<Quorum>,
-    /// Time for the operation; the client's default otherwise.
+    /// The timeout of the operation; the client's default otherwise.
     pub deadline: Option<Duration>,
 }
 
@@ -78,21 +79,21 @@ pub struct ReadOptions {
 pub struct WriteOptions {
     /// Replicas to wait for; the bucket's default otherwise.
     pub w: Option<Quorum>,
-    /// Time for the operation; the client's default otherwise.
+    /// The timeout of the operation; the client's default otherwise.
     pub deadline: Option<Duration>,
-    /// Time after which the value is gone; the bucket's default otherwise. Whole milliseconds.
+    /// The time to live, in whole milliseconds; the bucket's default otherwise.
     pub ttl: Option<Duration>,
-    /// Content type to be kept with the value.
+    /// The content type to store with the value.
     pub content_type: Option<String>,
-    /// What [`crate::Read::context`] or [`crate::Written::context`] said: this write orders after it.
+    /// A causal context from [`crate::Read::context`] or [`crate::Written::context`]. This write is ordered after it.
     pub context: Option<String>,
     /// Whether fallback replicas count; the bucket's default otherwise.
     pub sloppy: Option<bool>,
-    /// Fsync on each replica before it counts, whatever its durability says.
+    /// Makes each replica fsync before it acknowledges, whatever its durability setting.
     pub fsync: bool,
 }
 
-/// The query of a request. The deadline goes into a header, which each attempt sets anew.
+/// The query of a request. The deadline goes into a header instead, which each attempt recomputes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query {
     pairs: Vec<(&'static str, Vec<u8>)>,
@@ -147,7 +148,7 @@ impl WriteOptions {
     }
 }
 
-/// As nodes read times; at least one millisecond.
+/// Formats a duration for a node, as at least one millisecond.
 pub(crate) fn millis(time: Duration) -> String {
     format!("{}ms", time.as_millis().max(1))
 }

@@ -1,4 +1,4 @@
-//! Problem documents (RFC 9457), as nodes answer errors.
+//! Problem documents (RFC 9457), in which nodes report errors.
 
 use std::fmt;
 
@@ -7,40 +7,40 @@ use serde::Deserialize;
 
 use crate::error::Outcome;
 
-/// Bytes of an answer that is no problem document that a message shows.
-const SHOWN_MAX: usize = 200;
+/// The maximum number of bytes that a message quotes from a body that is not a problem document.
+const QUOTED_BYTES_MAX: usize = 200;
 
 /// A node's refusal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Problem {
-    /// URI of the kind of problem; empty when the answer was no problem document.
+    /// The URI of the problem type; empty if the response was not a problem document.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The kind in words.
+    /// A short description of the problem type.
     pub title: String,
     /// HTTP status.
     pub status: u16,
-    /// What happened here.
+    /// A description of this occurrence.
     pub detail: String,
-    /// Replicas that were asked for.
+    /// The number of replicas required.
     pub required: Option<u64>,
-    /// Replicas that answered.
+    /// The number of replicas that responded.
     pub received: Option<u64>,
     /// The limit that was exceeded.
     pub limit: Option<u64>,
-    /// What became of a write: `not-written` or `unknown`.
+    /// The outcome of a write: `not-written` or `unknown`.
     pub outcome: Option<String>,
-    /// Seconds after which it may be tried again.
+    /// The seconds to wait before a retry.
     #[serde(skip)]
     pub retry_after: Option<u64>,
 }
 
 impl Problem {
-    /// Reads an answer's body; what is no problem document becomes one, with its first bytes as `detail`.
+    /// Parses a response body. If it is not a problem document, its first bytes become the `detail`.
     pub(crate) fn read(status: StatusCode, retry_after: Option<u64>, body: &[u8]) -> Self {
         let mut problem = serde_json::from_slice::<Self>(body).unwrap_or_else(|_| Self {
-            detail: String::from_utf8_lossy(&body[..body.len().min(SHOWN_MAX)])
+            detail: String::from_utf8_lossy(&body[..body.len().min(QUOTED_BYTES_MAX)])
                 .chars()
                 .map(|c| if c.is_control() { ' ' } else { c })
                 .collect(),
@@ -57,19 +57,19 @@ impl Problem {
         problem
     }
 
-    /// What became of the write that was refused.
+    /// Returns the outcome of the refused write.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
-        let before_work = ["not-ready", "too-many-connections"].iter().any(|kind| {
+        let is_rejected_early = ["not-ready", "too-many-connections"].iter().any(|kind| {
             self.kind
                 .strip_suffix(kind)
                 .is_some_and(|rest| rest.ends_with(':'))
         });
         match self.outcome.as_deref() {
             Some("not-written") => Outcome::NotWritten,
-            // A request that a node did not accept for its form, its size or its credentials, and one shed
-            // before it was begun. 408 too: the body never arrived whole.
-            None if before_work || (400..=429).contains(&self.status) => Outcome::NotWritten,
+            // The node rejected the request for its format, size or credentials, or shed it before starting on it. This
+            // includes 408, where the body never arrived completely.
+            None if is_rejected_early || (400..=429).contains(&self.status) => Outcome::NotWritten,
             _ => Outcome::Unknown,
         }
     }
@@ -87,7 +87,7 @@ impl Problem {
         }
     }
 
-    /// Whether the cluster, not the request, is the reason.
+    /// Returns whether the cause lies with the cluster and not with the request.
     #[must_use]
     pub fn is_clusters_fault(&self) -> bool {
         self.status >= 500 || self.status == 429
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_document_is_read_with_its_numbers() {
+    fn problem_document_keeps_replica_counts() {
         let body = br#"{"type":"/problems/quorum","title":"quorum not met","status":503,
             "detail":"1 of 2 replicas","required":2,"received":1,"outcome":"unknown","more":[1]}"#;
         let problem = Problem::read(StatusCode::SERVICE_UNAVAILABLE, Some(1), body);
@@ -119,21 +119,21 @@ mod tests {
     }
 
     #[test]
-    fn what_the_title_says_already_is_not_said_twice() {
+    fn detail_equal_to_title_is_omitted() {
         let body = br#"{"title":"Nothing is running","detail":"nothing is running"}"#;
         let problem = Problem::read(StatusCode::CONFLICT, None, body);
         assert_eq!(problem.to_string(), "409 Nothing is running");
     }
 
     #[test]
-    fn an_answer_of_a_proxy_is_shown_on_one_line_and_proves_nothing() {
+    fn proxy_error_is_one_line_with_unknown_outcome() {
         let problem = Problem::read(StatusCode::BAD_GATEWAY, None, b"<html>\nbad gateway");
         assert_eq!(problem.to_string(), "502 Bad Gateway: <html> bad gateway");
         assert_eq!(problem.outcome(), Outcome::Unknown);
     }
 
     #[test]
-    fn only_what_certainly_was_not_written_counts_as_such() {
+    fn outcome_is_not_written_only_when_certain() {
         for (status, outcome, expected) in [
             (503, Some("not-written"), Outcome::NotWritten),
             (503, Some("unknown"), Outcome::Unknown),

@@ -7,7 +7,7 @@ use torc_ring::{NodeId, PartitionId, Quorum};
 use crate::api::{BucketPlacement, ClusterView, Finding, RingRegion};
 use crate::ring::{RingBucket, RingView, Routes};
 
-/// The state of a member that may have lost records, and has not got them back yet.
+/// The state of a member that may have lost records and has not recovered them yet.
 pub(crate) const RECOVERING: &str = "recovering";
 
 /// Names of nodes.

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use http::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
 use http::{HeaderName, Method};
 
-use crate::call::{Operation, Repeat};
-use crate::client::{Client, Read, Value, found, header_value, read};
+use crate::call::{Operation, Retry};
+use crate::client::{Client, Read, Value, header_value, read, require_found};
 use crate::error::{Error, Outcome};
 use crate::options::{ReadOptions, WriteOptions, ttl_or_never};
-use crate::transport::Answer;
+use crate::transport::Response;
 
 const REVISION: &str = "x-torc-revision";
 pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -112,9 +112,9 @@ impl Client {
         options: &ReadOptions,
     ) -> Result<(Read, Option<u64>), Error> {
         let operation = self.read_operation(Method::GET, bucket, key, options);
-        let answer = self.run(&operation, Some((bucket, key))).await?;
-        let revision = revision(&answer);
-        Ok((read(answer)?, revision))
+        let response = self.run(&operation, Some((bucket, key))).await?;
+        let revision = revision(&response);
+        Ok((read(response)?, revision))
     }
 
     /// Stores a value if the condition holds.
@@ -226,13 +226,13 @@ impl Client {
         operation
             .query
             .push_some("keep_ttl", keep_ttl.then_some(true));
-        let answer = self.run_atomic(operation, bucket, key, options).await?;
-        Ok((answer.json("a number")?, committed(&answer)?))
+        let response = self.run_atomic(operation, bucket, key, options).await?;
+        Ok((response.json("a number")?, committed(&response)?))
     }
 
-    /// Replaces a key's value with what `change` makes of it. When another writer gets in between, it
-    /// reads again and calls `change` again, for up to 30 s. If `change` returns `None`, nothing is
-    /// written and the result is `None`. TTL and content type are those of `options`.
+    /// Replaces a key's value with the result of `change`. If another writer intervenes, it reads again and calls
+    /// `change` again, for up to 30 s. If `change` returns `None`, nothing is written and the result is `None`. TTL and
+    /// content type are those of `options`.
     ///
     /// # Errors
     /// Like [`Client::put_if`]. A write with an unknown outcome is not retried.
@@ -273,9 +273,9 @@ impl Client {
         bucket: &str,
         key: &[u8],
         options: &AtomicOptions,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Response, Error> {
         // `retry_unknown` would count twice, or report a failed condition for the write's own success.
-        operation.repeat = Repeat::IfNotWritten;
+        operation.retry = Retry::IfNotWritten;
         let headers = &mut operation.call.headers;
         match &options.condition {
             Condition::Always => None,
@@ -296,10 +296,10 @@ impl Client {
     pub(crate) async fn run_once(
         &self,
         operation: &Operation,
-        place: Option<(&str, &[u8])>,
-    ) -> Result<Answer, Error> {
+        routing_key: Option<(&str, &[u8])>,
+    ) -> Result<Response, Error> {
         let has_key = operation.call.headers.contains_key(IDEMPOTENCY_KEY);
-        let attempt = || async { found(self.run(operation, place).await?) };
+        let attempt = || async { require_found(self.run(operation, routing_key).await?) };
         let mut backoff = Backoff::new();
         let unknown = match attempt().await {
             Err(error) if has_key && error.outcome() == Outcome::Unknown => error,
@@ -344,15 +344,15 @@ impl Backoff {
     }
 }
 
-fn revision(answer: &Answer) -> Option<u64> {
-    answer.header(REVISION)?.parse().ok()
+fn revision(response: &Response) -> Option<u64> {
+    response.header(REVISION)?.parse().ok()
 }
 
-fn committed(answer: &Answer) -> Result<Committed, Error> {
-    match (answer.header(ETAG.as_str()), revision(answer)) {
+fn committed(response: &Response) -> Result<Committed, Error> {
+    match (response.header(ETAG.as_str()), revision(response)) {
         (Some(etag), Some(revision)) => Ok(Committed { etag, revision }),
         _ => Err(Error::Malformed {
-            node: answer.node.clone(),
+            node: response.node.clone(),
             what: "the revision of a key in a `linearizable` bucket",
         }),
     }

@@ -1,4 +1,4 @@
-//! The ring as a node shows it (`GET /ring`), and the owners of a key computed from it.
+//! The ring as a node reports it (`GET /ring`), and the replicas of a key computed from it.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,34 +13,34 @@ use utoipa::ToSchema;
 use crate::api::{RingRegion, RingRegions};
 use crate::text::Text;
 
-/// `GET /ring`.
+/// The response of `GET /ring`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RingView {
     /// Identity of the cluster.
     #[serde(default)]
     pub cluster: String,
-    /// Identity of the node that answered.
+    /// Identity of the responding node.
     #[serde(default)]
     pub node: String,
     /// Version of the configuration.
     pub config_version: u64,
-    /// Version of the configuration that last touched the ring.
+    /// Version of the configuration that last changed the ring.
     pub ring_version: u64,
     /// Number of partitions as a power of two.
     pub partition_bits: u8,
-    /// Seed of the token hash; 16 hexadecimal digits in JSON, whose numbers lose bits in many languages.
+    /// Seed of the token hash. JSON carries it as 16 hexadecimal digits, because many languages round large numbers.
     #[serde(with = "hexadecimal")]
     pub token_seed: u64,
-    /// A change of the ring is under way.
+    /// Whether a ring change is running.
     #[serde(default)]
     pub changing: bool,
-    /// Members of the ring that serves, and those that are joining it.
+    /// Members of the current ring, and joining nodes.
     pub members: Vec<RingMember>,
     /// Buckets, in order of their names.
     #[serde(default)]
     pub buckets: Vec<RingBucket>,
-    /// Who owns each partition, by the number of replicas; where none is for a bucket's, owners are computed
-    /// from the members.
+    /// Replica placement by replica count. Without a table for a bucket's count, its placement is computed from the
+    /// members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<RingTable>,
 }
@@ -212,7 +212,7 @@ pub struct CopyView {
 }
 
 impl VerifyView {
-    /// The key.
+    /// Returns the key with its encoding.
     #[must_use]
     pub fn key(&self) -> Text {
         Text::from_json(self.key.clone(), self.encoding.as_deref())
@@ -220,7 +220,7 @@ impl VerifyView {
 }
 
 impl OwnersView {
-    /// The key.
+    /// Returns the key with its encoding.
     #[must_use]
     pub fn key(&self) -> Text {
         Text::from_json(self.key.clone(), self.encoding.as_deref())
@@ -230,7 +230,7 @@ impl OwnersView {
 mod hexadecimal {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    // serde hands the field over by reference.
+    // serde passes the field by reference.
     #[allow(clippy::trivially_copy_pass_by_ref)]
     pub(super) fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{number:016x}"))
@@ -242,7 +242,7 @@ mod hexadecimal {
     }
 }
 
-/// The ring with its tables.
+/// The ring with its placement tables.
 #[derive(Debug)]
 pub(crate) struct Routes {
     config: Config,
@@ -279,7 +279,7 @@ impl Routes {
         };
         let tables: Result<Vec<OwnerTable>, ConfigError> = view.tables.iter().map(table).collect();
         let config = Config {
-            // Neither takes part in placement.
+            // Neither affects placement.
             cluster: ClusterId(0),
             secret: Secret([0; 32]),
             version: ConfigVersion(view.config_version),
@@ -327,7 +327,7 @@ impl Routes {
         &self.ring
     }
 
-    /// Data addresses of a key's owners, in order of preference; nothing for a bucket that is not known.
+    /// Returns the data addresses of a key's replicas in order of preference; none for an unknown bucket.
     pub(crate) fn owners(&self, bucket: &str, key: &[u8]) -> Vec<&str> {
         let Some(bucket) = self.config.bucket(bucket) else {
             return Vec::new();
@@ -378,7 +378,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn owners_are_those_that_the_nodes_compute() {
+    fn replicas_match_those_that_nodes_compute() {
         let view = view(5);
         let routes = Routes::compute(&view).expect("valid");
         let owners = routes.owners("default", b"hello");
@@ -395,7 +395,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn owners_that_the_cluster_has_written_down_are_believed() {
+    fn stored_tables_override_computed_placement() {
         let mut view = view(5);
         let computed = Routes::compute(&view).expect("valid");
         let ring = computed
@@ -420,7 +420,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_ring_that_makes_no_sense_is_refused() {
+    fn invalid_ring_is_rejected() {
         let mut broken = view(2);
         broken.members[0].id = "not hexadecimal".into();
         broken.members[1].id = "neither".into();
@@ -444,7 +444,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_that_is_joining_owns_nothing_yet() {
+    fn joining_node_holds_no_replicas() {
         let mut joining = view(4);
         joining.members[3].state = "joining".into();
         let routes = Routes::compute(&joining).expect("valid");

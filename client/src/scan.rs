@@ -8,12 +8,12 @@ use http::{Method, StatusCode};
 use torc_ring::Quorum;
 
 use crate::api;
-use crate::call::{Operation, Repeat};
-use crate::client::{Client, found};
+use crate::call::{Operation, Retry};
+use crate::client::{Client, require_found};
 use crate::error::Error;
 use crate::options::WriteOptions;
 use crate::text::{Text, encode};
-use crate::transport::{Answer, Call};
+use crate::transport::{Call, Response};
 
 /// The options of [`Client::scan`]. Start from [`ScanOptions::prefix`] or the default.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +37,7 @@ pub struct ScanOptions {
     pub cursor: Option<String>,
     /// Replicas to read; the bucket's default otherwise.
     pub r: Option<Quorum>,
-    /// The time for a page; the client's default otherwise.
+    /// The timeout of a page; the client's default otherwise.
     pub deadline: Option<Duration>,
     /// Sends `etag=content`: the page's ETag covers only its keys and, with [`Self::values`], their
     /// values, so [`Client::watch_scan`] ignores TTL renewals.
@@ -104,11 +104,11 @@ impl Client {
     ) -> Result<Option<Scanned>, Error> {
         let mut operation = self.scan_operation(bucket, options);
         operation.wait_for_change(etag, wait)?;
-        let answer = self.run(&operation, None).await?;
-        if answer.status == StatusCode::NOT_MODIFIED {
+        let response = self.run(&operation, None).await?;
+        if response.status == StatusCode::NOT_MODIFIED {
             return Ok(None);
         }
-        scanned(answer).map(Some)
+        scanned(response).map(Some)
     }
 
     /// Deletes one bounded step of the keys with this prefix, which must not be empty. Call it again with
@@ -127,18 +127,18 @@ impl Client {
             method: Method::DELETE,
             ..Call::get(format!("/kv/{}", encode(bucket.as_bytes())))
         };
-        let mut operation = self.operation(call, Repeat::IfNotWritten);
+        let mut operation = self.operation(call, Retry::IfNotWritten);
         operation.hedge_after = None;
         operation.deadline = options.deadline.unwrap_or(operation.deadline);
         operation.query.push_bytes("prefix", prefix);
         operation.query.push_some("cursor", cursor);
         operation.query.push_some("w", options.w);
-        found(self.run(&operation, None).await?)?.json("the result of a prefix delete")
+        require_found(self.run(&operation, None).await?)?.json("the result of a prefix delete")
     }
 
     fn scan_operation(&self, bucket: &str, options: &ScanOptions) -> Operation {
         let call = Call::get(format!("/kv/{}", encode(bucket.as_bytes())));
-        let mut operation = self.operation(call, Repeat::Freely);
+        let mut operation = self.operation(call, Retry::Always);
         // A large page is slow on any node.
         operation.hedge_after = None;
         operation.deadline = options.deadline.unwrap_or(operation.deadline);
@@ -157,9 +157,9 @@ impl Client {
     }
 }
 
-fn scanned(answer: Answer) -> Result<Scanned, Error> {
-    let answer = found(answer)?;
-    let page: api::ScanPage = answer.json("a list of keys")?;
+fn scanned(response: Response) -> Result<Scanned, Error> {
+    let response = require_found(response)?;
+    let page: api::ScanPage = response.json("a list of keys")?;
     let decode =
         |text: &str, encoding: Option<&str>| Text::from_json(text.to_owned(), encoding).bytes();
     let key = |entry: api::ScanKey| {
@@ -180,10 +180,10 @@ fn scanned(answer: Answer) -> Result<Scanned, Error> {
             keys,
             prefixes,
             cursor: page.cursor,
-            etag: answer.header(ETAG.as_str()),
+            etag: response.header(ETAG.as_str()),
         }),
         _ => Err(Error::Malformed {
-            node: answer.node,
+            node: response.node,
             what: "a list of keys in base64",
         }),
     }

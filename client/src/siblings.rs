@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::options::{ReadOptions, WriteOptions};
 use crate::problem::Problem;
 use crate::text::Text;
-use crate::transport::Answer;
+use crate::transport::Response;
 
 /// All concurrent values of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,9 +63,9 @@ impl Client {
     ) -> Result<Option<Siblings>, Error> {
         let mut operation = self.siblings_operation(bucket, key, options);
         operation.wait_for_change(etag.unwrap_or("\"none\""), wait)?;
-        let answer = self.run(&operation, Some((bucket, key))).await?;
-        let is_unchanged = answer.status == StatusCode::NOT_MODIFIED;
-        (!is_unchanged).then(|| siblings(answer)).transpose()
+        let response = self.run(&operation, Some((bucket, key))).await?;
+        let is_unchanged = response.status == StatusCode::NOT_MODIFIED;
+        (!is_unchanged).then(|| siblings(response)).transpose()
     }
 
     fn siblings_operation(&self, bucket: &str, key: &[u8], options: &ReadOptions) -> Operation {
@@ -105,33 +105,33 @@ impl Client {
     }
 }
 
-fn siblings(answer: Answer) -> Result<Siblings, Error> {
-    if answer.status != StatusCode::MULTIPLE_CHOICES {
-        return read(answer).map(|read| Siblings {
+fn siblings(response: Response) -> Result<Siblings, Error> {
+    if response.status != StatusCode::MULTIPLE_CHOICES {
+        return read(response).map(|read| Siblings {
             values: read.value.into_iter().collect(),
             context: read.context,
         });
     }
-    let document: api::Siblings = answer.json("a list of siblings")?;
+    let document: api::Siblings = response.json("a list of siblings")?;
     let values = document
         .siblings
         .into_iter()
-        .map(|sibling| decode(&answer, sibling));
+        .map(|sibling| decode(&response, sibling));
     Ok(Siblings {
         values: values.collect::<Result<_, _>>()?,
         context: Some(document.context),
     })
 }
 
-fn decode(answer: &Answer, sibling: api::Sibling) -> Result<Value, Error> {
+fn decode(response: &Response, sibling: api::Sibling) -> Result<Value, Error> {
     let bytes = Text::from_json(sibling.value, Some(&sibling.encoding))
         .bytes()
         .ok_or_else(|| Error::Malformed {
-            node: answer.node.clone(),
+            node: response.node.clone(),
             what: "a sibling in base64",
         })?;
     let meta = Meta {
-        etag: answer.header(ETAG.as_str()),
+        etag: response.header(ETAG.as_str()),
         content_type: Some(sibling.content_type).filter(|media| !media.is_empty()),
         last_modified: None,
         length: Some(bytes.len() as u64),
@@ -141,10 +141,10 @@ fn decode(answer: &Answer, sibling: api::Sibling) -> Result<Value, Error> {
 }
 
 /// Returns the error of a call that can return only one value.
-pub(crate) fn unexpected(answer: Answer) -> Error {
+pub(crate) fn unexpected(response: Response) -> Error {
     let detail = b"the key has several concurrent values; read them with get_siblings";
     Error::Refused {
-        node: answer.node,
-        problem: Box::new(Problem::read(answer.status, None, detail)),
+        node: response.node,
+        problem: Box::new(Problem::read(response.status, None, detail)),
     }
 }

@@ -1,4 +1,4 @@
-//! One verdict on a cluster, from what one node sees and what the others report to it.
+//! The health verdict on a cluster, from one node's view and the other nodes' reports to it.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,54 +13,54 @@ use crate::text::plural;
 /// The lag from which a region counts as behind. Writes in flight cause less.
 const BEHIND_SECONDS: u64 = 10;
 
-/// Whether the cluster does what it promises.
+/// The overall health of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Every member is alive, and nothing waits.
+    /// Every member is alive, and nothing is pending.
     Healthy,
-    /// Every key can be read and written with r = w = quorum, but something is amiss.
+    /// Every key can be read and written with r = w = quorum, but there is a problem.
     Degraded,
     /// Some keys cannot be read or written with r = w = quorum.
     Unavailable,
 }
 
-/// What `torc status` shows. Its JSON is an interface.
+/// The output of `torc status`. Its JSON format is a public interface.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// In one word.
+    /// The overall health.
     pub verdict: Verdict,
-    /// Why it is not healthy; whole sentences.
+    /// The reasons that the cluster is not healthy, as complete sentences.
     pub reasons: Vec<String>,
-    /// How many further nodes may fail, whichever, with every key still read and written at
-    /// r = w = quorum.
+    /// The number of additional nodes, whichever they are, that may fail while every key can still be read and written
+    /// with r = w = quorum.
     pub failures_survived: u32,
-    /// The node that this was seen from.
+    /// The node whose view this is.
     pub seen_from: String,
     /// Version of the configuration.
     pub config_version: u64,
-    /// What moves, while the ring changes.
+    /// The running ring change, if any.
     pub change: Option<ChangeStatus>,
-    /// Seconds since which the least verified copy of any live node is known to agree with its other owners'.
+    /// Seconds since anti-entropy verified the least recently verified replica of any live node.
     pub agreement_age_seconds: Option<f64>,
     /// Members, in order of their names.
     pub nodes: Vec<NodeStatus>,
 }
 
-/// A change of the ring that is running, in a [`Status`].
+/// A running ring change, in a [`Status`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeStatus {
     /// `proposing`, `moving` or `switching`.
     pub phase: String,
-    /// Partitions that are complete, all nodes together.
+    /// Completed partitions, summed over all nodes.
     pub done: u64,
-    /// Partitions that have to be.
+    /// Partitions to complete in total.
     pub total: u64,
     /// Bytes received.
     pub bytes: u64,
-    /// About how many seconds it will take on; `None` while that cannot be told.
+    /// The estimated remaining seconds; `None` while there is no estimate.
     pub seconds_left: Option<u64>,
-    /// Names of the nodes that are not complete.
+    /// Names of the nodes that have not finished.
     pub waits_for: Vec<String>,
 }
 
@@ -93,13 +93,13 @@ pub struct NodeStatus {
     pub alive: bool,
     /// Share of all replicas, 0..=1.
     pub share: f64,
-    /// Writes that the node which answered keeps for it.
+    /// Hints that the responding node holds for it.
     pub hints_waiting: u64,
-    /// Their bytes.
+    /// Size of those hints in bytes.
     pub hint_bytes: u64,
-    /// HTTP requests that it answers a second; `None` before it has told.
+    /// HTTP requests that it serves per second; `None` until it has reported them.
     pub requests_per_second: Option<u64>,
-    /// Bytes that its store takes on disk; likewise.
+    /// Size of its store on disk in bytes; `None` until it has reported it.
     pub disk_bytes: Option<u64>,
 }
 
@@ -116,7 +116,7 @@ pub struct StatusReport {
 }
 
 impl StatusReport {
-    /// Judges what a node shows.
+    /// Computes the status from one node's view.
     #[must_use]
     pub fn judge(
         ring: &RingReport,
@@ -139,7 +139,8 @@ impl StatusReport {
 }
 
 impl Status {
-    /// Judges what a node of a cluster without regions shows. [`StatusReport::judge`] works for any cluster.
+    /// Computes the status from one node's view of a cluster without regions. [`StatusReport::judge`] works for any
+    /// cluster.
     #[must_use]
     pub fn judge(
         ring: &RingView,
@@ -162,7 +163,7 @@ impl Status {
         let change = change.filter(|seen| !seen.is_idle()).map(Into::into);
         let nodes = nodes(ring, cluster);
         let (spare, margin) = sets.map_or((None, 0), |sets| spare(ring, &sets, cluster, &nodes));
-        let mut reasons = dead_nodes(&nodes, regions, &cluster.findings);
+        let mut reasons = dead_node_reasons(&nodes, regions, &cluster.findings);
         let recovering = ring.members.iter().filter(|m| m.state == RECOVERING);
         for member in recovering {
             reasons.push(format!(
@@ -176,12 +177,12 @@ impl Status {
         } else if spare.is_none_or(|spare| spare < 0) {
             reasons.push("Some keys have too few live replicas for a quorum.".to_owned());
         }
-        let few = ring
+        let under_replicated = ring
             .buckets
             .iter()
             // With regions, a finding names the one that is too small.
 .filter(|bucket| regions.is_empty() && usize::from(bucket.n) > nodes.len());
-        for bucket in few {
+        for bucket in under_replicated {
             reasons.push(format!(
                 "Bucket `{}` needs {} replicas, but the cluster has {}.",
                 bucket.name,
@@ -194,10 +195,10 @@ impl Status {
             let hints = plural(waiting, "hint");
             reasons.push(format!("{hints} pending for nodes that missed writes."));
         }
-        reasons.extend(regions.iter().filter_map(behind));
-        let here = &cluster.seen_from.name;
+        reasons.extend(regions.iter().filter_map(lag_reason));
+        let own_name = &cluster.seen_from.name;
         if let Some(reason) = &cluster.not_ready {
-            reasons.push(format!("{here} is not ready: {reason}."));
+            reasons.push(format!("{own_name} is not ready: {reason}."));
         }
         let is_alive = |name: &str| nodes.iter().any(|node| node.alive && node.name == name);
         for finding in cluster.findings.iter().filter(|finding| finding.unhealthy) {
@@ -207,30 +208,30 @@ impl Status {
                 reasons.push(finding.message.clone());
             }
         }
-        // What others have told is a few seconds old.
-        let told = cluster.nodes.iter().filter_map(|told| {
-            let mut living = nodes.iter().filter(|node| node.alive);
-            Some((&living.find(|node| node.id == told.member.id)?.name, told))
+        // The other nodes' reports are a few seconds old.
+        let reports = cluster.nodes.iter().filter_map(|report| {
+            let mut live = nodes.iter().filter(|node| node.alive);
+            Some((&live.find(|node| node.id == report.member.id)?.name, report))
         });
-        let told: Vec<(&String, &ClusterNode)> = told.collect();
-        let others = told
+        let reports: Vec<(&String, &ClusterNode)> = reports.collect();
+        let others = reports
             .iter()
-            .filter(|(name, told)| *name != here && told.disk_full == Some(true));
+            .filter(|(name, report)| *name != own_name && report.disk_full == Some(true));
         let full = others.map(|(name, _)| *name);
-        for name in full.chain(cluster.disk_full.then_some(here)) {
+        for name in full.chain(cluster.disk_full.then_some(own_name)) {
             reasons.push(format!("The disk of {name} is full: it refuses writes. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed only once they are collected, which takes a few minutes (plus queue.lifetime with a queue) and needs every member."));
         }
         if cluster.clock_trusted == Some(false) {
             reasons.push(format!(
-                "The clock of {here} exceeds the allowed drift: it refuses new writes."
+                "The clock of {own_name} exceeds the allowed drift: it refuses new writes."
             ));
         }
         if ring.changing {
-            reasons.push(moving(change.as_ref()));
+            reasons.push(change_reason(change.as_ref()));
         }
-        let ages = told
+        let ages = reports
             .iter()
-            .filter_map(|(_, told)| told.agreement_age_seconds);
+            .filter_map(|(_, report)| report.agreement_age_seconds);
         let oldest = ages
             .map(|seconds| seconds as f64)
             .chain(agreement_age_seconds);
@@ -244,7 +245,7 @@ impl Status {
             verdict,
             reasons,
             failures_survived: margin,
-            seen_from: here.clone(),
+            seen_from: own_name.clone(),
             config_version: ring.config_version,
             change,
             agreement_age_seconds: oldest.reduce(f64::max),
@@ -282,7 +283,11 @@ fn nodes(ring: &RingView, cluster: &ClusterView) -> Vec<NodeStatus> {
 }
 
 /// Returns a sentence about each dead node, unless a finding covers its whole region.
-fn dead_nodes(nodes: &[NodeStatus], regions: &[RegionStatus], findings: &[Finding]) -> Vec<String> {
+fn dead_node_reasons(
+    nodes: &[NodeStatus],
+    regions: &[RegionStatus],
+    findings: &[Finding],
+) -> Vec<String> {
     let is_reported = findings
         .iter()
         .any(|it| it.kind == Finding::REGION_UNREACHABLE);
@@ -298,14 +303,14 @@ fn dead_nodes(nodes: &[NodeStatus], regions: &[RegionStatus], findings: &[Findin
 }
 
 /// Returns a sentence about a region that lacks writes, unless a dead node explains it.
-fn behind(region: &RegionStatus) -> Option<String> {
+fn lag_reason(region: &RegionStatus) -> Option<String> {
     let (name, lag) = (&region.name, region.lag_seconds);
     (lag >= BEHIND_SECONDS && region.alive == region.nodes.len())
         .then(|| format!("Region {name} is {lag} s behind: its `local` reads may miss writes."))
 }
 
-/// One sentence about a change that is running.
-fn moving(change: Option<&ChangeStatus>) -> String {
+/// Returns a sentence about a running ring change.
+fn change_reason(change: Option<&ChangeStatus>) -> String {
     let Some(change) = change else {
         return "The ring is changing.".to_owned();
     };
@@ -362,7 +367,7 @@ mod tests {
     use crate::ring::tests::view;
 
     #[test]
-    fn a_whole_cluster_is_healthy_and_survives_what_its_quorums_allow() {
+    fn full_cluster_is_healthy_and_tolerates_one_failure() {
         let status = Status::judge(&view(3), &ClusterView::default(), None, None);
         assert_eq!(
             (status.verdict, status.failures_survived),
@@ -372,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_node_degrades_and_a_second_one_stops_some_keys() {
+    fn one_dead_node_degrades_and_two_make_keys_unavailable() {
         let mut ring = view(3);
         ring.members[1].alive = false;
         let status = Status::judge(&ring, &ClusterView::default(), None, None);
@@ -419,7 +424,7 @@ mod tests {
         }
     }
 
-    /// Judges two regions of three nodes, as node-1 sees them.
+    /// Returns the verdict and tolerated failures for two regions of three nodes, as node-1 sees them.
     fn two_regions(quorum: &str, dead: &[usize]) -> (Verdict, u32) {
         let mut ring = view(6);
         ring.buckets[0].n = 6;
@@ -487,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_without_buckets_says_what_is_missing() {
+    fn missing_buckets_are_reported() {
         let mut ring = view(3);
         ring.buckets.clear();
         let status = Status::judge(&ring, &ClusterView::default(), None, None);
@@ -496,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_recovers_is_named_and_counts_for_no_read() {
+    fn recovering_node_is_reported_and_excluded_from_reads() {
         let mut ring = view(3);
         ring.members[1].state = RECOVERING.into();
         let status = Status::judge(&ring, &ClusterView::default(), None, None);
@@ -515,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_hints_and_too_few_nodes_are_named() {
+    fn pending_hints_and_too_few_nodes_are_reported() {
         let cluster = ClusterView {
             nodes: vec![ClusterNode {
                 member: view(2).members[0].clone(),
@@ -531,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn what_other_nodes_have_told_counts_while_they_live() {
+    fn only_reports_of_live_nodes_count() {
         let mut ring = view(3);
         ring.members[2].alive = false;
         let node = |id: u64, age: u64| ClusterNode {
@@ -562,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_change_is_told_with_what_it_waits_for() {
+    fn running_change_lists_unfinished_nodes() {
         let text = r#"{"phase":"moving","config_version":4,"ring_version":4,"plan":null,"last":null,"waiting":[],
             "nodes":[{"id":"4","name":"node-4","role":"joins","silent_ms":3,"config_version":4,
                "progress":{"covered":false,"done":5,"total":15,"bytes":1572864}}]}"#;
@@ -581,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn the_json_of_a_status_is_an_interface() {
+    fn status_json_is_stable() {
         let status = Status::judge(&view(1), &ClusterView::default(), None, None);
         let expected = concat!(
             r#"{"verdict":"degraded","reasons":["Bucket `default` needs 3 replicas, but the cluster has 1 node."],"#,

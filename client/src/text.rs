@@ -8,7 +8,7 @@ use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
 
-/// All but what RFC 3986 calls unreserved. Slashes are encoded too: proxies merge them otherwise.
+/// All characters except those that RFC 3986 calls unreserved. Slashes are encoded too, or proxies would merge them.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -16,7 +16,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 pub(crate) fn encode(bytes: &[u8]) -> String {
-    // These two would be taken for steps in a path.
+    // These two would be treated as relative path segments.
     match bytes {
         b"." => "%2E".to_owned(),
         b".." => "%2E%2E".to_owned(),
@@ -42,7 +42,7 @@ pub struct Text {
 }
 
 impl Text {
-    /// As text where it is UTF-8.
+    /// Encodes bytes as text if they are UTF-8, and as base64 otherwise.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
@@ -61,7 +61,7 @@ impl Text {
         }
     }
 
-    /// The bytes; `None` where it is no base64 although it says so.
+    /// Returns the decoded bytes, or `None` if the base64 is invalid.
     #[must_use]
     pub fn bytes(&self) -> Option<Bytes> {
         if self.is_base64 {

@@ -11,17 +11,17 @@ use serde::Deserialize;
 
 pub use self::function::Transaction;
 use crate::batch::{BatchLine, BatchReply};
-use crate::call::Repeat;
-use crate::client::{Client, found, header_value};
+use crate::call::Retry;
+use crate::client::{Client, header_value, require_found};
 use crate::error::Error;
 use crate::register::IDEMPOTENCY_KEY;
 use crate::text::{Text, encode};
-use crate::transport::{Answer, Call};
+use crate::transport::{Call, Response};
 
 /// Options of [`Client::transact`].
 #[derive(Clone, Debug, Default)]
 pub struct TransactOptions {
-    /// Time for the request; the client's default otherwise.
+    /// The timeout of the request; the client's default otherwise.
     pub deadline: Option<Duration>,
     /// A unique name for this transaction. With it the client retries after an unknown outcome, for up to 30 s and
     /// on other nodes, and the transaction takes effect at most once. The deadline then applies to each attempt.
@@ -58,7 +58,7 @@ impl Error {
     }
 }
 
-/// The members of an operation that decide where it is sent, and whether it may be repeated.
+/// The fields of an operation that decide where it is sent, and whether it may be retried.
 #[derive(Deserialize)]
 struct Head {
     op: String,
@@ -137,23 +137,23 @@ impl Client {
             body: format!(r#"{{"ops":[{}]}}"#, lines.join(",")).into(),
         };
         let writes = heads.iter().any(Head::writes);
-        let mut operation = self.operation(call, Repeat::IfNotWritten);
+        let mut operation = self.operation(call, Retry::IfNotWritten);
         operation.deadline = options.deadline.unwrap_or(operation.deadline);
         // A replica of the first key saves a hop at the commit point.
         let first = heads.first().and_then(Head::key);
-        let place = first.as_deref().map(|key| (bucket, key));
-        let answer = if writes {
-            self.run_once(&operation, place).await?
+        let routing_key = first.as_deref().map(|key| (bucket, key));
+        let response = if writes {
+            self.run_once(&operation, routing_key).await?
         } else {
-            operation.repeat = Repeat::Freely;
+            operation.retry = Retry::Always;
             operation.hedge_after = self.config().hedge_after;
-            found(self.run(&operation, place).await?)?
+            require_found(self.run(&operation, routing_key).await?)?
         };
-        transacted(&answer, lines.len())
+        transacted(&response, lines.len())
     }
 }
 
-fn transacted(answer: &Answer, count: usize) -> Result<Transacted, Error> {
+fn transacted(response: &Response, count: usize) -> Result<Transacted, Error> {
     const EXPECTED: &str = "one result for each operation";
     #[derive(Deserialize)]
     struct Body {
@@ -161,12 +161,12 @@ fn transacted(answer: &Answer, count: usize) -> Result<Transacted, Error> {
         #[serde(default)]
         replayed: bool,
     }
-    let Body { results, replayed } = answer.json(EXPECTED)?;
+    let Body { results, replayed } = response.json(EXPECTED)?;
     match results {
         Some(results) if results.len() == count => Ok(Transacted::Committed(results)),
         None if replayed => Ok(Transacted::Replayed),
         _ => Err(Error::Malformed {
-            node: answer.node.clone(),
+            node: response.node.clone(),
             what: EXPECTED,
         }),
     }

@@ -1,9 +1,9 @@
-//! One request to one node over pooled connections, with a deadline and a limit on the answer.
+//! Sends one request to one node over pooled connections, with a deadline and a limit on the response size.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client as HyperClient;
@@ -15,7 +15,7 @@ use crate::error::{Cause, Error};
 use crate::nodes::Node;
 use crate::options::ClientConfig;
 
-/// What is to be sent; each attempt makes its own request of it.
+/// A request template, from which each attempt builds its own HTTP request.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) method: Method,
@@ -35,16 +35,16 @@ impl Call {
     }
 }
 
-/// An answer, whatever it says.
+/// A complete response of any status.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) node: String,
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn header(&self, name: &str) -> Option<String> {
         self.headers.get(name)?.to_str().ok().map(str::to_owned)
     }
@@ -77,7 +77,7 @@ impl Transport {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(config.idle_timeout)
             .pool_max_idle_per_host(config.idle_connections_max)
-            // Only for requests of which nothing was written, on a pooled connection that had been closed.
+            // Retries only requests of which no byte was sent, because their pooled connection had been closed.
             .retry_canceled_requests(true)
             .build(credentials.connector(connector));
         Self {
@@ -87,13 +87,13 @@ impl Transport {
         }
     }
 
-    /// Sends and reads the whole answer.
+    /// Sends a request and reads the whole response.
     pub(crate) async fn send(
         &self,
         node: &Node,
         call: &Call,
-        time: Duration,
-    ) -> Result<Answer, SendError> {
+        timeout: Duration,
+    ) -> Result<Response, SendError> {
         let uri = format!(
             "{}://{}{}",
             self.credentials.scheme(),
@@ -121,11 +121,11 @@ impl Transport {
             })?;
             self.collect(node, response).await
         };
-        let result = tokio::time::timeout(time, exchange)
+        let result = tokio::time::timeout(timeout, exchange)
             .await
-            .unwrap_or(Err(Cause::Deadline(time)));
+            .unwrap_or(Err(Cause::Deadline(timeout)));
         match &result {
-            Ok(_) => node.on_answer(),
+            Ok(_) => node.on_response(),
             Err(_) => node.on_failure(Instant::now()),
         }
         result.map_err(SendError::Failed)
@@ -134,8 +134,8 @@ impl Transport {
     async fn collect(
         &self,
         node: &Node,
-        response: Response<hyper::body::Incoming>,
-    ) -> Result<Answer, Cause> {
+        response: http::Response<hyper::body::Incoming>,
+    ) -> Result<Response, Cause> {
         let (head, body) = response.into_parts();
         if let Some(Ok(region)) = head.headers.get("x-torc-region").map(HeaderValue::to_str) {
             node.set_region(region);
@@ -148,7 +148,7 @@ impl Transport {
                 Cause::Broken(error)
             }
         })?;
-        Ok(Answer {
+        Ok(Response {
             node: node.authority().to_owned(),
             status: head.status,
             headers: head.headers,
@@ -157,11 +157,11 @@ impl Transport {
     }
 }
 
-/// Why there is no answer.
+/// The reason that there is no response.
 #[derive(Debug)]
 pub(crate) enum SendError {
-    /// No node could be sent this.
+    /// The request is invalid, so it cannot be sent to any node.
     Unsendable(http::Error),
-    /// This node did not answer.
+    /// This node did not respond.
     Failed(Cause),
 }

@@ -1,16 +1,16 @@
-//! The client against nodes that do as they are told.
+//! Tests of the client against scripted fake nodes.
 
 mod fake;
 
 use std::time::{Duration, Instant};
 
-use fake::{Act, FakeNode, nobody, problem};
+use fake::{Action, FakeNode, problem, unused_address};
 use torc_client::{
     Admin, BatchOp, Client, ClientConfig, Error, ListOptions, Outcome, Quorum, ReadOptions,
     Routing, Watched, WriteOptions,
 };
 
-/// A client that asks the nodes in turn; which one begins is drawn at random.
+/// Creates a round-robin client, which starts at a random node.
 fn client(nodes: &[String], change: impl FnOnce(&mut ClientConfig)) -> Client {
     let mut config = ClientConfig::new(nodes.to_vec());
     config.routing = Routing::InTurn;
@@ -19,19 +19,19 @@ fn client(nodes: &[String], change: impl FnOnce(&mut ClientConfig)) -> Client {
     Client::new(config).expect("client")
 }
 
-async fn stored(client: &Client) -> Result<torc_client::Written, Error> {
+async fn put_key(client: &Client) -> Result<torc_client::Written, Error> {
     client
         .put("default", b"k", "v", &WriteOptions::default())
         .await
 }
 
 #[tokio::test]
-async fn what_is_asked_and_answered_goes_over_the_wire_unchanged() {
+async fn requests_and_responses_cross_the_wire_unchanged() {
     let headers = "etag: \"7\"\r\nx-torc-context: ctx\r\ncontent-type: text/plain\r\nx-torc-superseded: true\r\n";
     let headers_for = headers.to_owned();
     let node = FakeNode::start(move |line| match line.split(' ').next() {
-        Some("PUT" | "DELETE") => Act::Answer(204, headers_for.clone(), String::new()),
-        _ => Act::Answer(200, headers_for.clone(), "value".into()),
+        Some("PUT" | "DELETE") => Action::Respond(204, headers_for.clone(), String::new()),
+        _ => Action::Respond(200, headers_for.clone(), "value".into()),
     })
     .await;
     let client = client(&[node.name()], |_| {});
@@ -58,7 +58,7 @@ async fn what_is_asked_and_answered_goes_over_the_wire_unchanged() {
         .await
         .expect("get");
     assert_eq!(read.context.as_deref(), Some("ctx"));
-    let value = read.value.expect("there");
+    let value = read.value.expect("a value");
     assert_eq!(
         (value.bytes.as_ref(), value.meta.content_type.as_deref()),
         (&b"value"[..], Some("text/plain"))
@@ -73,8 +73,8 @@ async fn what_is_asked_and_answered_goes_over_the_wire_unchanged() {
         .await
         .expect("delete");
 
-    let asked = node.asked();
-    let lines: Vec<&str> = asked.iter().map(|(line, ..)| line.as_str()).collect();
+    let requests = node.requests();
+    let lines: Vec<&str> = requests.iter().map(|(line, ..)| line.as_str()).collect();
     assert_eq!(
         lines,
         [
@@ -84,7 +84,7 @@ async fn what_is_asked_and_answered_goes_over_the_wire_unchanged() {
             "DELETE /kv/default/a"
         ]
     );
-    let (_, head, body) = &asked[0];
+    let (_, head, body) = &requests[0];
     assert_eq!(body, b"v\0");
     assert!(
         head.contains("x-torc-context: before") && head.contains("content-type: text/plain"),
@@ -102,10 +102,10 @@ async fn what_is_asked_and_answered_goes_over_the_wire_unchanged() {
 }
 
 #[tokio::test]
-async fn a_missing_key_is_no_error_and_a_missing_bucket_is_one() {
+async fn missing_bucket_is_an_error_but_missing_key_is_not() {
     let node = FakeNode::start(|line| match problem(404, "no-such-key", None) {
-        Act::Answer(status, _, body) if line.contains("/default/") => {
-            Act::Answer(status, "x-torc-context: deleted\r\n".into(), body)
+        Action::Respond(status, _, body) if line.contains("/default/") => {
+            Action::Respond(status, "x-torc-context: deleted\r\n".into(), body)
         }
         _ => problem(404, "no-such-bucket", None),
     })
@@ -114,7 +114,7 @@ async fn a_missing_key_is_no_error_and_a_missing_bucket_is_one() {
     let read = client
         .get("default", b"k", &ReadOptions::default())
         .await
-        .expect("an answer");
+        .expect("a response");
     assert_eq!(
         (read.value, read.context.as_deref()),
         (None, Some("deleted"))
@@ -134,26 +134,29 @@ async fn a_missing_key_is_no_error_and_a_missing_bucket_is_one() {
 
 #[tokio::test]
 async fn a_refused_connection_sends_reads_and_writes_to_the_next_node() {
-    let node = FakeNode::answering(204, "", "").await;
-    let client = client(&[nobody().await, node.name()], |_| {});
+    let node = FakeNode::responding(204, "", "").await;
+    let client = client(&[unused_address().await, node.name()], |_| {});
     for _ in 0..4 {
-        stored(&client)
+        put_key(&client)
             .await
-            .expect("stored by the node that is there");
+            .expect("stored by the reachable node");
         client
             .delete("default", b"k", &WriteOptions::default())
             .await
             .expect("deleted");
     }
-    assert_eq!(node.asked().len(), 8);
+    assert_eq!(node.requests().len(), 8);
 }
 
 #[tokio::test]
-async fn nobody_there_means_nothing_written() {
-    let client = client(&[nobody().await, nobody().await], |config| {
-        config.attempts_max = 3;
-    });
-    let error = stored(&client).await.expect_err("nobody");
+async fn unreachable_nodes_mean_not_written() {
+    let client = client(
+        &[unused_address().await, unused_address().await],
+        |config| {
+            config.attempts_max = 3;
+        },
+    );
+    let error = put_key(&client).await.expect_err("no node listens");
     assert!(
         matches!(error, Error::Unreachable { tried: 3, .. }),
         "{error}"
@@ -164,49 +167,49 @@ async fn nobody_there_means_nothing_written() {
 }
 
 #[tokio::test]
-async fn a_write_that_was_sent_is_not_repeated_blindly() {
-    for act in [
-        Act::HangUp,
-        Act::Silence,
+async fn sent_write_is_not_retried_blindly() {
+    for action in [
+        Action::HangUp,
+        Action::Hang,
         problem(503, "quorum", Some("unknown")),
         problem(500, "bug", None),
     ] {
-        let shown = format!("{act:?}");
+        let label = format!("{action:?}");
         let nodes = [
             FakeNode::start({
-                let act = act.clone();
-                move |_| act.clone()
+                let action = action.clone();
+                move |_| action.clone()
             })
             .await,
-            FakeNode::start(move |_| act.clone()).await,
+            FakeNode::start(move |_| action.clone()).await,
         ];
         let names = nodes.clone().map(|node| node.name());
         let client = client(&names, |config| {
             config.deadline = Duration::from_millis(200);
         });
-        let error = stored(&client).await.expect_err("no");
-        assert_eq!(error.outcome(), Outcome::Unknown, "{shown}: {error}");
-        assert!(error.is_clusters_fault(), "{shown}");
-        let asked: usize = nodes.iter().map(|node| node.asked().len()).sum();
-        assert_eq!(asked, 1, "{shown}");
+        let error = put_key(&client).await.expect_err("not acknowledged");
+        assert_eq!(error.outcome(), Outcome::Unknown, "{label}: {error}");
+        assert!(error.is_clusters_fault(), "{label}");
+        let requests: usize = nodes.iter().map(|node| node.requests().len()).sum();
+        assert_eq!(requests, 1, "{label}");
     }
 }
 
 #[tokio::test]
-async fn a_caller_may_ask_for_blind_repetition() {
-    let bad = FakeNode::start(|_| Act::HangUp).await;
-    let good = FakeNode::answering(204, "", "").await;
+async fn retry_unknown_enables_blind_retries() {
+    let bad = FakeNode::start(|_| Action::HangUp).await;
+    let good = FakeNode::responding(204, "", "").await;
     let client = client(&[bad.name(), good.name()], |config| {
         config.retry_unknown = true;
     });
     for _ in 0..4 {
-        stored(&client).await.expect("stored by the second");
+        put_key(&client).await.expect("stored by the second");
     }
-    assert_eq!(good.asked().len(), 4);
+    assert_eq!(good.requests().len(), 4);
 }
 
-/// Starts a node that does `first` to the first write and `then` to all others.
-async fn failing_twice(first: Act, then: Act) -> FakeNode {
+/// Starts a node that handles the first write with `first` and all others with `then`.
+async fn failing_twice(first: Action, then: Action) -> FakeNode {
     let is_first = std::sync::atomic::AtomicBool::new(true);
     FakeNode::start(move |_| {
         if is_first.swap(false, std::sync::atomic::Ordering::SeqCst) {
@@ -219,16 +222,16 @@ async fn failing_twice(first: Act, then: Act) -> FakeNode {
 }
 
 #[tokio::test]
-async fn a_refused_repetition_keeps_an_unknown_outcome() {
+async fn refused_retry_keeps_an_unknown_outcome() {
     for then in [
-        Act::HangUp,
+        Action::HangUp,
         problem(503, "unavailable", Some("not-written")),
         problem(401, "unauthenticated", None),
         problem(404, "no-such-bucket", None),
     ] {
-        let node = failing_twice(Act::HangUp, then.clone()).await;
+        let node = failing_twice(Action::HangUp, then.clone()).await;
         let client = client(&[node.name()], |config| config.retry_unknown = true);
-        let error = stored(&client).await.expect_err("never stored");
+        let error = put_key(&client).await.expect_err("never stored");
         assert_eq!(error.outcome(), Outcome::Unknown, "{then:?}: {error}");
     }
 }
@@ -237,10 +240,10 @@ async fn a_refused_repetition_keeps_an_unknown_outcome() {
 async fn a_partly_written_bulk_call_has_an_unknown_outcome() {
     use torc_client::bulk::Entry;
 
-    let answer = |body: String| Act::Answer(200, String::new(), body);
+    let response = |body: String| Action::Respond(200, String::new(), body);
     let stored = "{\"status\":204}\n";
     let full = problem(429, "rate-limited", Some("not-written"));
-    let node = failing_twice(answer(stored.repeat(1_000)), full).await;
+    let node = failing_twice(response(stored.repeat(1_000)), full).await;
     let entries: Vec<_> = (0..1_001)
         .map(|it| Entry::new(it.to_string(), "v"))
         .collect();
@@ -251,23 +254,24 @@ async fn a_partly_written_bulk_call_has_an_unknown_outcome() {
     let absent = r#"{"status":404,"error":{"type":"urn:torc:problem:no-such-key"}}"#;
     let refused = r#"{"status":503,"error":{"outcome":"not-written"}}"#;
     let replies = format!("{refused}\n{stored}");
-    let node = failing_twice(answer(absent.to_owned()), answer(replies)).await;
+    let node = failing_twice(response(absent.to_owned()), response(replies)).await;
     let mut siblings = Entry::new("k", "a");
     siblings.values.extend(Entry::new("k", "b").values);
     let writer = client(&[node.name()], |_| {});
     let written = writer.write_entries("b", &[siblings], true, None).await;
-    let problem = written.expect("answered").remove(0).expect_err("refused");
+    let problem = written.expect("a response").remove(0).expect_err("refused");
     assert_eq!(problem.outcome(), Outcome::Unknown);
 }
 
 #[tokio::test]
 async fn only_a_recorded_outcome_ends_an_idempotent_retry() {
-    let acts = std::sync::Mutex::new(vec![
+    let actions = std::sync::Mutex::new(vec![
         problem(404, "no-such-key", Some("not-written")),
         problem(409, "upgrade-not-finalized", Some("not-written")),
-        Act::HangUp,
+        Action::HangUp,
     ]);
-    let node = FakeNode::start(move |_| acts.lock().unwrap().pop().expect("three attempts")).await;
+    let node =
+        FakeNode::start(move |_| actions.lock().unwrap().pop().expect("three attempts")).await;
     let options = torc_client::AtomicOptions {
         idempotency_key: Some("once".to_owned()),
         ..torc_client::AtomicOptions::default()
@@ -275,7 +279,7 @@ async fn only_a_recorded_outcome_ends_an_idempotent_retry() {
     let client = client(&[node.name()], |_| {});
     let error = client.expire("b", b"k", None, &options).await.unwrap_err();
     assert!(error.is_key_absent(), "{error}");
-    assert_eq!(node.asked_lines(), ["POST /kv/b/k?expire=never"; 3]);
+    assert_eq!(node.request_lines(), ["POST /kv/b/k?expire=never"; 3]);
 }
 
 #[tokio::test]
@@ -286,29 +290,29 @@ async fn a_write_that_certainly_stored_nothing_is_tried_elsewhere() {
         problem(503, "not-ready", None),
         problem(507, "disk-full", Some("not-written")),
     ] {
-        let shown = format!("{refusal:?}");
+        let label = format!("{refusal:?}");
         let full = FakeNode::start(move |_| refusal.clone()).await;
-        let free = FakeNode::answering(204, "", "").await;
+        let free = FakeNode::responding(204, "", "").await;
         let client = client(&[full.name(), free.name()], |_| {});
         for _ in 0..2 {
-            stored(&client).await.expect(&shown);
+            put_key(&client).await.expect(&label);
         }
-        assert_eq!(free.asked().len(), 2, "{shown}");
+        assert_eq!(free.requests().len(), 2, "{label}");
     }
 }
 
 #[tokio::test]
-async fn attempts_are_bounded_and_the_last_refusal_is_told() {
+async fn attempts_are_bounded_and_last_refusal_is_returned() {
     let node = FakeNode::start(|_| problem(503, "unavailable", Some("not-written"))).await;
     let client = client(&[node.name()], |config| config.attempts_max = 3);
-    let error = stored(&client).await.expect_err("refused");
-    assert_eq!(node.asked().len(), 3);
+    let error = put_key(&client).await.expect_err("refused");
+    assert_eq!(node.requests().len(), 3);
     let problem = error.problem().expect("a problem");
     assert_eq!((problem.required, problem.received), (Some(2), Some(1)));
 }
 
 #[tokio::test]
-async fn what_the_request_itself_is_to_blame_for_is_asked_once() {
+async fn invalid_request_is_not_retried() {
     let node = FakeNode::start(|_| problem(400, "quorum-size", None)).await;
     let client = client(&[node.name()], |_| {});
     let error = client
@@ -316,18 +320,18 @@ async fn what_the_request_itself_is_to_blame_for_is_asked_once() {
         .await
         .expect_err("400");
     assert!(!error.is_clusters_fault());
-    assert_eq!(node.asked().len(), 1);
+    assert_eq!(node.requests().len(), 1);
 }
 
 #[tokio::test]
-async fn a_read_goes_on_after_any_failure_of_a_node() {
-    for act in [
-        Act::HangUp,
+async fn read_is_retried_after_any_node_failure() {
+    for action in [
+        Action::HangUp,
         problem(503, "quorum", None),
         problem(500, "bug", None),
     ] {
-        let bad = FakeNode::start(move |_| act.clone()).await;
-        let good = FakeNode::answering(200, "", "v").await;
+        let bad = FakeNode::start(move |_| action.clone()).await;
+        let good = FakeNode::responding(200, "", "v").await;
         let client = client(&[bad.name(), good.name()], |_| {});
         for _ in 0..2 {
             let read = client
@@ -340,9 +344,9 @@ async fn a_read_goes_on_after_any_failure_of_a_node() {
 }
 
 #[tokio::test]
-async fn a_silent_node_is_hedged_around() {
-    let silent = FakeNode::start(|_| Act::Silence).await;
-    let good = FakeNode::answering(200, "", "v").await;
+async fn read_of_a_silent_node_is_hedged() {
+    let silent = FakeNode::start(|_| Action::Hang).await;
+    let good = FakeNode::responding(200, "", "v").await;
     let client = client(&[silent.name(), good.name()], |config| {
         config.hedge_after = Some(Duration::from_millis(20));
         config.deadline = Duration::from_secs(20);
@@ -359,21 +363,21 @@ async fn a_silent_node_is_hedged_around() {
         "{:?}",
         began.elapsed()
     );
-    assert!(!silent.asked().is_empty());
+    assert!(!silent.requests().is_empty());
 }
 
 #[tokio::test]
-async fn a_silent_node_keeps_neither_lists_nor_questions_about_the_cluster_waiting() {
+async fn listings_and_admin_reads_are_hedged() {
     let page = r#"{"keys":[],"cursor":null}"#;
     let agreement = r#"{"node":"a","pairs":1,"doubts":0,"age_seconds":1.0,"target_seconds":9.0}"#;
-    let silent = FakeNode::start(|_| Act::Silence).await;
+    let silent = FakeNode::start(|_| Action::Hang).await;
     let good = FakeNode::start(move |line| {
         let body = if line.contains("/kv/") {
             page
         } else {
             agreement
         };
-        Act::Answer(200, String::new(), body.into())
+        Action::Respond(200, String::new(), body.into())
     })
     .await;
     let names = [silent.name(), good.name()];
@@ -384,19 +388,19 @@ async fn a_silent_node_keeps_neither_lists_nor_questions_about_the_cluster_waiti
     });
     let admin = Admin::new(names.to_vec(), deadline).expect("client");
     let began = Instant::now();
-    // Each of them begins with the silent node once.
+    // Each of the two clients starts with the silent node once.
     for _ in 0..2 {
         let mut pages = client.list("default", ListOptions::default());
         pages.next_page().await.expect("from the other");
         admin.agreement().await.expect("from the other");
     }
     assert!(began.elapsed() < deadline / 2, "{:?}", began.elapsed());
-    assert!(!silent.asked().is_empty());
+    assert!(!silent.requests().is_empty());
 }
 
 #[tokio::test]
 async fn a_deadline_ends_a_read_of_a_silent_node() {
-    let silent = FakeNode::start(|_| Act::Silence).await;
+    let silent = FakeNode::start(|_| Action::Hang).await;
     let client = client(&[silent.name()], |_| {});
     let options = ReadOptions {
         r: None,
@@ -406,14 +410,14 @@ async fn a_deadline_ends_a_read_of_a_silent_node() {
     let error = client
         .get("default", b"k", &options)
         .await
-        .expect_err("silence");
+        .expect_err("no response");
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
     assert!(began.elapsed() < Duration::from_secs(5));
 }
 
 #[tokio::test]
-async fn an_answer_that_is_too_long_is_refused() {
-    let node = FakeNode::answering(200, "", &"x".repeat(1000)).await;
+async fn oversized_response_is_rejected() {
+    let node = FakeNode::responding(200, "", &"x".repeat(1000)).await;
     let client = client(&[node.name()], |config| {
         config.answer_bytes_max = 999;
         config.attempts_max = 1;
@@ -426,8 +430,8 @@ async fn an_answer_that_is_too_long_is_refused() {
 }
 
 #[tokio::test]
-async fn a_header_that_cannot_be_sent_is_refused_before_anything_is() {
-    let node = FakeNode::answering(204, "", "").await;
+async fn invalid_header_is_rejected_before_sending() {
+    let node = FakeNode::responding(204, "", "").await;
     let client = client(&[node.name()], |_| {});
     let options = WriteOptions {
         content_type: Some("a\r\nb: c".into()),
@@ -438,16 +442,16 @@ async fn a_header_that_cannot_be_sent_is_refused_before_anything_is() {
         .await
         .expect_err("smuggling");
     assert!(matches!(error, Error::BadRequest(_)), "{error}");
-    assert!(node.asked().is_empty());
+    assert!(node.requests().is_empty());
 }
 
 #[tokio::test]
-async fn a_watch_tells_change_from_none() {
+async fn watch_distinguishes_changed_from_unchanged() {
     let node = FakeNode::start(|line| {
         if line.contains("/same") {
-            Act::Answer(304, String::new(), String::new())
+            Action::Respond(304, String::new(), String::new())
         } else {
-            Act::Answer(200, String::new(), "new".into())
+            Action::Respond(200, String::new(), "new".into())
         }
     })
     .await;
@@ -463,7 +467,7 @@ async fn a_watch_tells_change_from_none() {
         .await
         .expect("watch");
     assert!(matches!(other, Watched::Changed(_)));
-    let (line, head, _) = &node.asked()[0];
+    let (line, head, _) = &node.requests()[0];
     assert_eq!(line, "GET /kv/default/same?wait=5000ms");
     assert!(head.contains("if-none-match: \"1\""), "{head}");
 }
@@ -476,7 +480,7 @@ async fn a_list_follows_its_cursors() {
         } else {
             r#"{"keys":[{"key":"a","etag":"\"1\"","size":3}],"cursor":"next"}"#
         };
-        Act::Answer(200, String::new(), body.into())
+        Action::Respond(200, String::new(), body.into())
     })
     .await;
     let client = client(&[node.name()], |_| {});
@@ -492,7 +496,7 @@ async fn a_list_follows_its_cursors() {
     }
     assert_eq!(keys, [&b"a"[..], &[255]]);
     assert_eq!(
-        node.asked_lines(),
+        node.request_lines(),
         [
             "GET /kv/default?prefix=a%26b&limit=1",
             "GET /kv/default?prefix=a%26b&limit=1&cursor=next"
@@ -501,8 +505,8 @@ async fn a_list_follows_its_cursors() {
 }
 
 #[tokio::test]
-async fn a_batch_has_an_answer_for_each_operation() {
-    let node = FakeNode::answering(200, "", "{\"status\":204}\n{\"status\":404}\n").await;
+async fn batch_has_a_result_for_each_operation() {
+    let node = FakeNode::responding(200, "", "{\"status\":204}\n{\"status\":404}\n").await;
     let client = client(&[node.name()], |_| {});
     let operations = [
         BatchOp::Put {
@@ -519,7 +523,7 @@ async fn a_batch_has_an_answer_for_each_operation() {
     let error = client
         .batch("default", &operations[..1])
         .await
-        .expect_err("one answer too many");
+        .expect_err("one result too many");
     assert_eq!(error.outcome(), Outcome::Unknown);
     let many = vec![BatchOp::Get { key: "b".into() }; 1001];
     assert!(matches!(
@@ -529,8 +533,8 @@ async fn a_batch_has_an_answer_for_each_operation() {
 }
 
 #[tokio::test]
-async fn a_request_goes_to_an_owner_once_the_ring_is_known() {
-    let owner = FakeNode::answering(204, "", "").await;
+async fn request_goes_to_a_replica_once_the_ring_is_known() {
+    let owner = FakeNode::responding(204, "", "").await;
     let ring = format!(
         r#"{{"config_version":2,"ring_version":2,"partition_bits":4,"token_seed":"0000000000000007",
             "buckets":[{{"id":1,"name":"default","n":1}}],
@@ -540,35 +544,35 @@ async fn a_request_goes_to_an_owner_once_the_ring_is_known() {
     );
     let other = FakeNode::start(move |line| {
         if line == "GET /ring" {
-            Act::Answer(200, String::new(), ring.clone())
+            Action::Respond(200, String::new(), ring.clone())
         } else {
-            Act::Answer(204, String::new(), String::new())
+            Action::Respond(204, String::new(), String::new())
         }
     })
     .await;
     let client = client(&[other.name()], |config| config.routing = Routing::Ring);
     let end = Instant::now() + Duration::from_secs(10);
-    while owner.asked().is_empty() {
-        stored(&client).await.expect("stored");
+    while owner.requests().is_empty() {
+        put_key(&client).await.expect("stored");
         assert!(Instant::now() < end, "the ring was never used");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let before = other.asked().len();
+    let before = other.requests().len();
     for _ in 0..5 {
-        stored(&client).await.expect("stored");
+        put_key(&client).await.expect("stored");
     }
-    assert_eq!(other.asked().len(), before);
+    assert_eq!(other.requests().len(), before);
 }
 
 #[tokio::test]
-async fn an_admin_client_judges_what_a_node_shows() {
+async fn admin_client_computes_status_from_a_node_view() {
     let ring = r#"{"config_version":2,"ring_version":2,"partition_bits":4,"token_seed":"0000000000000007",
         "buckets":[{"id":1,"name":"default","n":1}],
         "members":[{"id":"0000000000000001","name":"node-1","zone":"a","weight":100,
                     "http":"127.0.0.1:8081","peer":"127.0.0.1:7081","alive":true,"share":1.0}]}"#;
     let node = FakeNode::start(move |line| match line {
-        "GET /ring" => Act::Answer(200, String::new(), ring.into()),
-        "GET /cluster" => Act::Answer(
+        "GET /ring" => Action::Respond(200, String::new(), ring.into()),
+        "GET /cluster" => Action::Respond(
             200,
             String::new(),
             r#"{"nodes":[],"anything":"else"}"#.into(),
@@ -580,6 +584,6 @@ async fn an_admin_client_judges_what_a_node_shows() {
     let admin = Admin::new(vec![node.name()], Duration::from_secs(2)).expect("client");
     let status = admin.status().await.expect("status");
     assert_eq!(status.verdict, torc_client::Verdict::Healthy);
-    assert!(admin.ready().await.expect("an answer").is_err());
+    assert!(admin.ready().await.expect("a response").is_err());
     assert!(admin.owners("default", b"k").await.is_err());
 }

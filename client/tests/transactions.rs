@@ -7,11 +7,11 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;
 
-use fake::{Act, FakeNode, problem};
+use fake::{Action, FakeNode, problem};
 use torc_client::{BatchLine, Client, ClientConfig, Error, Outcome, Routing, TransactOptions};
 
-/// Starts a node that finds every key absent, and answers transactions with `script`, in order.
-async fn start(script: Vec<Act>) -> (FakeNode, Client) {
+/// Starts a node that finds every key absent, and responds to transactions with `script`, in order.
+async fn start(script: Vec<Action>) -> (FakeNode, Client) {
     let script = Mutex::new(script.into_iter());
     let node = FakeNode::start(move |line| {
         if line.starts_with("GET") {
@@ -26,8 +26,8 @@ async fn start(script: Vec<Act>) -> (FakeNode, Client) {
     (node, Client::new(config).expect("a client"))
 }
 
-fn respond(status: u16, body: &str) -> Act {
-    Act::Answer(status, String::new(), body.to_owned())
+fn respond(status: u16, body: &str) -> Action {
+    Action::Respond(status, String::new(), body.to_owned())
 }
 
 fn idempotency_keys(node: &FakeNode) -> Vec<String> {
@@ -38,7 +38,7 @@ fn idempotency_keys(node: &FakeNode) -> Vec<String> {
                 .to_owned(),
         )
     };
-    node.asked()
+    node.requests()
         .iter()
         .filter_map(|(_, head, _)| key(head))
         .collect()
@@ -58,7 +58,7 @@ async fn runs(client: &Client) -> Result<u32, Error> {
 #[tokio::test]
 async fn only_snapshots_are_repeated_without_an_idempotency_key() {
     let committed = respond(200, r#"{"results":[{"status":404}]}"#);
-    let (_node, client) = start(vec![Act::HangUp, Act::HangUp, committed]).await;
+    let (_node, client) = start(vec![Action::HangUp, Action::HangUp, committed]).await;
     let options = TransactOptions::default();
     let (write, read) = ([BatchLine::delete("k")], [BatchLine::get("k")]);
     let lost = client.transact("b", &write, &options).await;
@@ -69,7 +69,7 @@ async fn only_snapshots_are_repeated_without_an_idempotency_key() {
 #[tokio::test]
 async fn unknown_commit_is_repeated_without_running_the_function() {
     let (node, client) = start(vec![
-        Act::HangUp,
+        Action::HangUp,
         // Refusals of a retry say nothing about the first attempt.
         problem(423, "read-only", Some("not-written")),
         problem(409, "upgrade-not-finalized", Some("not-written")),
@@ -86,7 +86,7 @@ async fn unknown_commit_is_repeated_without_running_the_function() {
 async fn recorded_conflict_runs_the_function_under_a_new_key() {
     let stale = r#"{"type":"urn:torc:problem:condition-failed","detail":"ops[0]: no","outcome":"not-written"}"#;
     let committed = respond(200, r#"{"results":[{"status":204},{"status":204}]}"#);
-    let (node, client) = start(vec![Act::HangUp, respond(412, stale), committed]).await;
+    let (node, client) = start(vec![Action::HangUp, respond(412, stale), committed]).await;
     assert_eq!(runs(&client).await.unwrap(), 2);
     let keys = idempotency_keys(&node);
     assert!(keys[0] == keys[1] && keys[1] != keys[2]);

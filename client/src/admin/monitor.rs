@@ -15,7 +15,7 @@ impl Admin {
         node: Option<&str>,
         since_ms: u64,
     ) -> Result<MetricsHistory, Error> {
-        let target = format!("/metrics/history?since_ms={since_ms}{}", only(node));
+        let target = format!("/metrics/history?since_ms={since_ms}{}", node_param(node));
         self.get(target).await?.json("a history of metrics")
     }
 
@@ -25,12 +25,12 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::metrics_history`].
     pub async fn top(&self, node: Option<&str>, limit: usize) -> Result<Top, Error> {
-        let target = format!("/top?limit={limit}{}", only(node));
+        let target = format!("/top?limit={limit}{}", node_param(node));
         self.get(target).await?.json("the busiest keys")
     }
 }
 
-fn only(node: Option<&str>) -> String {
+fn node_param(node: Option<&str>) -> String {
     node.map_or_else(String::new, |name| {
         format!("&node={}", encode(name.as_bytes()))
     })

@@ -208,14 +208,14 @@ fn object_or_text<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Re
         untagged,
         expecting = "`replicas` must be counts by region, such as {\"eu\":3,\"us\":3}"
     )]
-    enum Given {
+    enum Input {
         Object(Replicas),
         Text(String),
     }
     match Option::deserialize(from)? {
         None => Ok(None),
-        Some(Given::Object(replicas)) => Ok(Some(replicas)),
-        Some(Given::Text(text)) => text.parse().map(Some).map_err(serde::de::Error::custom),
+        Some(Input::Object(replicas)) => Ok(Some(replicas)),
+        Some(Input::Text(text)) => text.parse().map(Some).map_err(serde::de::Error::custom),
     }
 }
 

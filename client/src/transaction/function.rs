@@ -169,7 +169,7 @@ impl Log {
     }
 }
 
-/// The reason that a run's result does not stand.
+/// The reason that a run's result is discarded.
 enum Rejected {
     /// Nothing was written, and another run may succeed.
     Conflict(Error),

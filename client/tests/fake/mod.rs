@@ -1,4 +1,4 @@
-//! A node that says what a test tells it to, and remembers what it was asked.
+//! A fake node that responds as a test scripts it, and records its requests.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,87 +7,87 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// What a fake node does with a request.
+/// The reaction of a fake node to a request.
 #[derive(Clone, Debug)]
-pub(crate) enum Act {
-    /// Answers: status, further header lines, body.
-    Answer(u16, String, String),
+pub(crate) enum Action {
+    /// Responds with a status, additional header lines and a body.
+    Respond(u16, String, String),
     /// Reads the request and closes the connection.
     HangUp,
-    /// Reads the request and never answers.
-    Silence,
+    /// Reads the request and never responds.
+    Hang,
 }
 
-/// `(method and target, head, body)`, in order of arrival.
-pub(crate) type Asked = (String, String, Vec<u8>);
+/// A received request: `(method and target, header section, body)`.
+pub(crate) type ReceivedRequest = (String, String, Vec<u8>);
 
-/// A node on a free port of loopback; ends with the runtime.
+/// A node on a free loopback port. It stops with the runtime.
 #[derive(Clone)]
 pub(crate) struct FakeNode {
     pub(crate) address: SocketAddr,
-    asked: Arc<Mutex<Vec<Asked>>>,
+    requests: Arc<Mutex<Vec<ReceivedRequest>>>,
 }
 
 impl FakeNode {
-    /// Starts it; `act` decides on each request by its first line.
-    pub(crate) async fn start(act: impl Fn(&str) -> Act + Send + Sync + 'static) -> Self {
+    /// Starts a node. `action` chooses the reaction to each request from its request line.
+    pub(crate) async fn start(action: impl Fn(&str) -> Action + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address");
         let node = Self {
             address,
-            asked: Arc::default(),
+            requests: Arc::default(),
         };
-        let asked = Arc::clone(&node.asked);
-        let act = Arc::new(act);
+        let requests = Arc::clone(&node.requests);
+        let action = Arc::new(action);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (act, asked) = (Arc::clone(&act), Arc::clone(&asked));
-                tokio::spawn(async move { serve(stream, &*act, &asked).await });
+                let (action, requests) = (Arc::clone(&action), Arc::clone(&requests));
+                tokio::spawn(async move { serve(stream, &*action, &requests).await });
             }
         });
         node
     }
 
-    /// One that always answers the same.
-    pub(crate) async fn answering(status: u16, headers: &str, body: &str) -> Self {
-        let answer = Act::Answer(status, headers.to_owned(), body.to_owned());
-        Self::start(move |_| answer.clone()).await
+    /// Starts a node that always sends the same response.
+    pub(crate) async fn responding(status: u16, headers: &str, body: &str) -> Self {
+        let response = Action::Respond(status, headers.to_owned(), body.to_owned());
+        Self::start(move |_| response.clone()).await
     }
 
     pub(crate) fn name(&self) -> String {
         self.address.to_string()
     }
 
-    /// What it was asked, without what the client asks by itself (the ring).
-    pub(crate) fn asked(&self) -> Vec<Asked> {
-        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        asked
+    /// Returns the requests in order of arrival, without the client's background fetches of the ring.
+    pub(crate) fn requests(&self) -> Vec<ReceivedRequest> {
+        let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        requests
             .iter()
             .filter(|(line, ..)| line != "GET /ring")
             .cloned()
             .collect()
     }
 
-    pub(crate) fn asked_lines(&self) -> Vec<String> {
-        self.asked().into_iter().map(|(line, ..)| line).collect()
+    pub(crate) fn request_lines(&self) -> Vec<String> {
+        self.requests().into_iter().map(|(line, ..)| line).collect()
     }
 }
 
 async fn serve(
     mut stream: TcpStream,
-    act: &(dyn Fn(&str) -> Act + Send + Sync),
-    asked: &Mutex<Vec<Asked>>,
+    action: &(dyn Fn(&str) -> Action + Send + Sync),
+    requests: &Mutex<Vec<ReceivedRequest>>,
 ) {
     let mut pending = Vec::new();
-    while let Some((line, head, body)) = request(&mut stream, &mut pending).await {
-        let act = act(&line);
+    while let Some((line, head, body)) = read_request(&mut stream, &mut pending).await {
+        let action = action(&line);
         let is_head = line.starts_with("HEAD ");
-        asked
+        requests
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push((line, head, body));
-        match act {
-            Act::Answer(status, headers, body) => {
+        match action {
+            Action::Respond(status, headers, body) => {
                 let length = if status == 204 || status == 304 {
                     String::new()
                 } else {
@@ -99,13 +99,13 @@ async fn serve(
                     return;
                 }
             }
-            Act::HangUp => return,
-            Act::Silence => tokio::time::sleep(Duration::from_secs(60)).await,
+            Action::HangUp => return,
+            Action::Hang => tokio::time::sleep(Duration::from_secs(60)).await,
         }
     }
 }
 
-async fn request(stream: &mut TcpStream, pending: &mut Vec<u8>) -> Option<Asked> {
+async fn read_request(stream: &mut TcpStream, pending: &mut Vec<u8>) -> Option<ReceivedRequest> {
     let end = loop {
         if let Some(end) = pending.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
             break end + 4;
@@ -135,21 +135,21 @@ async fn request(stream: &mut TcpStream, pending: &mut Vec<u8>) -> Option<Asked>
     Some((line, head, body))
 }
 
-/// An address at which nobody listens.
-pub(crate) async fn nobody() -> String {
+/// Returns an address on which nothing listens.
+pub(crate) async fn unused_address() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     listener.local_addr().expect("address").to_string()
 }
 
-/// A problem document with an `outcome`.
-pub(crate) fn problem(status: u16, kind: &str, outcome: Option<&str>) -> Act {
+/// Returns a response with a problem document and an optional `outcome`.
+pub(crate) fn problem(status: u16, kind: &str, outcome: Option<&str>) -> Action {
     let outcome = outcome.map_or(String::new(), |outcome| {
         format!(r#","outcome":"{outcome}""#)
     });
     let body = format!(
         r#"{{"type":"urn:torc:problem:{kind}","title":"{kind}","status":{status},"detail":"here","required":2,"received":1{outcome}}}"#
     );
-    Act::Answer(
+    Action::Respond(
         status,
         "content-type: application/problem+json\r\n".to_owned(),
         body,

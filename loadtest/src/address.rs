@@ -1,4 +1,4 @@
-//! Where a load may go: to this machine, unless somebody said otherwise.
+//! Checks target addresses. Load goes only to this machine, unless the caller allows remote hosts.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
@@ -9,15 +9,15 @@ use crate::error::Error;
 pub struct Address {
     /// `host:port`, as it was given.
     pub text: String,
-    /// What it stands for.
+    /// The resolved address.
     pub socket: SocketAddr,
 }
 
 impl Address {
-    /// Reads `host:port` or an `http://` or `https://` URL, whose port is optional, and looks it up.
+    /// Parses and resolves `host:port`, or an `http://` or `https://` URL with an optional port.
     ///
     /// # Errors
-    /// When it is no address, nobody knows it, or it is another machine and `allow_remote` is not set.
+    /// When the address is invalid, cannot be resolved, or is remote and `allow_remote` is not set.
     pub fn check(given: &str, allow_remote: bool) -> Result<Self, Error> {
         let bad = || Error::BadAddress {
             given: given.chars().take(200).collect(),
@@ -36,8 +36,8 @@ impl Address {
         };
         let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_[]".contains(c);
         let (host, port) = text.rsplit_once(':').ok_or_else(bad)?;
-        let port_is_one = port.parse::<u16>().is_ok_and(|port| port > 0);
-        if host.is_empty() || !port_is_one || !text.chars().all(is_plain) {
+        let is_valid_port = port.parse::<u16>().is_ok_and(|port| port > 0);
+        if host.is_empty() || !is_valid_port || !text.chars().all(is_plain) {
             return Err(bad());
         }
         let found: Vec<SocketAddr> = text
@@ -48,7 +48,7 @@ impl Address {
             })?
             .collect();
         let socket = *found.first().ok_or_else(bad)?;
-        if let Some(remote) = found.iter().find(|found| !is_here(found.ip()))
+        if let Some(remote) = found.iter().find(|found| !is_local(found.ip()))
             && !allow_remote
         {
             return Err(Error::Remote {
@@ -63,8 +63,8 @@ impl Address {
     }
 }
 
-/// Whether an address is one of this machine's: only those can be bound.
-fn is_here(ip: IpAddr) -> bool {
+/// Returns whether an address belongs to this machine. Only such addresses can be bound.
+fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
 }
 
@@ -73,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_is_allowed_in_all_its_names() {
-        for here in [
+    fn local_addresses_are_allowed() {
+        for local in [
             "127.0.0.1:8081",
             "http://127.0.0.2:1/",
             "localhost:8081",
@@ -83,14 +83,14 @@ mod tests {
             "[::1]:5",
             "0.0.0.0:7",
         ] {
-            let checked = Address::check(here, false);
-            assert!(checked.is_ok(), "{here}: {checked:?}");
+            let checked = Address::check(local, false);
+            assert!(checked.is_ok(), "{local}: {checked:?}");
         }
     }
 
     #[test]
     fn other_machines_need_permission() {
-        // An address that is set aside for documentation: nobody has it.
+        // An address reserved for documentation, which no host has.
         let other = "192.0.2.7:8081";
         assert!(matches!(
             Address::check(other, false),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn invalid_addresses_are_rejected() {
         for bad in [
             "",
             "localhost",

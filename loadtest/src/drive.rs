@@ -1,8 +1,8 @@
-//! Runs a load: workers (a thread with a runtime of its own each), on each of them a part of the
-//! connections, on each connection one operation at a time.
+//! Runs a load. Each worker is a thread with its own runtime and a share of the connections. Each connection runs one
+//! operation at a time.
 //!
-//! Bounds: a run ends by its time or its count, whichever is first; each operation has a deadline; an open
-//! loop's queue ends one deadline after the run.
+//! Bounds: a run ends at its duration or its operation count, whichever comes first. Each operation has a deadline. An
+//! open loop stops sending queued operations one deadline after the end of the run.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -23,52 +23,52 @@ use tokio::sync::Notify;
 use crate::error::Error;
 use crate::pace::{Pace, Schedule, Ticker};
 use crate::record::{GapTracker, Record};
-use crate::target::{Connection, Connector, Done, Failure, Request, Target};
+use crate::target::{Connection, Connector, Failure, StoreRequest, StoreResponse, Target};
 use crate::usage::Usage;
-use crate::workload::{Drawn, Generator, Kind, OPENING_BALANCE, Records, Workload, account};
+use crate::workload::{GeneratedOp, Generator, Kind, OPENING_BALANCE, Records, Workload, account};
 
-/// Connections of one run.
+/// The maximum number of connections in a run.
 pub const CONNECTIONS_MAX: usize = 4_096;
-/// Workers of one run.
+/// The maximum number of workers in a run.
 pub const WORKERS_MAX: usize = 64;
-/// Longest run.
+/// The maximum duration of a run.
 pub const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// Greatest rate of an open loop, in a second.
+/// The maximum rate of an open loop, in operations per second.
 pub const RATE_MAX: f64 = 1_000_000.0;
-/// Operations of one run.
+/// The maximum number of operations in a run.
 pub const OPERATIONS_MAX: u64 = 10_000_000_000;
-/// Attempts to write one record in the load phase, and the wait between two.
+/// The maximum number of attempts to write one record in the load phase, and the delay between them.
 const LOAD_ATTEMPTS: u32 = 20;
-const LOAD_PAUSE: Duration = Duration::from_millis(100);
-/// How often a wait is interrupted to see whether the run is stopped.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Time for all workers to be ready to begin.
-const LEAD: Duration = Duration::from_millis(20);
+const LOAD_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The interval at which a wait checks whether the run has been stopped.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The delay before the start, in which all workers get ready.
+const START_DELAY: Duration = Duration::from_millis(20);
 
-/// How a run is done.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Connections, all workers together.
+    /// The total number of connections, over all workers.
     pub connections: usize,
-    /// Threads.
+    /// The number of worker threads.
     pub workers: usize,
-    /// What decides when an operation begins.
+    /// Closed or open loop.
     pub pace: Pace,
-    /// Time before the measurement, in which the load runs already.
+    /// The time for which the load runs before the measurement starts.
     pub warm_up: Duration,
     /// Length of the measurement.
     pub duration: Duration,
-    /// Operations of the measurement, if that is reached sooner.
+    /// The number of operations after which the measurement ends early.
     pub operations: u64,
-    /// Decides all draws.
+    /// The seed of all random choices.
     pub seed: u64,
 }
 
 impl Plan {
-    /// Whether all numbers are in their ranges.
+    /// Checks that all parameters are in range.
     ///
     /// # Errors
-    /// Names the first that is not.
+    /// Names the first parameter that is out of range.
     pub fn check(&self) -> Result<(), Error> {
         let out_of_range = |what, given: String, least: &str, most: String| {
             Err(Error::OutOfRange {
@@ -106,7 +106,7 @@ impl Plan {
     }
 }
 
-/// How far a run is; also the way to end it early.
+/// The progress of a run, and a handle to stop it early.
 #[derive(Debug, Default)]
 pub struct Progress {
     done: AtomicU64,
@@ -114,17 +114,17 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Operations that ended so far.
+    /// Returns the number of operations that have finished.
     pub fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Ends the run after the operations that are under way.
+    /// Stops the run once the operations in flight have finished.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it was told to end.
+    /// Returns whether [`Self::stop`] was called.
     pub fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
@@ -134,20 +134,20 @@ impl Progress {
     }
 }
 
-/// What came of a run.
+/// The raw measurements of a run.
 #[derive(Debug)]
 pub struct Measured {
     pub(crate) record: Record,
-    /// As long as planned; when it was ended early, to the last answer.
+    /// The planned duration or, if the run ended early, the time until the last response.
     pub(crate) lasted: Duration,
     /// Longest time without a successful operation.
     pub(crate) longest_gap: Duration,
     pub(crate) usage: Usage,
-    /// It was ended early.
+    /// Whether the run was stopped early.
     pub(crate) stopped: bool,
 }
 
-/// What all workers of a run share.
+/// The state that all workers of a run share.
 struct Shared<'a> {
     plan: &'a Plan,
     target: &'a Target,
@@ -155,7 +155,7 @@ struct Shared<'a> {
     records: Arc<Records>,
     progress: &'a Progress,
     phase: Phase,
-    /// The first operations begin; those before `begin` warm up, and do not count.
+    /// The start of the first operations. Those before `begin` are the warm-up, and are not counted.
     start: Instant,
     begin: Instant,
     end: Instant,
@@ -178,11 +178,11 @@ impl<'a> Shared<'a> {
         workload: &Arc<Workload>,
         progress: &'a Progress,
     ) -> Self {
-        let (records, lead, warm_up, duration) = match phase {
+        let (records, start_delay, warm_up, duration) = match phase {
             Phase::Load => (0, Duration::ZERO, Duration::ZERO, DURATION_MAX),
-            Phase::Run => (workload.records, LEAD, plan.warm_up, plan.duration),
+            Phase::Run => (workload.records, START_DELAY, plan.warm_up, plan.duration),
         };
-        let start = Instant::now() + lead;
+        let start = Instant::now() + start_delay;
         Self {
             plan,
             target,
@@ -199,8 +199,8 @@ impl<'a> Shared<'a> {
         }
     }
 
-    /// How long it lasted, if the last operation ended after that time. What ends after the planned end is late,
-    /// and makes nothing longer.
+    /// Returns the duration of the measurement, given when its last operation finished. Operations that finish after
+    /// the planned end count as late, and do not extend it.
     fn lasted(&self, last: Duration) -> Duration {
         let planned = self.end - self.begin;
         let is_early = match self.phase {
@@ -214,10 +214,10 @@ impl<'a> Shared<'a> {
     }
 }
 
-/// Writes all records of the workload, once each. Blocks until that is done.
+/// Writes each record of the workload once. Blocks until all are written.
 ///
 /// # Errors
-/// When some could not be written in several attempts, or the load cannot run.
+/// When some records could not be written despite retries, or the load cannot run.
 pub fn load(
     plan: &Plan,
     target: &Target,
@@ -226,7 +226,7 @@ pub fn load(
 ) -> Result<Measured, Error> {
     plan.check()?;
     let shared = Shared::new(Phase::Load, plan, target, workload, progress);
-    let measured = work(&shared)?;
+    let measured = run_workers(&shared)?;
     let failed = shared.failed.load(Ordering::Relaxed);
     if failed > 0 {
         let errors = measured
@@ -243,7 +243,7 @@ pub fn load(
     Ok(measured)
 }
 
-/// Runs the workload on records that are there. Blocks until the end.
+/// Runs the workload on existing records. Blocks until the run ends.
 ///
 /// # Errors
 /// When the load cannot run; failures of operations are counted instead.
@@ -254,10 +254,10 @@ pub fn run(
     progress: &Progress,
 ) -> Result<Measured, Error> {
     plan.check()?;
-    work(&Shared::new(Phase::Run, plan, target, workload, progress))
+    run_workers(&Shared::new(Phase::Run, plan, target, workload, progress))
 }
 
-fn work(shared: &Shared<'_>) -> Result<Measured, Error> {
+fn run_workers(shared: &Shared<'_>) -> Result<Measured, Error> {
     let workers = shared.plan.workers.min(shared.plan.connections);
     let mut measured = thread::scope(|scope| {
         let threads: Vec<_> = (0..workers)
@@ -268,7 +268,7 @@ fn work(shared: &Shared<'_>) -> Result<Measured, Error> {
                     .map_err(Error::Worker)
             })
             .collect();
-        let mut whole: Option<Measured> = None;
+        let mut total: Option<Measured> = None;
         for thread in threads {
             let part = match thread {
                 Ok(thread) => thread.join().unwrap_or(Err(Error::Fault)),
@@ -278,16 +278,16 @@ fn work(shared: &Shared<'_>) -> Result<Measured, Error> {
                 shared.progress.stop();
             }
             let part = part?;
-            match &mut whole {
-                None => whole = Some(part),
-                Some(whole) => {
-                    whole.record.merge(&part.record);
-                    whole.lasted = whole.lasted.max(part.lasted);
-                    whole.usage = whole.usage.and(part.usage);
+            match &mut total {
+                None => total = Some(part),
+                Some(total) => {
+                    total.record.merge(&part.record);
+                    total.lasted = total.lasted.max(part.lasted);
+                    total.usage = total.usage.and(part.usage);
                 }
             }
         }
-        whole.ok_or(Error::Fault)
+        total.ok_or(Error::Fault)
     })?;
     measured.stopped = shared.progress.is_stopped();
     measured.lasted = shared.lasted(measured.lasted);
@@ -297,8 +297,8 @@ fn work(shared: &Shared<'_>) -> Result<Measured, Error> {
 }
 
 fn worker(shared: &Shared<'_>, number: usize, workers: usize) -> Result<Measured, Error> {
-    // The time for which the instrument itself waits for a processor is not the target's. Where this is not to be
-    // had, it is a part of what is measured.
+    // Time that the load generator spends waiting for a CPU is not the target's latency. Where short time slices are
+    // unavailable, that wait is part of the measurement.
     let _ = torc_timeslice::request(torc_timeslice::SHORTEST);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -316,13 +316,13 @@ fn worker(shared: &Shared<'_>, number: usize, workers: usize) -> Result<Measured
         seed,
     );
     let span = shared.end.saturating_duration_since(shared.begin);
-    let lane = Lane {
+    let state = WorkerState {
         shared,
         generator: RefCell::new(generator),
         record: RefCell::new(Record::new(shared.begin, span)),
         last: Cell::new(shared.begin),
         schedule: RefCell::new(schedule(shared, number, workers)),
-        handed: Cell::new(None),
+        dispatched_due: Cell::new(None),
         idle: Cell::new(0),
         is_idle: Notify::new(),
         due: Notify::new(),
@@ -330,8 +330,8 @@ fn worker(shared: &Shared<'_>, number: usize, workers: usize) -> Result<Measured
     let before = Cell::new(Usage::of_thread());
     runtime.block_on(async {
         let rest = shared.begin.saturating_duration_since(Instant::now());
-        // Of the warm-up nothing counts, so it does not matter when exactly this is read. A run that is stopped
-        // before does not wait for it.
+        // The warm-up is not counted, so the exact time of this reading does not matter. A run that is stopped earlier
+        // does not wait for it.
         let warm = async {
             tokio::time::sleep(rest).await;
             before.set(Usage::of_thread());
@@ -339,13 +339,13 @@ fn worker(shared: &Shared<'_>, number: usize, workers: usize) -> Result<Measured
         };
         let mut connections: FuturesUnordered<_> = (number..shared.plan.connections)
             .step_by(workers)
-            .map(|at| lane.serve(connector.connection(at)))
+            .map(|at| state.serve(connector.connection(at)))
             .collect();
         let served = async {
             let mut all = pin!(async { while connections.next().await.is_some() {} });
             tokio::select! {
                 () = &mut all => return Ok(()),
-                dispatched = lane.dispatch() => dispatched?,
+                dispatched = state.dispatch() => dispatched?,
             }
             all.await;
             Ok(())
@@ -356,10 +356,10 @@ fn worker(shared: &Shared<'_>, number: usize, workers: usize) -> Result<Measured
             served = served => served.map_err(Error::Worker),
         }
     })?;
-    lane.count_unsent();
-    let lasted = lane.last.get().saturating_duration_since(shared.begin);
+    state.count_unsent();
+    let lasted = state.last.get().saturating_duration_since(shared.begin);
     Ok(Measured {
-        record: lane.record.into_inner(),
+        record: state.record.into_inner(),
         lasted,
         longest_gap: Duration::ZERO,
         usage: Usage::of_thread().since(before.get()),
@@ -367,26 +367,26 @@ fn worker(shared: &Shared<'_>, number: usize, workers: usize) -> Result<Measured
     })
 }
 
-/// What the connections of one worker share.
-struct Lane<'a> {
+/// The state that the connections of one worker share.
+struct WorkerState<'a> {
     shared: &'a Shared<'a>,
     generator: RefCell<Generator>,
     record: RefCell<Record>,
-    /// When the last operation ended.
+    /// When the last operation finished.
     last: Cell<Instant>,
-    /// Open loop: when the operations that nobody has taken yet are due. Connections that are busy take the next one
-    /// themselves, so that a timer runs only for one that waits.
+    /// Open loop: the due times of the operations that no connection has taken yet. A busy connection takes the next
+    /// one itself, so a timer runs only for idle connections.
     schedule: RefCell<Option<Peekable<Schedule>>>,
-    /// An operation that is due, for a connection that waited for it.
-    handed: Cell<Option<Instant>>,
-    /// Connections that wait.
+    /// A due operation that was dispatched to an idle connection.
+    dispatched_due: Cell<Option<Instant>>,
+    /// The number of idle connections.
     idle: Cell<usize>,
-    /// One of them has just begun to, or has taken what was handed to it.
+    /// Signals that a connection has become idle, or has taken the dispatched operation.
     is_idle: Notify,
     due: Notify,
 }
 
-/// When one worker's operations are due; nothing in a closed loop.
+/// Returns the due times of one worker's operations; `None` in a closed loop.
 fn schedule(shared: &Shared<'_>, number: usize, workers: usize) -> Option<Peekable<Schedule>> {
     let Pace::Open {
         per_second,
@@ -402,41 +402,41 @@ fn schedule(shared: &Shared<'_>, number: usize, workers: usize) -> Option<Peekab
     let span = shared.start..shared.end;
     let phase = number as f64 / workers as f64;
     let rng = SmallRng::seed_from_u64(shared.plan.seed ^ number as u64);
-    let each = per_second / workers as f64;
-    Some(Schedule::new(span, each, arrivals, phase, rng).peekable())
+    let worker_rate = per_second / workers as f64;
+    Some(Schedule::new(span, worker_rate, arrivals, phase, rng).peekable())
 }
 
-impl Lane<'_> {
-    /// Hands operations to connections that wait, when they are due; at once done in a closed loop.
+impl WorkerState<'_> {
+    /// Dispatches operations to idle connections as they become due. Returns at once in a closed loop.
     async fn dispatch(&self) -> io::Result<()> {
         if self.schedule.borrow().is_none() {
             return Ok(());
         }
         let ticker = Ticker::new()?;
         while let Some(due) = self.next_due() {
-            if self.idle.get() == 0 || self.handed.get().is_some() {
+            if self.idle.get() == 0 || self.dispatched_due.get().is_some() {
                 self.is_idle.notified().await;
                 continue;
             }
             let now = Instant::now();
             if now < due {
-                // A slow rate does not keep the end of a run that is stopped waiting.
-                ticker.until(due.min(now + LOOK_EVERY)).await?;
+                // Wake up regularly, so that a low rate does not delay the end of a stopped run.
+                ticker.until(due.min(now + STOP_CHECK_INTERVAL)).await?;
                 continue;
             }
-            self.handed.set(self.take_due(now));
+            self.dispatched_due.set(self.take_due(now));
             self.due.notify_one();
         }
         self.due.notify_waiters();
         Ok(())
     }
 
-    /// Whether it is too late to begin anything, also what was due in time.
+    /// Returns whether it is too late to start any operation, even one that was due before the end.
     fn is_over(&self, now: Instant) -> bool {
         now > self.shared.end + self.shared.target.asking.deadline
     }
 
-    /// When the next operation is due that nobody has taken; nothing when there are no more.
+    /// Returns the due time of the next operation that is not taken yet; `None` if there are no more.
     fn next_due(&self) -> Option<Instant> {
         if self.shared.progress.is_stopped() || self.is_over(Instant::now()) {
             return None;
@@ -444,7 +444,7 @@ impl Lane<'_> {
         self.schedule.borrow_mut().as_mut()?.peek().copied()
     }
 
-    /// Takes the next operation, if it is due and may be done.
+    /// Takes the next operation, if it is due and within the operation limit.
     fn take_due(&self, now: Instant) -> Option<Instant> {
         let due = self.next_due().filter(|due| *due <= now)?;
         let mut schedule = self.schedule.borrow_mut();
@@ -456,37 +456,37 @@ impl Lane<'_> {
         }
     }
 
-    /// Whether one more operation may be done.
+    /// Counts one more operation, and returns whether it is within the limit.
     fn claim(&self, at: Instant) -> bool {
         let most = match self.shared.phase {
             Phase::Load => self.shared.workload.records,
-            // The warm-up is bounded by its time.
+            // The warm-up is limited only by its duration.
             Phase::Run if at < self.shared.begin => return true,
             Phase::Run => self.shared.plan.operations,
         };
         self.shared.claimed.fetch_add(1, Ordering::Relaxed) < most
     }
 
-    /// When the next operation was due, as soon as it is; nothing when there are no more.
+    /// Waits until the next operation is due, and returns its due time; `None` if there are no more.
     async fn next(&self) -> Option<Instant> {
         if self.shared.plan.pace == Pace::Closed {
             let now = Instant::now();
-            let goes_on = now < self.shared.end && !self.shared.progress.is_stopped();
-            return (goes_on && self.claim(now)).then_some(now);
+            let is_running = now < self.shared.end && !self.shared.progress.is_stopped();
+            return (is_running && self.claim(now)).then_some(now);
         }
         loop {
             let now = Instant::now();
             if self.is_over(now) {
-                // The dispatcher has to notice, and to send home those that wait.
+                // Wake the dispatcher, so that it releases the idle connections.
                 self.is_idle.notify_one();
                 return None;
             }
-            let handed = self.handed.take();
-            if handed.is_some() {
-                // Somebody else may wait for the next one.
+            let dispatched_due = self.dispatched_due.take();
+            if dispatched_due.is_some() {
+                // Another connection may be waiting for the next operation.
                 self.is_idle.notify_one();
             }
-            if let Some(due) = handed.or_else(|| self.take_due(now)) {
+            if let Some(due) = dispatched_due.or_else(|| self.take_due(now)) {
                 self.record
                     .borrow_mut()
                     .sent_late(due, now.saturating_duration_since(due));
@@ -500,20 +500,20 @@ impl Lane<'_> {
         }
     }
 
-    /// One connection: operations, one after the other.
+    /// Runs operations on one connection, one at a time.
     async fn serve(&self, mut connection: Connection) {
         let mut keys = Vec::new();
         if self.shared.phase == Phase::Load {
-            return self.fill(connection).await;
+            return self.load_records(connection).await;
         }
         tokio::time::sleep(self.shared.start.saturating_duration_since(Instant::now())).await;
         while let Some(due) = self.next().await {
-            let (drawn, value) = {
+            let (op, value) = {
                 let mut generator = self.generator.borrow_mut();
-                let drawn = generator.draw();
-                let writes = matches!(drawn.kind, Kind::Put | Kind::Insert | Kind::Rmw | Kind::Cas);
+                let op = generator.draw();
+                let writes = matches!(op.kind, Kind::Put | Kind::Insert | Kind::Rmw | Kind::Cas);
                 (
-                    drawn,
+                    op,
                     if writes {
                         generator.value()
                     } else {
@@ -522,15 +522,15 @@ impl Lane<'_> {
                 )
             };
             let workload = &self.shared.workload;
-            let result = perform(&mut connection, workload, drawn, &value, &mut keys).await;
-            if drawn.kind == Kind::Insert {
-                self.shared.records.end(drawn.record);
+            let result = perform(&mut connection, workload, op, &value, &mut keys).await;
+            if op.kind == Kind::Insert {
+                self.shared.records.end(op.record);
             }
-            self.ended(drawn.kind, due, result);
+            self.record_result(op.kind, due, result);
         }
     }
 
-    fn ended(&self, kind: Kind, due: Instant, result: Result<bool, Failure>) {
+    fn record_result(&self, kind: Kind, due: Instant, result: Result<bool, Failure>) {
         let now = Instant::now();
         self.record.borrow_mut().add(kind, due, now, result);
         if result.is_ok() {
@@ -541,8 +541,8 @@ impl Lane<'_> {
         self.shared.progress.step();
     }
 
-    /// Writes records of the load phase, each until it is written or has failed too often.
-    async fn fill(&self, mut connection: Connection) {
+    /// Writes records in the load phase, retrying each up to [`LOAD_ATTEMPTS`] attempts.
+    async fn load_records(&self, mut connection: Connection) {
         loop {
             if self.shared.progress.is_stopped() {
                 return;
@@ -560,12 +560,12 @@ impl Lane<'_> {
             let mut attempt = 1;
             loop {
                 let begin = Instant::now();
-                let request = Request::Put {
+                let request = StoreRequest::Put {
                     key: &key,
                     value: &value,
                 };
                 let result = connection.perform(request).await.map(|_| false);
-                self.ended(Kind::Insert, begin, result);
+                self.record_result(Kind::Insert, begin, result);
                 if result.is_ok() {
                     break;
                 }
@@ -574,50 +574,51 @@ impl Lane<'_> {
                     break;
                 }
                 attempt += 1;
-                tokio::time::sleep(LOAD_PAUSE).await;
+                tokio::time::sleep(LOAD_RETRY_DELAY).await;
             }
         }
     }
 
-    /// What was due in an open loop and never sent; of a run that was stopped, that is not the target's fault.
+    /// Counts an open loop's unsent operations as failures, unless the run was stopped, which is not the target's
+    /// fault.
     fn count_unsent(&self) {
         if self.shared.progress.is_stopped() {
             return;
         }
-        let handed = self.handed.take();
+        let dispatched_due = self.dispatched_due.take();
         let rest = self.schedule.take().into_iter().flatten();
-        for due in handed.into_iter().chain(rest) {
-            let drawn = self.generator.borrow_mut().draw();
-            if drawn.kind == Kind::Insert {
-                self.shared.records.end(drawn.record);
+        for due in dispatched_due.into_iter().chain(rest) {
+            let op = self.generator.borrow_mut().draw();
+            if op.kind == Kind::Insert {
+                self.shared.records.end(op.record);
             }
-            // It failed when it was due, not when somebody counts.
+            // The failure is recorded at its due time, not at the time of counting.
             let mut record = self.record.borrow_mut();
-            record.add(drawn.kind, due, due, Err(Failure::NotSent));
+            record.add(op.kind, due, due, Err(Failure::NotSent));
         }
     }
 }
 
-/// One operation; answers whether a record that was read is missing.
+/// Runs one operation, and returns whether a record that it read was missing.
 async fn perform(
     connection: &mut Connection,
     workload: &Workload,
-    drawn: Drawn,
+    op: GeneratedOp,
     value: &Bytes,
     keys: &mut Vec<String>,
 ) -> Result<bool, Failure> {
-    let key = workload.key(drawn.record);
-    let read = Request::Get { key: &key };
-    let write = Request::Put { key: &key, value };
-    match drawn.kind {
-        Kind::Get => Ok(connection.perform(read).await? == Done::Missing),
+    let key = workload.key(op.record);
+    let read = StoreRequest::Get { key: &key };
+    let write = StoreRequest::Put { key: &key, value };
+    match op.kind {
+        Kind::Get => Ok(connection.perform(read).await? == StoreResponse::Missing),
         Kind::Put | Kind::Insert => connection.perform(write).await.map(|_| false),
         Kind::Delete => connection
-            .perform(Request::Delete { key: &key })
+            .perform(StoreRequest::Delete { key: &key })
             .await
             .map(|_| false),
         Kind::Rmw => {
-            let missing = connection.perform(read).await? == Done::Missing;
+            let missing = connection.perform(read).await? == StoreResponse::Missing;
             connection
                 .replace(&key, value, false)
                 .await
@@ -629,21 +630,23 @@ async fn perform(
                 .await
         }
         Kind::Incr => connection
-            .increment(&format!("counter{}", drawn.record))
+            .increment(&format!("counter{}", op.record))
             .await
             .map(|()| false),
         Kind::Transfer => {
-            let [from, to] = [drawn.record, drawn.payee].map(account);
+            let [from, to] = [op.record, op.payee].map(account);
             connection.transfer([&from, &to]).await
         }
         Kind::Scan | Kind::Prefix => {
-            let records = drawn.record..drawn.record + drawn.count;
+            let records = op.record..op.record + op.count;
             keys.clear();
             keys.extend(records.map(|record| workload.key(record)));
-            let prefix = (drawn.kind == Kind::Prefix).then(|| workload.prefix(drawn.record));
+            let prefix = (op.kind == Kind::Prefix).then(|| workload.prefix(op.record));
             let prefix = prefix.as_deref();
-            let done = connection.perform(Request::Scan { keys, prefix }).await?;
-            Ok(done == Done::Missing)
+            let done = connection
+                .perform(StoreRequest::Scan { keys, prefix })
+                .await?;
+            Ok(done == StoreResponse::Missing)
         }
     }
 }

@@ -1,88 +1,88 @@
-//! What can go wrong before a load runs; failures of single operations are counted instead
+//! Errors that prevent a load from running. Failures of single operations are counted instead
 //! ([`crate::target::Failure`]).
 
 use std::io;
 
-/// Why a load cannot be run.
+/// The reason that a load cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A size that is none.
+    /// An invalid value size.
     #[error(
         "invalid value size `{given}`; expected a form such as 1KiB, 100B-10KiB, zipf:100B-10KiB or 1KiB*9,64KiB*1, at most 64MiB"
     )]
     BadValueSize {
-        /// What was given.
+        /// The input.
         given: String,
     },
-    /// A mix that is none.
+    /// An invalid operation mix.
     #[error(
         "invalid operation mix `{given}`; expected weights such as get=95,put=5 (operations: get, put, insert, scan, prefix, rmw, delete, cas, incr, transfer)"
     )]
     BadMix {
-        /// What was given.
+        /// The input.
         given: String,
     },
-    /// A name that stands for nothing here.
+    /// An unknown name.
     #[error("unknown {what} `{given}`; expected one of {known}")]
     UnknownName {
-        /// What kind of thing.
+        /// The kind of name, such as `target`.
         what: &'static str,
-        /// What was given.
+        /// The input.
         given: String,
-        /// The names that there are.
+        /// The valid names.
         known: &'static str,
     },
-    /// A number out of its range.
+    /// A number that is out of range.
     #[error("{what} is out of range: {given} (minimum: {least}, maximum: {most})")]
     OutOfRange {
-        /// Which setting.
+        /// The setting.
         what: &'static str,
-        /// What was given.
+        /// The input.
         given: String,
-        /// The least that is taken.
+        /// The minimum.
         least: String,
-        /// The greatest that is taken.
+        /// The maximum.
         most: String,
     },
-    /// An address that cannot be understood.
+    /// An invalid address.
     #[error("invalid address `{given}`; expected host:port or http://host:port")]
     BadAddress {
-        /// What was given.
+        /// The input.
         given: String,
     },
-    /// An address that no name server knows.
+    /// An address that cannot be resolved.
     #[error("cannot resolve `{address}`")]
     LookUp {
         /// The address.
         address: String,
-        /// Why not.
+        /// The resolver's error.
         #[source]
         source: io::Error,
     },
-    /// A load against somebody else's machine, which nobody has allowed.
+    /// The target is on another machine, and remote hosts are not allowed.
     #[error(
         "{address} is not this machine ({ip}); pass --allow-remote to send benchmark load to a remote host"
     )]
     Remote {
         /// The address.
         address: String,
-        /// What it stands for.
+        /// The IP address that it resolves to.
         ip: std::net::IpAddr,
     },
-    /// Nobody answers there.
+    /// The target does not respond.
     #[error("cannot reach {target} at {address}: {reason}")]
     Unreachable {
-        /// Which target.
+        /// The target's name.
         target: &'static str,
-        /// Where.
+        /// Its addresses.
         address: String,
-        /// What the attempt ended with.
+        /// The error of the attempt.
         reason: String,
     },
-    /// The target is there, but fails the first request.
+    /// The target is reachable, but refuses the first request.
     #[error("{target} at {address} refused the first request: {reason}")]
     Refused {
-        /// Which target.
+        /// The target's name.
         target: &'static str,
         /// The address that responded.
         address: String,
@@ -94,26 +94,26 @@ pub enum Error {
     /// The load phase left records unwritten.
     #[error("failed to load {failed} of {records} records: {reason}")]
     LoadFailed {
-        /// Records that are missing.
+        /// The number of records that were not written.
         failed: u64,
-        /// Records wanted.
+        /// The number of records requested.
         records: u64,
         /// The last failure.
         reason: String,
     },
-    /// A thread of the load could not be started.
+    /// A worker thread could not be started.
     #[error("cannot start a worker thread")]
     Worker(#[source] io::Error),
-    /// A worker ended by a fault of its own.
+    /// A worker thread panicked.
     #[error("a worker thread panicked; see the message above")]
     Fault,
-    /// The settings do not fit together.
+    /// The settings are invalid or inconsistent.
     #[error("{0}")]
     Unfit(&'static str),
 }
 
 impl Error {
-    /// Whether the command line is at fault, not the world.
+    /// Returns whether this is a usage error, caused by the command line and not by the environment.
     #[must_use]
     pub fn is_usage(&self) -> bool {
         matches!(

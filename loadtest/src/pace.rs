@@ -1,7 +1,7 @@
-//! When operations are due in an open loop.
+//! Schedules the operations of an open loop.
 //!
-//! The runtime's own timer counts in milliseconds, which is as long as an operation takes; a timer of the
-//! kernel wakes within some ten microseconds.
+//! The runtime's timer has a resolution of a millisecond, which is as long as an operation takes. A kernel timer wakes
+//! within tens of microseconds.
 
 use std::io;
 use std::ops::Range;
@@ -19,36 +19,36 @@ use tokio::net::unix::pipe;
 
 use crate::drive::RATE_MAX;
 
-/// How operations follow each other in an open loop.
+/// The arrival process of an open loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Arrivals {
-    /// At equal distances.
+    /// Equal intervals.
     Constant,
-    /// Independently of each other, as the requests of many users.
+    /// Independent arrivals, like the requests of many users.
     Poisson,
 }
 
-/// What decides when the next operation begins.
+/// The policy for starting the next operation.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case", tag = "loop")]
 pub enum Pace {
-    /// The end of the one before, on each connection: as many operations as the target can do.
+    /// Each connection starts an operation when its previous one ends, so the target sets the rate.
     Closed,
-    /// The clock, whatever the target does; latency counts from the time at which the operation was due, so
-    /// that a target that falls behind shows its queue (no coordinated omission).
+    /// Operations start on a schedule, whatever the target does. Latency is measured from the due time, so it includes
+    /// the queue of a target that falls behind (no coordinated omission).
     Open {
-        /// Operations in a second, all connections together.
+        /// Operations per second, over all connections.
         per_second: f64,
-        /// How they follow each other.
+        /// The arrival process.
         arrivals: Arrivals,
     },
 }
 
 impl Pace {
-    /// For a measurement of availability, after so many operations were answered in a second: half of them, unless there
-    /// is a rate already. A closed loop asks oftener the faster it is refused, so that a short outage would outweigh all
-    /// that was answered.
+    /// Returns the pace for measuring availability: an open loop at half of `throughput` (operations per second),
+    /// unless this pace already has a rate. A closed loop sends more requests the faster they are refused, so a short
+    /// outage would outweigh all successes.
     #[must_use]
     pub fn steady(self, throughput: f64) -> Self {
         match self {
@@ -66,14 +66,15 @@ impl Pace {
 pub(crate) struct Schedule {
     next: Instant,
     end: Instant,
-    /// Mean distance in seconds.
-    distance: f64,
+    /// The mean interval in seconds.
+    interval: f64,
     arrivals: Arrivals,
     rng: SmallRng,
 }
 
 impl Schedule {
-    /// Between two times, so many in a second; `phase` from 0 to 1 shifts it by that part of a distance.
+    /// Schedules `per_second` operations a second within `span`. `phase` (0 to 1) shifts them by that fraction of an
+    /// interval.
     pub(crate) fn new(
         span: Range<Instant>,
         per_second: f64,
@@ -81,11 +82,11 @@ impl Schedule {
         phase: f64,
         rng: SmallRng,
     ) -> Self {
-        let distance = 1.0 / per_second;
+        let interval = 1.0 / per_second;
         Self {
-            next: span.start + Duration::from_secs_f64(distance * phase),
+            next: span.start + Duration::from_secs_f64(interval * phase),
             end: span.end,
-            distance,
+            interval,
             arrivals,
             rng,
         }
@@ -97,37 +98,37 @@ impl Iterator for Schedule {
 
     fn next(&mut self) -> Option<Instant> {
         let due = self.next;
-        let distance = match self.arrivals {
-            Arrivals::Constant => self.distance,
+        let interval = match self.arrivals {
+            Arrivals::Constant => self.interval,
             // 1 - u is never 0.
-            Arrivals::Poisson => -self.distance * (1.0 - self.rng.random::<f64>()).ln(),
+            Arrivals::Poisson => -self.interval * (1.0 - self.rng.random::<f64>()).ln(),
         };
-        self.next += Duration::from_secs_f64(distance);
+        self.next += Duration::from_secs_f64(interval);
         (due < self.end).then_some(due)
     }
 }
 
-/// A timer of the kernel.
+/// A kernel timer.
 #[cfg(target_os = "linux")]
 #[derive(Debug)]
 pub(crate) struct Ticker {
     timer: TimerFd,
-    /// The same timer, as the runtime waits for it: it becomes readable, like a pipe.
-    rings: pipe::Receiver,
+    /// The same timer, registered with the runtime. It becomes readable on expiry, like a pipe.
+    expiry: pipe::Receiver,
 }
 
 #[cfg(target_os = "linux")]
 impl Ticker {
-    /// Needs a running runtime.
+    /// Creates a timer. Must be called within a runtime.
     pub(crate) fn new() -> io::Result<Self> {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
         let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, flags)?;
-        let same = timer.as_fd().try_clone_to_owned()?;
-        let rings = pipe::Receiver::from_owned_fd_unchecked(same)?;
-        Ok(Self { timer, rings })
+        let duplicate = timer.as_fd().try_clone_to_owned()?;
+        let expiry = pipe::Receiver::from_owned_fd_unchecked(duplicate)?;
+        Ok(Self { timer, expiry })
     }
 
-    /// Waits until then.
+    /// Waits until `due`.
     pub(crate) async fn until(&self, due: Instant) -> io::Result<()> {
         loop {
             let wait = due.saturating_duration_since(Instant::now());
@@ -136,11 +137,11 @@ impl Ticker {
             }
             let expiration = Expiration::OneShot(wait.into());
             self.timer.set(expiration, TimerSetTimeFlags::empty())?;
-            self.rings.readable().await?;
-            // Setting the timer forgets that it has expired, so nothing need be read: only the runtime is told to wait
-            // for the next time.
+            self.expiry.readable().await?;
+            // Setting the timer resets its expiry count, so there is nothing to read. This only clears the runtime's
+            // readiness flag.
             let _ = self
-                .rings
+                .expiry
                 .try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }
     }
@@ -179,18 +180,18 @@ mod tests {
     }
 
     #[test]
-    fn as_many_operations_are_due_as_the_rate_says() {
+    fn schedule_matches_the_rate() {
         assert_eq!(count(Arrivals::Constant), 10_000);
         let poisson = count(Arrivals::Poisson);
         assert!((9_500..10_500).contains(&poisson), "{poisson}");
     }
 
     #[tokio::test]
-    async fn the_ticker_never_rings_early() {
+    async fn ticker_never_fires_early() {
         let ticker = Ticker::new().expect("a timer");
         for micros in [0, 1, 50, 300, 2_000] {
             let due = Instant::now() + Duration::from_micros(micros);
-            ticker.until(due).await.expect("rung");
+            ticker.until(due).await.expect("the timer fires");
             assert!(Instant::now() >= due, "{micros}");
         }
     }

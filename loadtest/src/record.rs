@@ -1,6 +1,6 @@
-//! What is written down while a load runs: latencies by kind, and how it went from moment to moment.
+//! The data recorded during a load: latencies by kind of operation, and time series.
 //!
-//! Invariant: nothing grows with the number of operations; the series grow with time, which is bounded.
+//! Invariant: memory does not grow with the number of operations. The series grow with the duration, which is bounded.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,24 +11,24 @@ use hdrhistogram::Histogram;
 use crate::target::Failure;
 use crate::workload::{KINDS, Kind};
 
-/// Longest latency that is told apart, in nanoseconds: ten minutes. A longer one counts as this.
+/// The maximum recorded latency in nanoseconds: ten minutes. Longer ones are clamped to it.
 const LATENCY_MAX: u64 = 600_000_000_000;
-/// Precision of totals and of the series, in digits.
+/// The precision of the totals and of the series, in significant digits.
 const DIGITS: u8 = 3;
 const SERIES_DIGITS: u8 = 2;
-/// Length of a moment: availability is judged by these.
-pub(crate) const MOMENT: Duration = Duration::from_millis(100);
-/// Points of the series of latencies; of a longer run, a point stands for more than a second.
+/// The length of the time slots in which availability is measured.
+pub(crate) const SLOT: Duration = Duration::from_millis(100);
+/// The maximum number of points in the latency series. In a longer run, a point covers more than a second.
 const POINTS_MAX: u64 = 900;
 
 /// Operations of one kind.
 #[derive(Clone, Debug)]
 pub(crate) struct Tally {
-    /// Latencies of what was answered, in nanoseconds.
+    /// Latencies of successful operations, in nanoseconds.
     pub(crate) latency: Histogram<u64>,
-    /// Reads of a record that is not there; they are answered too.
+    /// Reads of a missing record. They count as successful too.
     pub(crate) missing: u64,
-    /// Those that were answered after the planned end.
+    /// Operations that succeeded after the planned end.
     pub(crate) late: u64,
     pub(crate) errors: BTreeMap<Failure, u64>,
 }
@@ -49,30 +49,30 @@ impl Point {
     }
 }
 
-/// A moment, as far as availability is concerned.
+/// The successes and failures in one time slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Moment {
+pub(crate) struct Slot {
     pub(crate) answered: u32,
     pub(crate) failed: u32,
 }
 
-/// What one worker, or all of them together, have seen.
+/// The measurements of one worker, or of all workers merged.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) kinds: Vec<Tally>,
     pub(crate) points: Vec<Point>,
     /// Length of a point.
     pub(crate) point: Duration,
-    pub(crate) moments: Vec<Moment>,
-    /// How much later than intended operations were sent (open loop), in nanoseconds.
+    pub(crate) slots: Vec<Slot>,
+    /// The delay between an operation's due time and its sending (open loop), in nanoseconds.
     pub(crate) lateness: Histogram<u64>,
     begin: Instant,
     length: Duration,
-    moments_max: usize,
+    slots_max: usize,
 }
 
 impl Record {
-    /// Of a measurement that begins then and lasts that long.
+    /// Creates the record of a measurement with this start and length.
     pub(crate) fn new(begin: Instant, length: Duration) -> Self {
         let point = Duration::from_secs(length.as_secs().div_ceil(POINTS_MAX).max(1));
         let tally = Tally {
@@ -85,18 +85,17 @@ impl Record {
             kinds: vec![tally; KINDS.len()],
             points: Vec::new(),
             point,
-            moments: Vec::new(),
+            slots: Vec::new(),
             lateness: histogram(DIGITS),
             begin,
             length,
-            // What is answered after the end, within the deadline, still has its moment.
-            moments_max: (length + Duration::from_secs(600)).as_millis() as usize
-                / MOMENT.as_millis() as usize,
+            // Leave slots for operations that finish after the end, within their deadline.
+            slots_max: (length + Duration::from_secs(600)).as_millis() as usize
+                / SLOT.as_millis() as usize,
         }
     }
 
-    /// An operation was answered (`Ok(missing)`) or failed. What was intended before the beginning, while
-    /// the target warmed up, does not count.
+    /// Records a success (`Ok(missing)`) or a failure. Operations that were due during the warm-up are ignored.
     pub(crate) fn add(
         &mut self,
         kind: Kind,
@@ -109,15 +108,15 @@ impl Record {
         }
         let nanos = saturated(ended.saturating_duration_since(intended));
         let since = ended.saturating_duration_since(self.begin);
-        // Points are of whole seconds.
+        // A point covers a whole number of seconds.
         let at = (since.as_secs() / self.point.as_secs()) as usize;
-        let at = at.min(self.moments_max);
+        let at = at.min(self.slots_max);
         while self.points.len() <= at {
             self.points.push(Point::new());
         }
-        let moment = ((since.as_nanos() / MOMENT.as_nanos()) as usize).min(self.moments_max);
-        if self.moments.len() <= moment {
-            self.moments.resize(moment + 1, Moment::default());
+        let slot = ((since.as_nanos() / SLOT.as_nanos()) as usize).min(self.slots_max);
+        if self.slots.len() <= slot {
+            self.slots.resize(slot + 1, Slot::default());
         }
         let tally = &mut self.kinds[kind as usize];
         match result {
@@ -126,37 +125,37 @@ impl Record {
                 tally.missing += u64::from(missing);
                 tally.late += u64::from(since > self.length);
                 self.points[at].latency.saturating_record(nanos);
-                self.moments[moment].answered += 1;
+                self.slots[slot].answered += 1;
             }
             Err(failure) => {
                 *tally.errors.entry(failure).or_default() += 1;
                 self.points[at].errors += 1;
-                self.moments[moment].failed += 1;
+                self.slots[slot].failed += 1;
             }
         }
     }
 
-    /// An operation was sent that much after its time.
+    /// Records that an operation was sent `by` after its due time.
     pub(crate) fn sent_late(&mut self, intended: Instant, by: Duration) {
         if intended >= self.begin {
             self.lateness.saturating_record(saturated(by));
         }
     }
 
-    /// The measurement lasted that long. Time in which nothing ended has its moments and points too. What was
-    /// answered later has none, nor has a moment that was cut off; what failed then stands in the last ones.
+    /// Fits the series to the measurement's actual duration. Idle time gets empty slots and points. A partial last slot
+    /// and later successes are dropped; failures from that time are added to the last slot and point.
     pub(crate) fn close(&mut self, lasted: Duration) {
-        let whole = (lasted.as_nanos() / MOMENT.as_nanos()).max(1) as usize;
-        let failed: u32 = self.moments.iter().skip(whole).map(|m| m.failed).sum();
-        self.moments.resize(whole, Moment::default());
-        self.moments[whole - 1].failed += failed;
+        let whole = (lasted.as_nanos() / SLOT.as_nanos()).max(1) as usize;
+        let failed: u32 = self.slots.iter().skip(whole).map(|m| m.failed).sum();
+        self.slots.resize(whole, Slot::default());
+        self.slots[whole - 1].failed += failed;
         let begun = lasted.as_nanos().div_ceil(self.point.as_nanos()).max(1) as usize;
         let errors: u64 = self.points.iter().skip(begun).map(|p| p.errors).sum();
         self.points.resize_with(begun, Point::new);
         self.points[begun - 1].errors += errors;
     }
 
-    /// Takes in what another worker saw of the same measurement.
+    /// Merges another worker's record of the same measurement.
     pub(crate) fn merge(&mut self, other: &Self) {
         for (mine, theirs) in self.kinds.iter_mut().zip(&other.kinds) {
             add(&mut mine.latency, &theirs.latency);
@@ -176,10 +175,10 @@ impl Record {
                 None => self.points.push(theirs.clone()),
             }
         }
-        if self.moments.len() < other.moments.len() {
-            self.moments.resize(other.moments.len(), Moment::default());
+        if self.slots.len() < other.slots.len() {
+            self.slots.resize(other.slots.len(), Slot::default());
         }
-        for (mine, theirs) in self.moments.iter_mut().zip(&other.moments) {
+        for (mine, theirs) in self.slots.iter_mut().zip(&other.slots) {
             mine.answered += theirs.answered;
             mine.failed += theirs.failed;
         }
@@ -215,13 +214,13 @@ fn saturated(time: Duration) -> u64 {
 }
 
 pub(crate) fn histogram<C: hdrhistogram::Counter>(digits: u8) -> Histogram<C> {
-    // The bounds are constants, and sound.
+    // The bounds are valid constants.
     Histogram::new_with_bounds(1, LATENCY_MAX, digits)
         .unwrap_or_else(|error| panic!("constant bounds: {error}"))
 }
 
 fn add<C: hdrhistogram::Counter>(mine: &mut Histogram<C>, theirs: &Histogram<C>) {
-    // All are of the same bounds.
+    // All histograms have the same bounds.
     let added = mine.add(theirs);
     assert!(
         added.is_ok(),
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_measurement_has_its_planned_length_whenever_the_last_answer_came() {
+    fn late_responses_do_not_extend_the_measurement() {
         let begin = Instant::now();
         let mut record = Record::new(begin, Duration::from_secs(3));
         let mut ends = |millis: u64, result| {
@@ -264,9 +263,9 @@ mod tests {
         ends(4_000, Ok(false));
         ends(7_000, Err(Failure::Timeout));
         record.close(Duration::from_secs(3));
-        let answered: u32 = record.moments.iter().map(|moment| moment.answered).sum();
-        assert_eq!((record.moments.len(), answered), (30, 1));
-        assert_eq!(record.moments[29].failed, 1, "no failure is forgotten");
+        let answered: u32 = record.slots.iter().map(|slot| slot.answered).sum();
+        assert_eq!((record.slots.len(), answered), (30, 1));
+        assert_eq!(record.slots[29].failed, 1, "late failures are kept");
         assert_eq!((record.points.len(), record.points[2].errors), (3, 1));
         let tally = &record.kinds[Kind::Get as usize];
         assert_eq!((tally.latency.len(), tally.late), (2, 1));

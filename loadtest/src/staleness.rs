@@ -2,12 +2,12 @@
 //! that write was acknowledged.
 //!
 //! Source: Bailis et al., "Probabilistically bounded staleness for practical partial quorums" (VLDB 2012),
-//! where it is called t-visibility. One probe: write a numbered value; at a chosen time after its
-//! acknowledgement read it once, through another coordinator where there is one, and look at the number.
-//! A write is read once only, because a read repairs what it finds, and would flatter the next.
+//! where it is called t-visibility. A probe writes a numbered value, and reads it once at a chosen time after the
+//! acknowledgement, through another coordinator if there is one. Each write is read only once, because read repair
+//! would make a second read look fresher.
 //!
-//! Invariant: each key has one writer, which waits for each probe before it writes again; so the last
-//! acknowledged write is known without a doubt.
+//! Invariant: each key has one writer, which waits for each probe before it writes again, so the last acknowledged
+//! write is always known.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -22,52 +22,52 @@ use serde::Serialize;
 use crate::drive::{CONNECTIONS_MAX, Progress};
 use crate::error::Error;
 use crate::pace::Ticker;
-use crate::target::{Connection, Connector, Done, Request, Target};
+use crate::target::{Connection, Connector, StoreRequest, StoreResponse, Target};
 
-/// When probes read, in microseconds after the acknowledgement. The first moments are where replicas
-/// differ, so they are looked at more closely; the ladder goes up to half a second.
+/// The delays from the acknowledgement to the read, in microseconds. Replicas differ mostly just after a write, so
+/// short delays are sampled more densely. [`LONG_DELAYS_US`] extends the range to half a second.
 const DELAYS_US: [u64; 20] = [
     0, 0, 0, 0, 0, 0, 50, 100, 150, 200, 300, 400, 500, 700, 1_000, 1_500, 2_000, 3_000, 5_000,
     10_000,
 ];
-/// Of so many probes, one reads late: after one of the long delays.
+/// One probe in this many uses one of the long delays.
 const LONG_EVERY: u64 = 200;
 const LONG_DELAYS_US: [u64; 4] = [20_000, 50_000, 100_000, 500_000];
-/// Upper ends of the bins of the curve, in microseconds, by the time that really went by.
+/// The upper bounds of the curve's bins, in microseconds of actual delay.
 const BINS_US: [u64; 16] = [
     50, 100, 200, 300, 500, 700, 1_000, 1_500, 2_000, 3_000, 5_000, 10_000, 20_000, 50_000,
     100_000, 1_000_000,
 ];
-/// Acknowledgements of one key that are remembered, to tell how old an old value is.
-const REMEMBERED: usize = 64;
-/// Bytes of a value that carry its number.
+/// The number of acknowledgements kept per key, to compute the age of a stale value.
+const ACK_HISTORY_MAX: usize = 64;
+/// The bytes of a value that hold its number.
 const STAMP_LEN: usize = 16;
 
-/// How staleness is measured.
+/// The parameters of a staleness measurement.
 #[derive(Clone, Debug)]
 pub struct StalenessPlan {
-    /// Probes to make.
+    /// The number of probes.
     pub probes: u64,
-    /// End after this time, however many were made.
+    /// The maximum duration, even if probes remain.
     pub duration: Duration,
-    /// Keys that are probed at a time, each with a connection to write and one to read.
+    /// The number of keys probed concurrently, each with one connection for writes and one for reads.
     pub lanes: usize,
-    /// Threads.
+    /// The number of worker threads.
     pub workers: usize,
-    /// Length of values in bytes, 16 at least.
+    /// The length of values in bytes, at least 16.
     pub value_len: usize,
-    /// Names the keys, so that two measurements do not share any.
+    /// Part of the key names, so that two measurements share no keys.
     pub seed: u64,
 }
 
-/// A part of the curve.
+/// A bin of the staleness curve.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Bin {
-    /// Time since the acknowledgement when the read was sent: up to this, in microseconds.
+    /// The upper bound of the time from the acknowledgement to the sending of the read, in microseconds.
     pub up_to_us: u64,
     /// Mean of those times.
     pub mean_us: f64,
-    /// Reads that were answered.
+    /// Successful reads.
     pub probes: u64,
     /// Of those, reads that missed the write.
     pub misses: u64,
@@ -75,39 +75,39 @@ pub struct Bin {
     pub probability: f64,
 }
 
-/// What was found.
+/// The result of a staleness measurement.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Staleness {
-    /// Addresses that were written and read through; where there are several, each write was read through another one
-    /// than the one that took it. One node's reads of its own writes are never stale.
+    /// The number of addresses used. With several, each write was read through a different address than it was sent to.
+    /// A node's reads of its own writes are never stale.
     pub addresses: usize,
-    /// Reads that were answered.
+    /// Successful reads.
     pub probes: u64,
     /// Of those, reads that missed the last acknowledged write.
     pub misses: u64,
     /// misses / probes.
     pub probability: f64,
-    /// The probability is below this, at 95 % confidence; with no misses 3 / probes.
+    /// The upper bound of the probability at 95 % confidence; 3 / probes if there were no misses.
     pub probability_at_most: f64,
-    /// Writes and reads that failed; they say nothing of staleness.
+    /// Writes and reads that failed. They are excluded from the other figures.
     pub failed: u64,
-    /// The oldest value that was seen had been overwritten, acknowledged, for this long.
+    /// The maximum staleness: the longest time between an acknowledged overwrite and a read of the old value.
     pub oldest_value_ms: f64,
-    /// The oldest value that was seen was this many acknowledged writes behind.
+    /// The maximum number of acknowledged writes by which a read was behind.
     pub versions_behind_max: u64,
-    /// By the time since the acknowledgement.
+    /// The probability by time since the acknowledgement.
     pub curve: Vec<Bin>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct Samples {
     bins: Vec<(u64, u64, u64)>,
     failed: u64,
     oldest: Duration,
     behind: u64,
 }
 
-impl Seen {
+impl Samples {
     fn new() -> Self {
         Self {
             bins: vec![(0, 0, 0); BINS_US.len()],
@@ -167,7 +167,7 @@ impl Seen {
             probes,
             misses,
             probability: part(misses, probes),
-            probability_at_most: at_most(misses, probes),
+            probability_at_most: upper_bound(misses, probes),
             failed: self.failed,
             oldest_value_ms: self.oldest.as_secs_f64() * 1e3,
             versions_behind_max: self.behind,
@@ -176,8 +176,8 @@ impl Seen {
     }
 }
 
-/// Upper end of the 95 % confidence interval: the rule of three for none, Wilson's score otherwise.
-fn at_most(misses: u64, probes: u64) -> f64 {
+/// Returns the upper bound at 95 % confidence: the rule of three without misses, and Wilson's score otherwise.
+fn upper_bound(misses: u64, probes: u64) -> f64 {
     if probes == 0 {
         return 1.0;
     }
@@ -191,7 +191,7 @@ fn at_most(misses: u64, probes: u64) -> f64 {
     ((centre + spread) / (1.0 + z * z / n)).min(1.0)
 }
 
-/// Measures. Blocks until the end.
+/// Measures staleness. Blocks until the measurement ends.
 ///
 /// # Errors
 /// When it cannot run; failed writes and reads are counted instead.
@@ -212,10 +212,10 @@ pub fn measure(
     let end = Instant::now() + plan.duration;
     let claimed = AtomicU64::new(0);
     let workers = plan.workers.min(plan.lanes);
-    let seen = thread::scope(|scope| {
+    let samples = thread::scope(|scope| {
         let threads: Vec<_> = (0..workers)
             .map(|number| {
-                let probing = Probing {
+                let prober = Prober {
                     plan,
                     target,
                     progress,
@@ -224,22 +224,22 @@ pub fn measure(
                 };
                 thread::Builder::new()
                     .name(format!("probe-{number}"))
-                    .spawn_scoped(scope, move || probing.work(number, workers))
+                    .spawn_scoped(scope, move || prober.work(number, workers))
                     .map_err(Error::Worker)
             })
             .collect();
-        let mut whole = Seen::new();
+        let mut total = Samples::new();
         for thread in threads {
-            whole.merge(&thread?.join().unwrap_or(Err(Error::Fault))?);
+            total.merge(&thread?.join().unwrap_or(Err(Error::Fault))?);
         }
-        Ok::<_, Error>(whole)
+        Ok::<_, Error>(total)
     })?;
-    Ok(seen.result(target.addresses.len()))
+    Ok(samples.result(target.addresses.len()))
 }
 
-/// What a worker needs.
+/// The context of a probing worker.
 #[derive(Clone, Copy)]
-struct Probing<'a> {
+struct Prober<'a> {
     plan: &'a StalenessPlan,
     target: &'a Target,
     progress: &'a Progress,
@@ -247,43 +247,43 @@ struct Probing<'a> {
     end: Instant,
 }
 
-impl Probing<'_> {
-    fn work(self, number: usize, workers: usize) -> Result<Seen, Error> {
+impl Prober<'_> {
+    fn work(self, number: usize, workers: usize) -> Result<Samples, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(Error::Worker)?;
         let connector = Connector::new(self.target)?;
-        let seen = RefCell::new(Seen::new());
-        let mut fault = None;
+        let samples = RefCell::new(Samples::new());
+        let mut failure = None;
         runtime.block_on(async {
-            let (connector, seen) = (&connector, &seen);
+            let (connector, samples) = (&connector, &samples);
             let lanes = (number..self.plan.lanes).step_by(workers);
             let mut lanes: FuturesUnordered<_> = lanes
                 .map(|lane| async move {
                     let lane = Lane {
                         key: format!("staleness-{}-{lane}", self.plan.seed),
-                        // Where there are several coordinators, another one reads than the one that wrote.
+                        // With several coordinators, the reader uses a different one than the writer.
                         writer: connector.connection(lane),
                         reader: connector.connection(lane + 1),
                         ticker: Ticker::new().map_err(Error::Worker)?,
                         written: 0,
-                        acknowledged: VecDeque::with_capacity(REMEMBERED),
+                        acknowledged: VecDeque::with_capacity(ACK_HISTORY_MAX),
                     };
-                    self.probe(lane, seen).await
+                    self.probe(lane, samples).await
                 })
                 .collect();
             while let Some(done) = lanes.next().await {
                 if let Err(error) = done {
-                    fault = Some(error);
+                    failure = Some(error);
                     self.progress.stop();
                 }
             }
         });
-        fault.map_or(Ok(seen.into_inner()), Err)
+        failure.map_or(Ok(samples.into_inner()), Err)
     }
 
-    async fn probe(self, mut lane: Lane, seen: &RefCell<Seen>) -> Result<(), Error> {
+    async fn probe(self, mut lane: Lane, samples: &RefCell<Samples>) -> Result<(), Error> {
         while !self.progress.is_stopped() && Instant::now() < self.end {
             let number = self.claimed.fetch_add(1, Ordering::Relaxed);
             if number >= self.plan.probes {
@@ -291,15 +291,15 @@ impl Probing<'_> {
             }
             self.progress.step();
             let Some(acknowledged) = lane.write(self.plan.value_len).await else {
-                seen.borrow_mut().failed += 1;
+                samples.borrow_mut().failed += 1;
                 continue;
             };
             let due = acknowledged + delay(number);
             lane.ticker.until(due).await.map_err(Error::Worker)?;
             let sent = Instant::now();
             match lane.read(sent).await {
-                Some(miss) => seen.borrow_mut().add(sent - acknowledged, miss),
-                None => seen.borrow_mut().failed += 1,
+                Some(miss) => samples.borrow_mut().add(sent - acknowledged, miss),
+                None => samples.borrow_mut().failed += 1,
             }
         }
         Ok(())
@@ -316,7 +316,7 @@ fn delay(number: u64) -> Duration {
     Duration::from_micros(micros)
 }
 
-/// One key and who writes and reads it.
+/// One key with its writer and reader.
 struct Lane {
     key: String,
     writer: Connection,
@@ -329,34 +329,39 @@ struct Lane {
 }
 
 impl Lane {
-    /// Writes the next value; answers when it was acknowledged.
+    /// Writes the next value, and returns the time of its acknowledgement.
     async fn write(&mut self, len: usize) -> Option<Instant> {
         self.written += 1;
         let mut value = BytesMut::with_capacity(len);
         value.put_u64(self.written);
         value.resize(len, b'.');
         let value: Bytes = value.freeze();
-        let request = Request::Put {
+        let request = StoreRequest::Put {
             key: &self.key,
             value: &value,
         };
         self.writer.perform(request).await.ok()?;
         let now = Instant::now();
-        if self.acknowledged.len() == REMEMBERED {
+        if self.acknowledged.len() == ACK_HISTORY_MAX {
             self.acknowledged.pop_front();
         }
         self.acknowledged.push_back((self.written, now));
         Some(now)
     }
 
-    /// Reads; answers nothing when that failed, otherwise how far behind what was read is, if it is.
+    /// Reads the key. Returns `None` on failure. Otherwise the inner value tells by how many writes and how much time
+    /// the read is stale, if it is.
     async fn read(&mut self, sent: Instant) -> Option<Option<(u64, Duration)>> {
-        let number = match self.reader.perform(Request::Get { key: &self.key }).await {
-            Ok(Done::Value(bytes)) => bytes
+        let number = match self
+            .reader
+            .perform(StoreRequest::Get { key: &self.key })
+            .await
+        {
+            Ok(StoreResponse::Value(bytes)) => bytes
                 .first_chunk::<8>()
                 .map(|bytes| u64::from_be_bytes(*bytes))?,
-            Ok(Done::Missing) => 0,
-            Ok(Done::Written) | Err(_) => return None,
+            Ok(StoreResponse::Missing) => 0,
+            Ok(StoreResponse::Written) | Err(_) => return None,
         };
         let newer = self
             .acknowledged
@@ -379,15 +384,15 @@ mod tests {
 
     #[test]
     fn probes_fall_into_the_bin_of_their_time() {
-        let mut seen = Seen::new();
-        seen.add(
+        let mut samples = Samples::new();
+        samples.add(
             Duration::from_micros(10),
             Some((2, Duration::from_millis(3))),
         );
-        seen.add(Duration::from_micros(50), None);
-        seen.add(Duration::from_micros(51), None);
-        seen.add(Duration::from_secs(9), None);
-        let result = seen.result(1);
+        samples.add(Duration::from_micros(50), None);
+        samples.add(Duration::from_micros(51), None);
+        samples.add(Duration::from_secs(9), None);
+        let result = samples.result(1);
         let bins: Vec<_> = result
             .curve
             .iter()
@@ -402,10 +407,10 @@ mod tests {
     }
 
     #[test]
-    fn no_misses_are_no_proof_of_none() {
-        assert!((at_most(0, 1_000_000) - 3e-6).abs() < 1e-12);
-        assert!(at_most(0, 0) >= 1.0);
-        let some = at_most(10, 1_000);
+    fn zero_misses_still_give_a_positive_upper_bound() {
+        assert!((upper_bound(0, 1_000_000) - 3e-6).abs() < 1e-12);
+        assert!(upper_bound(0, 0) >= 1.0);
+        let some = upper_bound(10, 1_000);
         assert!(some > 0.01 && some < 0.02, "{some}");
     }
 

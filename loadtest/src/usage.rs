@@ -1,4 +1,4 @@
-//! What the instrument itself costs.
+//! The resource usage of the load generator itself.
 
 use std::time::Duration;
 
@@ -7,17 +7,17 @@ use nix::sys::resource::{UsageWho, getrusage};
 #[cfg(target_os = "linux")]
 use nix::sys::time::TimeValLike as _;
 
-/// Used by one or more threads.
+/// The resources used by one or more threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Processor time.
+    /// CPU time.
     pub cpu: Duration,
-    /// Context switches, asked for or not.
+    /// Voluntary and involuntary context switches.
     pub switches: u64,
 }
 
 impl Usage {
-    /// Of the calling thread so far; nothing where the kernel does not tell.
+    /// Returns the calling thread's usage so far, or zero if the kernel does not report it.
     #[cfg(target_os = "linux")]
     pub(crate) fn of_thread() -> Self {
         getrusage(UsageWho::RUSAGE_THREAD).map_or_else(

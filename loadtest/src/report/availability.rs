@@ -1,82 +1,81 @@
-//! How a run went from moment to moment: what failed, for how long nothing was answered, and when it was
-//! well again.
+//! The availability during a run: how much failed, how long nothing succeeded, and when the target recovered.
 
 use serde::Serialize;
 
-use crate::record::{MOMENT, Moment};
+use crate::record::{SLOT, Slot};
 
-/// A moment is well again when it answers this part of what the moments before the failures answered.
-const WELL: f64 = 0.9;
-/// Answers of a moment from which on a silent one is an outage.
-const BUSY: u32 = 5;
-/// So many moments must be well, one after the other.
-const WELL_MOMENTS: usize = 5;
+/// A slot counts as recovered when it has this fraction of the successes per slot before the failures.
+const RECOVERED_FRACTION: f64 = 0.9;
+/// The typical number of successes per slot from which an empty slot counts as an outage.
+const BUSY_SUCCESSES_MIN: u32 = 5;
+/// The number of consecutive recovered slots that end an outage.
+const RECOVERED_SLOTS_MIN: usize = 5;
 
-/// Availability of one run, judged by moments of a tenth of a second.
+/// The availability of one run, measured in time slots of 100 ms.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Availability {
-    /// Part of the operations that were answered, from 0 to 1.
+    /// The fraction of operations that succeeded, from 0 to 1.
     pub answered: f64,
-    /// Part of the moments in which more was answered than failed, from 0 to 1. Where little is asked for, those in
-    /// which nothing ended say nothing, and do not count.
+    /// The fraction of slots with more successes than failures, from 0 to 1. Under a light load, slots in which no
+    /// operation finished are ignored.
     pub moments_up: f64,
-    /// Longest time in which nothing was answered, in seconds; a tenth is the least that can be seen.
+    /// The longest time without a success, in seconds, with a resolution of 0.1 s.
     pub longest_silence_seconds: f64,
-    /// When the first operation failed, or the first moment was silent, in seconds from the beginning.
+    /// The time of the first failure or the first slot without a success, in seconds from the start.
     pub first_trouble_seconds: Option<f64>,
-    /// From then until nothing failed any more and throughput was back at 90 % of what it was before, for
-    /// half a second; `None` when there was no trouble, or no end of it within the run.
+    /// The time from then until failures had stopped and throughput was back at 90 % of its earlier level for half a
+    /// second. `None` if there was no outage, or it did not end within the run.
     pub recovery_seconds: Option<f64>,
 }
 
 impl Availability {
-    /// Of the moments of a measurement, and of the numbers of all operations that were answered and that failed:
-    /// some answers come after the last moment.
-    pub(crate) fn of(moments: &[Moment], answered: u64, failed: u64) -> Self {
-        let part = |some: u64, others: u64| {
+    /// Computes the availability from a measurement's slots and its totals of successes and failures. The totals are
+    /// needed because some responses arrive after the last slot.
+    pub(crate) fn of(slots: &[Slot], answered: u64, failed: u64) -> Self {
+        let fraction = |some: u64, others: u64| {
             if some + others == 0 {
                 1.0
             } else {
                 some as f64 / (some + others) as f64
             }
         };
-        let silent = |moment: &Moment| moment.answered == 0;
-        let longest = moments
-            .split(|moment| !silent(moment))
-            .map(<[Moment]>::len)
+        let silent = |slot: &Slot| slot.answered == 0;
+        let longest = slots
+            .split(|slot| !silent(slot))
+            .map(<[Slot]>::len)
             .max()
             .unwrap_or(0);
-        // Where little is asked for, a moment without an answer is none. The longest silence, which may be an outage,
-        // does not tell how much is asked for.
-        let mut usual: Vec<u32> = moments.iter().map(|moment| moment.answered).collect();
+        // Under a light load, a slot without a success is not an outage. The load is estimated without the longest
+        // stall, which may be an outage.
+        let mut usual: Vec<u32> = slots.iter().map(|slot| slot.answered).collect();
         usual.sort_unstable();
         let usual = &usual[longest..];
         let is_busy = usual
             .get(usual.len() * 3 / 4)
-            .is_some_and(|answered| *answered >= BUSY);
-        let judged: Vec<&Moment> = moments
+            .is_some_and(|answered| *answered >= BUSY_SUCCESSES_MIN);
+        let counted: Vec<&Slot> = slots
             .iter()
-            .filter(|moment| is_busy || **moment != Moment::default())
+            .filter(|slot| is_busy || **slot != Slot::default())
             .collect();
-        let up = judged
+        let up = counted
             .iter()
-            .filter(|moment| moment.answered > moment.failed)
+            .filter(|slot| slot.answered > slot.failed)
             .count() as u64;
-        let trouble = moments
+        let trouble = slots
             .iter()
-            .position(|moment| (is_busy && silent(moment)) || moment.failed > 0);
+            .position(|slot| (is_busy && silent(slot)) || slot.failed > 0);
         Self {
-            answered: part(answered, failed),
-            moments_up: part(up, judged.len() as u64 - up),
+            answered: fraction(answered, failed),
+            moments_up: fraction(up, counted.len() as u64 - up),
             longest_silence_seconds: seconds(longest),
             first_trouble_seconds: trouble.map(seconds),
-            recovery_seconds: trouble.and_then(|at| recovery(moments, at)).map(seconds),
+            recovery_seconds: trouble.and_then(|at| recovery(slots, at)).map(seconds),
         }
     }
 }
 
 impl Availability {
-    /// For tables: part answered, part of the time up, longest silence, time to recover.
+    /// Returns table cells: success rate, uptime, longest stall and recovery time.
     #[must_use]
     pub fn cells(&self) -> Vec<String> {
         let recovered = match (self.first_trouble_seconds, self.recovery_seconds) {
@@ -97,7 +96,7 @@ impl Availability {
         ]
     }
 
-    /// The same in words.
+    /// Returns the figures of [`Self::cells`] as a sentence.
     #[must_use]
     pub fn sentence(&self) -> String {
         let [answered, up, silence, _]: [String; 4] = self.cells().try_into().unwrap_or_default();
@@ -115,39 +114,36 @@ impl Availability {
     }
 }
 
-/// Never rounded up to a whole that it is not.
-fn percent(part: f64) -> String {
-    format!("{:.3} %", (part * 100_000.0).floor() / 1_000.0)
+/// Formats a fraction as a percentage. Rounds down, so that it never shows a false 100 %.
+fn percent(fraction: f64) -> String {
+    format!("{:.3} %", (fraction * 100_000.0).floor() / 1_000.0)
 }
 
-fn seconds(moments: usize) -> f64 {
-    moments as f64 * MOMENT.as_secs_f64()
+fn seconds(slots: usize) -> f64 {
+    slots as f64 * SLOT.as_secs_f64()
 }
 
-/// Moments from `trouble` to the first of a row that is well, after the last that is not.
-fn recovery(moments: &[Moment], trouble: usize) -> Option<usize> {
-    let mut before: Vec<u32> = moments[..trouble]
-        .iter()
-        .map(|moment| moment.answered)
-        .collect();
+/// Returns the number of slots from `trouble` to the first streak of recovered slots that no failure follows.
+fn recovery(slots: &[Slot], trouble: usize) -> Option<usize> {
+    let mut before: Vec<u32> = slots[..trouble].iter().map(|slot| slot.answered).collect();
     before.sort_unstable();
-    // Without a time before, what is well is only that something is answered and nothing fails.
+    // Without earlier slots, a slot counts as recovered if it has a success and no failure.
     let usual = before.get(before.len() / 2).copied().unwrap_or(0);
-    let well = |moment: &Moment| {
-        moment.failed == 0
-            && moment.answered > 0
-            && f64::from(moment.answered) >= f64::from(usual) * WELL
+    let is_recovered = |slot: &Slot| {
+        slot.failed == 0
+            && slot.answered > 0
+            && f64::from(slot.answered) >= f64::from(usual) * RECOVERED_FRACTION
     };
-    let mut row = 0;
-    for (at, moment) in moments.iter().enumerate().skip(trouble) {
-        row = if well(moment) { row + 1 } else { 0 };
-        if row == WELL_MOMENTS {
-            let failures_follow = moments[at..].iter().any(|moment| moment.failed > 0);
+    let mut streak = 0;
+    for (at, slot) in slots.iter().enumerate().skip(trouble) {
+        streak = if is_recovered(slot) { streak + 1 } else { 0 };
+        if streak == RECOVERED_SLOTS_MIN {
+            let failures_follow = slots[at..].iter().any(|slot| slot.failed > 0);
             if failures_follow {
-                row = 0;
+                streak = 0;
                 continue;
             }
-            return Some(at + 1 - WELL_MOMENTS - trouble);
+            return Some(at + 1 - RECOVERED_SLOTS_MIN - trouble);
         }
     }
     None
@@ -157,97 +153,111 @@ fn recovery(moments: &[Moment], trouble: usize) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// Of these moments, in which all operations ended.
-    fn of(moments: &[Moment]) -> Availability {
-        let total = |of: fn(&Moment) -> u32| moments.iter().map(of).map(u64::from).sum();
-        let answered = total(|moment| moment.answered);
-        Availability::of(moments, answered, total(|moment| moment.failed))
+    /// Returns the availability of a run whose operations all finished within these slots.
+    fn of(slots: &[Slot]) -> Availability {
+        let total = |of: fn(&Slot) -> u32| slots.iter().map(of).map(u64::from).sum();
+        let answered = total(|slot| slot.answered);
+        Availability::of(slots, answered, total(|slot| slot.failed))
     }
 
-    fn moments(text: &str) -> Vec<Moment> {
+    fn slots(text: &str) -> Vec<Slot> {
         text.chars()
             .map(|c| match c {
-                '#' => Moment {
+                '#' => Slot {
                     answered: 100,
                     failed: 0,
                 },
-                'x' => Moment {
+                'x' => Slot {
                     answered: 10,
                     failed: 90,
                 },
-                'e' => Moment {
+                'e' => Slot {
                     answered: 99,
                     failed: 1,
                 },
-                '-' => Moment {
+                '-' => Slot {
                     answered: 50,
                     failed: 0,
                 },
-                _ => Moment::default(),
+                _ => Slot::default(),
             })
             .collect()
     }
 
     #[test]
-    fn without_trouble_all_is_available() {
-        let seen = of(&moments("##########"));
-        assert_eq!((seen.answered, seen.moments_up), (1.0, 1.0));
+    fn run_without_failures_is_fully_available() {
+        let availability = of(&slots("##########"));
+        assert_eq!((availability.answered, availability.moments_up), (1.0, 1.0));
         assert_eq!(
-            (seen.first_trouble_seconds, seen.recovery_seconds),
+            (
+                availability.first_trouble_seconds,
+                availability.recovery_seconds
+            ),
             (None, None)
         );
-        let said = seen.sentence();
+        let sentence = availability.sentence();
         assert!(
-            said.ends_with("up 100.000 % of the time; no outage"),
-            "{said}"
+            sentence.ends_with("up 100.000 % of the time; no outage"),
+            "{sentence}"
         );
     }
 
     #[test]
-    fn silence_and_recovery_are_measured() {
-        let seen = of(&moments("####xx....xx--##########"));
+    fn stall_and_recovery_are_measured() {
+        let availability = of(&slots("####xx....xx--##########"));
         assert_eq!(
-            seen.first_trouble_seconds.map(|at| (at * 10.0).round()),
+            availability
+                .first_trouble_seconds
+                .map(|at| (at * 10.0).round()),
             Some(4.0)
         );
-        assert!((seen.longest_silence_seconds - 0.4).abs() < 1e-9);
-        // Failures, silence, failures, half the throughput: ten moments.
+        assert!((availability.longest_silence_seconds - 0.4).abs() < 1e-9);
+        // Failures, a stall, failures, half the throughput: ten slots.
         assert_eq!(
-            seen.recovery_seconds.map(|at| (at * 10.0).round()),
+            availability.recovery_seconds.map(|at| (at * 10.0).round()),
             Some(10.0)
         );
-        assert!(seen.answered < 1.0 && seen.moments_up < 1.0);
+        assert!(availability.answered < 1.0 && availability.moments_up < 1.0);
     }
 
     #[test]
-    fn silence_between_few_requests_is_no_outage() {
-        let rare = Moment {
+    fn idle_slots_under_light_load_are_not_an_outage() {
+        let rare = Slot {
             answered: 1,
             failed: 0,
         };
-        let seen = of(&[rare, Moment::default(), rare, Moment::default(), rare]);
-        assert_eq!((seen.first_trouble_seconds, seen.moments_up), (None, 1.0));
+        let availability = of(&[rare, Slot::default(), rare, Slot::default(), rare]);
+        assert_eq!(
+            (availability.first_trouble_seconds, availability.moments_up),
+            (None, 1.0)
+        );
     }
 
     #[test]
-    fn an_outage_for_most_of_the_time_is_not_taken_for_few_requests() {
-        let seen = of(&moments("##........"));
-        assert!((seen.moments_up - 0.2).abs() < 1e-9, "{seen:?}");
-        assert!(seen.first_trouble_seconds.is_some(), "{seen:?}");
+    fn long_outage_is_not_mistaken_for_light_load() {
+        let availability = of(&slots("##........"));
+        assert!(
+            (availability.moments_up - 0.2).abs() < 1e-9,
+            "{availability:?}"
+        );
+        assert!(
+            availability.first_trouble_seconds.is_some(),
+            "{availability:?}"
+        );
     }
 
     #[test]
-    fn what_fails_until_the_end_has_not_recovered() {
-        assert_eq!(of(&moments("####xx#######x###")).recovery_seconds, None);
-        assert_eq!(of(&moments("####....")).recovery_seconds, None);
+    fn failures_until_the_end_mean_no_recovery() {
+        assert_eq!(of(&slots("####xx#######x###")).recovery_seconds, None);
+        assert_eq!(of(&slots("####....")).recovery_seconds, None);
     }
 
     #[test]
     fn single_failures_count_as_trouble_but_not_as_an_outage() {
-        let seen = of(&moments("####e########"));
-        assert!(seen.moments_up >= 1.0);
+        let availability = of(&slots("####e########"));
+        assert!(availability.moments_up >= 1.0);
         assert_eq!(
-            seen.recovery_seconds.map(|at| (at * 10.0).round()),
+            availability.recovery_seconds.map(|at| (at * 10.0).round()),
             Some(1.0)
         );
     }

@@ -1,4 +1,4 @@
-//! A page of HTML that stands alone: style and plots are inside, nothing is fetched and nothing runs.
+//! A self-contained HTML page, with inline style and plots. It fetches nothing and has no scripts.
 
 use std::fmt::Write as _;
 
@@ -18,7 +18,7 @@ svg{max-width:100%;height:auto;margin:.5em 0}\
 .note{color:#555;font-size:.9em}.scroll{overflow-x:auto}\
 @media print{table{font-size:7pt}th,td{padding:.25em .4em}.scroll{overflow:visible}}";
 
-/// A page in the making.
+/// An HTML page under construction.
 #[derive(Debug)]
 pub struct Page {
     title: String,
@@ -26,7 +26,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// With this title.
+    /// Creates a page with this title.
     #[must_use]
     pub fn new(title: &str) -> Self {
         let mut page = Self {
@@ -42,25 +42,25 @@ impl Page {
         let _ = writeln!(self.body, "<{element}>{}</{element}>", escape(text));
     }
 
-    /// A heading.
+    /// Adds a heading.
     pub fn section(&mut self, text: &str) {
         self.push("h2", text);
     }
 
-    /// A paragraph.
+    /// Adds a paragraph.
     pub fn paragraph(&mut self, text: &str) {
         self.push("p", text);
     }
 
-    /// What explains, in small letters.
+    /// Adds an explanatory note in small print.
     pub fn note(&mut self, text: &str) {
         let _ = writeln!(self.body, "<p class=\"note\">{}</p>", escape(text));
     }
 
-    /// A table.
-    pub fn table(&mut self, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+    /// Adds a table.
+    pub fn table(&mut self, headers: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
         self.body.push_str("<div class=\"scroll\"><table><tr>");
-        for cell in head {
+        for cell in headers {
             let _ = write!(self.body, "<th>{}</th>", escape(cell));
         }
         self.body.push_str("</tr>\n");
@@ -81,7 +81,7 @@ impl Page {
         }
     }
 
-    /// The whole page.
+    /// Returns the complete page.
     #[must_use]
     pub fn finish(self) -> String {
         format!(
@@ -92,16 +92,16 @@ impl Page {
         )
     }
 
-    /// Runs of one workload, side by side where there are several.
+    /// Returns the page for runs of one workload, side by side if there are several.
     #[must_use]
     pub fn of_runs(title: &str, environment: &Environment, results: &[RunResult]) -> String {
         let mut page = Self::new(title);
         if let Some(first) = results.first() {
-            page.paragraph(&about(first));
+            page.paragraph(&describe_workload(first));
         }
         page.note(&environment.to_string());
         for result in results {
-            page.note(&asked(result));
+            page.note(&describe_target(result));
         }
         page.section("Throughput and latency");
         page.table(&RUN_COLUMNS, results.iter().flat_map(run_rows));
@@ -113,9 +113,11 @@ impl Page {
              scheduled. A read of a missing record counts as a success.",
         );
         page.section("Over time");
-        let series = |of: fn(&Point) -> Option<f64>| -> Vec<Line> {
+        let series = |value: fn(&Point) -> Option<f64>| -> Vec<Line> {
             let numbered = results.iter().enumerate();
-            numbered.map(|(at, result)| line(at, result, of)).collect()
+            numbered
+                .map(|(at, result)| line(at, result, value))
+                .collect()
         };
         let frame = |title, y| Frame {
             title,
@@ -155,24 +157,24 @@ impl Page {
     }
 }
 
-/// The series of a run, without the points of which there is nothing to say.
-fn line(series: usize, result: &RunResult, of: fn(&Point) -> Option<f64>) -> Line {
+/// Returns the series of a run as a line, without the points for which `value` returns `None`.
+fn line(series: usize, result: &RunResult, value: fn(&Point) -> Option<f64>) -> Line {
     let points = result.series.iter();
     Line {
         series,
         name: result.target.name().to_owned(),
         points: points
-            .filter_map(|point| Some((point.second as f64, of(point)?)))
+            .filter_map(|point| Some((point.second as f64, value(point)?)))
             .collect(),
     }
 }
 
-/// Milliseconds, where anything was answered.
+/// Returns the 99th percentile in milliseconds, if any operation succeeded.
 fn latency(point: &Point) -> Option<f64> {
     (point.throughput > 0.0).then_some(point.p99 / 1_000.0)
 }
 
-/// Heads of the columns of [`availability_row`].
+/// The column headers of [`availability_row`].
 pub(crate) const AVAILABILITY_COLUMNS: [&str; 5] = [
     "TARGET",
     "SUCCESS RATE",
@@ -200,8 +202,8 @@ fn instrument_row(result: &RunResult) -> Vec<String> {
     ]
 }
 
-/// Who was asked, and for how much consistency.
-fn asked(result: &RunResult) -> String {
+/// Describes the target and the requested consistency.
+fn describe_target(result: &RunResult) -> String {
     let target = format!(
         "{} at {}: {}",
         result.target.name(),
@@ -223,8 +225,8 @@ fn asked(result: &RunResult) -> String {
     )
 }
 
-/// What decided when an operation began.
-pub(super) fn loop_of(pace: Pace) -> String {
+/// Describes the closed or open loop.
+pub(super) fn describe_pace(pace: Pace) -> String {
     match pace {
         Pace::Closed => {
             "closed loop (each connection waits for a response before its next request)".to_owned()
@@ -235,8 +237,8 @@ pub(super) fn loop_of(pace: Pace) -> String {
     }
 }
 
-fn about(result: &RunResult) -> String {
-    let pace = loop_of(result.pace);
+fn describe_workload(result: &RunResult) -> String {
+    let pace = describe_pace(result.pace);
     format!(
         "{} ({}), {:?} distribution over {} records, values of {}; {} connections, {pace}; {:.1} s measured.",
         result.workload.name,
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_without_answers_has_no_latency() {
+    fn second_without_successes_has_no_latency() {
         let point = |second, throughput, p99| Point {
             second,
             throughput,
@@ -326,11 +328,11 @@ mod tests {
         ];
         assert_eq!(line(0, &result, latency).points, [(1.0, 5.0), (3.0, 7.0)]);
         let all = line(0, &result, |point| Some(point.throughput));
-        assert_eq!(all.points.len(), 3, "that nothing was answered is seen");
+        assert_eq!(all.points.len(), 3, "zero throughput is plotted");
     }
 
     #[test]
-    fn the_page_stands_alone_and_text_stays_text() {
+    fn page_is_self_contained_and_escapes_text() {
         let mut page = Page::new("a <b>");
         page.table(&["X"], [vec!["<script>".to_owned()]]);
         let text = page.finish();

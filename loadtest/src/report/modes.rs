@@ -18,7 +18,7 @@ pub struct ModeResult {
     pub run: PhaseResult,
 }
 
-/// Returns the column heads of a table, and a row for each mode and kind of operation.
+/// Returns the column headers of a table, and a row for each mode and kind of operation.
 #[must_use]
 pub fn modes_table(modes: &[ModeResult]) -> (Vec<&'static str>, Vec<Vec<String>>) {
     let rows = modes.iter().flat_map(|mode| {

@@ -1,4 +1,4 @@
-//! Plots as SVG, by kuva (docs/adr/0020): nothing that runs, nothing that is fetched.
+//! SVG plots, drawn by kuva (docs/adr/0020). They have no scripts and fetch nothing.
 
 use kuva::backend::svg::SvgBackend;
 use kuva::plot::LinePlot;
@@ -6,11 +6,11 @@ use kuva::render::layout::Layout;
 use kuva::render::plots::Plot;
 use kuva::render::render::render_multiple;
 
-/// Colours that stay apart for colour-blind readers (Wong, Nature Methods 2011), in black and white too.
+/// Colours that colour-blind readers can distinguish (Wong, Nature Methods 2011), also in black and white.
 const COLOURS: [&str; 7] = [
     "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000",
 ];
-/// Least value on a logarithmic axis.
+/// The minimum value on a logarithmic axis.
 const LOG_MIN: f64 = 1e-7;
 
 /// A line in a plot.
@@ -22,7 +22,7 @@ pub(crate) struct Line {
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// What stands around the lines.
+/// The title and axes of a plot.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Frame<'a> {
     pub(crate) title: &'a str,
@@ -32,7 +32,7 @@ pub(crate) struct Frame<'a> {
     pub(crate) log_y: bool,
 }
 
-/// The plot as an SVG element; nothing when there is nothing to draw.
+/// Returns the plot as an SVG element, or `None` if there is nothing to draw.
 pub(crate) fn draw(frame: Frame<'_>, lines: Vec<Line>) -> Option<String> {
     let shown = |line: &Line| !line.points.is_empty();
     let plots: Vec<Plot> = lines
@@ -79,7 +79,7 @@ pub(crate) fn draw(frame: Frame<'_>, lines: Vec<Line>) -> Option<String> {
         layout = layout.with_y_axis_min(0.0);
     }
     let svg = SvgBackend::new().render_scene(&render_multiple(plots, layout));
-    // Inside HTML an XML declaration is only a comment out of place.
+    // Drop the XML declaration, which HTML would treat as a bogus comment.
     let start = svg.find("<svg").unwrap_or(0);
     Some(svg[start..].to_owned())
 }
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_numbers_do_no_harm() {
+    fn empty_and_non_finite_data_are_handled() {
         assert!(draw(Frame::default(), vec![line(&[])]).is_none());
         let odd = [(0.0, f64::NAN), (1.0, f64::INFINITY), (2.0, 0.0)];
         let frame = Frame {

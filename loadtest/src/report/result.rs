@@ -1,4 +1,4 @@
-//! Results as values. Their JSON is an interface: names and units stay.
+//! The result types. Their JSON format is a public interface: names and units must not change.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use crate::record::Tally;
 use crate::target::{Asking, Failure, ScanMethod, ServerInfo, Target, TargetKind};
 use crate::workload::{Choice, KINDS, Kind, ValueSize, Workload};
 
-/// Latencies in microseconds. Of an open loop they count from the time at which an operation was due.
+/// Latencies in microseconds. In an open loop they are measured from the time at which an operation was due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Latency {
     /// Median.
     pub p50: f64,
-    /// 90 of 100 took at most this long.
+    /// 90th percentile.
     pub p90: f64,
-    /// 99 of 100.
+    /// 99th percentile.
     pub p99: f64,
-    /// 999 of 1,000.
+    /// 99.9th percentile.
     pub p999: f64,
-    /// The longest.
+    /// Maximum.
     pub max: f64,
     /// Mean.
     pub mean: f64,
@@ -48,10 +48,10 @@ impl Latency {
     }
 }
 
-/// Counts and latencies of some operations.
+/// Counts and latencies of a group of operations.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Totals {
-    /// Operations that ended, failed ones included.
+    /// Operations that finished, including failed ones.
     pub operations: u64,
     /// Operations that failed.
     pub errors: u64,
@@ -59,13 +59,13 @@ pub struct Totals {
     pub refused: u64,
     /// Errors of writes that may still have taken effect. The remaining errors are failed reads.
     pub unknown_outcomes: u64,
-    /// Reads of records that are not there; no errors.
+    /// Reads of missing records. They are not errors.
     pub missing: u64,
-    /// Length of the measurement in seconds: as planned, unless it was ended early.
+    /// Length of the measurement in seconds: as planned, unless it ended early.
     pub seconds: f64,
-    /// Operations that were answered in that time, in a second.
+    /// Successful operations per second within that time.
     pub throughput: f64,
-    /// Of those that were answered.
+    /// Latencies of the successful operations.
     pub latency_us: Latency,
     /// Errors by reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -121,7 +121,7 @@ pub struct PhaseResult {
 }
 
 impl PhaseResult {
-    /// Of what was measured.
+    /// Summarizes the measurements of a phase.
     #[must_use]
     pub fn of(measured: &Measured) -> Self {
         let tallies = &measured.record.kinds;
@@ -141,7 +141,7 @@ impl PhaseResult {
         }
     }
 
-    /// Reads that found no record, and all that were answered.
+    /// Returns the number of reads that found no record, and the number of all successful reads.
     pub(crate) fn missing(&self) -> (u64, u64) {
         let kinds = KINDS.into_iter().filter(|kind| kind.reads());
         let reads = kinds.filter_map(|kind| self.kinds.get(kind.name()));
@@ -153,51 +153,51 @@ impl PhaseResult {
 /// One point of the series.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Point {
-    /// Its end, in seconds from the beginning.
+    /// Its end, in seconds from the start.
     pub second: u64,
-    /// Operations answered in a second.
+    /// Successful operations per second.
     pub throughput: f64,
     /// Operations that failed.
     pub errors: u64,
     /// Median in microseconds.
     pub p50: f64,
-    /// 99 of 100, in microseconds.
+    /// 99th percentile in microseconds.
     pub p99: f64,
-    /// The longest, in microseconds.
+    /// Maximum in microseconds.
     pub max: f64,
 }
 
-/// What the load generator itself used.
+/// The resources that the load generator itself used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Instrument {
-    /// Processor time for an operation, in microseconds.
+    /// CPU time per operation, in microseconds.
     pub cpu_us_per_operation: f64,
-    /// Context switches for an operation.
+    /// Context switches per operation.
     pub context_switches_per_operation: f64,
-    /// Open loop: how much later than due operations were sent.
+    /// Open loop: the delay between an operation's due time and its sending.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lateness_us: Option<Latency>,
 }
 
-/// The workload, as it stands in results.
+/// The description of a workload in results.
 #[derive(Clone, Debug, Serialize)]
 pub struct WorkloadView {
     /// Name.
     pub name: String,
     /// Shares of operations.
     pub mix: String,
-    /// Which records.
+    /// The distribution of accesses over the records.
     pub distribution: Choice,
-    /// How many.
+    /// The number of records.
     pub records: u64,
     /// Number of records that share a prefix.
     pub keys_per_prefix: u64,
-    /// Their values.
+    /// The size of values.
     pub value_size: ValueSize,
 }
 
 impl WorkloadView {
-    /// Of this workload.
+    /// Describes this workload.
     #[must_use]
     pub fn of(workload: &Workload) -> Self {
         Self {
@@ -214,13 +214,13 @@ impl WorkloadView {
 /// One run against one target.
 #[derive(Clone, Debug, Serialize)]
 pub struct RunResult {
-    /// What was driven.
+    /// The kind of target.
     pub target: TargetKind,
     /// Its addresses.
     pub addresses: Vec<String>,
     /// Its version and durability.
     pub server: ServerInfo,
-    /// How it was asked.
+    /// The request options.
     pub asking: Asking,
     /// The workload.
     pub workload: WorkloadView,
@@ -231,27 +231,27 @@ pub struct RunResult {
     pub connections: usize,
     /// Closed or open loop.
     pub pace: Pace,
-    /// Decided all draws.
+    /// The seed of all random choices.
     pub seed: u64,
     /// The measured phase.
     #[serde(flatten)]
     pub totals: Totals,
     /// The phases, `load` and `run`, with the kinds of operations.
     pub phases: BTreeMap<&'static str, PhaseResult>,
-    /// How the measured phase went.
+    /// The availability during the measured phase.
     pub availability: Availability,
     /// Longest time in the measured phase without a successful operation, in milliseconds.
     pub longest_gap_ms: f64,
-    /// What the load generator used in it.
+    /// The load generator's resource usage in the measured phase.
     pub instrument: Instrument,
-    /// The measured phase from second to second.
+    /// The time series of the measured phase.
     pub series: Vec<Point>,
-    /// It was ended before its time.
+    /// Whether the run was stopped early.
     pub stopped: bool,
 }
 
 impl RunResult {
-    /// Of what was measured, with the load phase if there was one.
+    /// Summarizes a run, and its load phase if there was one.
     #[must_use]
     pub fn of(
         (target, workload, plan): (&Target, &Workload, &Plan),
@@ -265,7 +265,7 @@ impl RunResult {
         let phase = PhaseResult::of(run);
         let totals = phase.totals.clone();
         let answered = totals.operations - totals.errors;
-        let availability = Availability::of(&run.record.moments, answered, totals.errors);
+        let availability = Availability::of(&run.record.slots, answered, totals.errors);
         phases.insert("run", phase);
         Self {
             target: target.kind,
@@ -297,7 +297,7 @@ fn instrument(run: &Measured, is_open: bool) -> Instrument {
     let operations: u64 = tallies
         .map(|tally| tally.latency.len() + tally.errors.values().sum::<u64>())
         .sum();
-    let each = |amount: f64| {
+    let per_operation = |amount: f64| {
         if operations == 0 {
             0.0
         } else {
@@ -305,14 +305,14 @@ fn instrument(run: &Measured, is_open: bool) -> Instrument {
         }
     };
     Instrument {
-        cpu_us_per_operation: each(run.usage.cpu.as_secs_f64() * 1e6),
-        context_switches_per_operation: each(run.usage.switches as f64),
+        cpu_us_per_operation: per_operation(run.usage.cpu.as_secs_f64() * 1e6),
+        context_switches_per_operation: per_operation(run.usage.switches as f64),
         lateness_us: is_open.then(|| Latency::of(&run.record.lateness)),
     }
 }
 
-/// How much time a point of the series covers. That of a run that was ended early may be shorter at its end: of less
-/// than half a point the rate says nothing.
+/// Returns the seconds that a point of the series covers. The last point of a run that ended early may be short. Below
+/// half a point its rate is meaningless, so the result is `None`, except for the first point.
 fn covered(seconds: f64, length: u64, number: u64) -> Option<f64> {
     let length = length as f64;
     let time = (seconds - (number - 1) as f64 * length).min(length);
@@ -342,7 +342,7 @@ fn series(run: &Measured) -> Vec<Point> {
 pub(crate) mod tests {
     use super::*;
 
-    /// A run of so many reads, of which some found no record.
+    /// Returns a run of `operations` reads, of which `missing` found no record.
     pub(crate) fn run_of_reads(operations: u64, missing: u64) -> RunResult {
         let size = "1KiB".parse().expect("a size");
         let workload = Workload::ycsb("c", 10, size).expect("a workload");
@@ -376,7 +376,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_run_does_not_seem_to_collapse_in_its_last_moment() {
+    fn short_last_point_is_scaled_or_dropped() {
         assert_eq!(covered(4.06, 1, 4), Some(1.0));
         assert_eq!(covered(4.06, 1, 5), None);
         assert_eq!(covered(4.75, 1, 5), Some(0.75));

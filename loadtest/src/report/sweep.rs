@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::html::{Page, loop_of};
+use super::html::{Page, describe_pace};
 use super::modes::{MODES_WORKLOAD, ModeResult, modes_table};
 use super::plot::{Frame, Line};
 use super::result::{PhaseResult, RunResult, Totals, WorkloadView};
@@ -12,21 +12,21 @@ use crate::pace::Pace;
 use crate::staleness::Staleness;
 use crate::target::{ScanMethod, ServerInfo};
 
-/// Availability while one node is killed and returns.
+/// Availability while one node is killed and restarted.
 #[derive(Clone, Debug, Serialize)]
 pub struct Outage {
-    /// When it was killed, in seconds from the beginning of the measurement.
+    /// When it was killed, in seconds from the start of the measurement.
     pub killed_after_seconds: f64,
-    /// When it was started again.
+    /// When it was restarted.
     pub returned_after_seconds: f64,
-    /// How it was asked meanwhile: an open loop.
+    /// The pace of the load, which is an open loop.
     pub pace: Pace,
     /// Totals of this measurement.
     #[serde(flatten)]
     pub totals: Totals,
-    /// How it went.
+    /// The availability during this measurement.
     pub availability: Availability,
-    /// From second to second.
+    /// The time series.
     pub series: Vec<Point>,
 }
 
@@ -39,7 +39,7 @@ pub struct Combination {
     pub r: u16,
     /// Replicas that a write waits for.
     pub w: u16,
-    /// Whether every read meets every acknowledged write: r + w > n.
+    /// Whether every read quorum overlaps every write quorum: r + w > n.
     pub overlaps: bool,
     /// How scans were performed, if the workload has any.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,16 +47,16 @@ pub struct Combination {
     /// Throughput and latency of the workload.
     #[serde(flatten)]
     pub run: PhaseResult,
-    /// What the load generator used.
+    /// The load generator's resource usage.
     pub instrument: Instrument,
     /// Measured staleness, if it was measured.
     pub staleness: Option<Staleness>,
-    /// Measured with a node killed, if one could be.
+    /// The measurement with a killed node, if a node could be killed.
     pub outage: Option<Outage>,
 }
 
 impl Combination {
-    /// Whether what was measured keeps what r + w > n promises; where it promises nothing, it always does.
+    /// Returns false if r + w > n and a stale read was measured, which violates the quorum guarantee.
     #[must_use]
     pub fn keeps_its_promise(&self) -> bool {
         !self.overlaps
@@ -74,27 +74,27 @@ impl Combination {
 /// A whole sweep.
 #[derive(Clone, Debug, Serialize)]
 pub struct SweepResult {
-    /// What was driven.
+    /// The addresses of the target.
     pub addresses: Vec<String>,
     /// Version and durability of the nodes.
     pub server: ServerInfo,
-    /// The workload of throughput and availability.
+    /// The workload with which throughput and availability were measured.
     pub workload: WorkloadView,
     /// Connections.
     pub connections: usize,
     /// Closed or open loop.
     pub pace: Pace,
-    /// Keys that were probed at a time.
+    /// The number of keys that were probed concurrently.
     pub probed_keys: usize,
     /// All combinations.
     pub combinations: Vec<Combination>,
     /// The conflict modes, where buckets could be created for them.
     pub modes: Vec<ModeResult>,
-    /// It was ended before its time.
+    /// Whether the sweep was stopped early.
     pub stopped: bool,
 }
 
-/// Heads of the columns of [`SweepResult::rows`].
+/// The column headers of [`SweepResult::rows`].
 pub const SWEEP_COLUMNS: [&str; 15] = [
     "n",
     "r",
@@ -114,13 +114,13 @@ pub const SWEEP_COLUMNS: [&str; 15] = [
 ];
 
 impl SweepResult {
-    /// A row for each combination.
+    /// Returns a row for each combination.
     #[must_use]
     pub fn rows(&self) -> Vec<Vec<String>> {
         self.combinations.iter().map(row).collect()
     }
 
-    /// The result in sentences.
+    /// Returns a summary in sentences.
     #[must_use]
     pub fn verdict(&self) -> Vec<String> {
         let mut lines = Vec::new();
@@ -163,7 +163,7 @@ impl SweepResult {
         lines
     }
 
-    /// The report: a page that is understood without us.
+    /// Returns the report as a self-explanatory HTML page.
     #[must_use]
     pub fn page(&self, environment: &Environment) -> String {
         let mut page = Page::new("torc bench: performance and consistency by n, r and w");
@@ -189,7 +189,7 @@ impl SweepResult {
             number(self.workload.records as f64),
             self.workload.value_size,
             self.connections,
-            loop_of(self.pace)
+            describe_pace(self.pace)
         ));
         if !self.modes.is_empty() {
             let (columns, rows) = modes_table(&self.modes);
@@ -224,7 +224,7 @@ impl SweepResult {
                 .staleness
                 .as_ref()
                 .filter(|staleness| staleness.misses > 0)?;
-            // A bin of few probes says little.
+            // A bin with few probes is too noisy.
             let bins = staleness.curve.iter().filter(|bin| bin.probes >= 20);
             Some(Line {
                 series,
@@ -390,7 +390,7 @@ fn row(combination: &Combination) -> Vec<String> {
 }
 
 impl Outage {
-    /// Of a run in which a node was killed and returned at these times, in seconds.
+    /// Summarizes a run in which a node was killed and restarted at these times, in seconds.
     #[must_use]
     pub fn of(result: RunResult, (killed, returned): (f64, f64)) -> Self {
         Self {
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_breaks_a_promise_only_where_there_is_one() {
+    fn stale_read_is_a_violation_only_with_overlapping_quorums() {
         assert!(combination(1, 1, 5).keeps_its_promise());
         assert!(combination(2, 2, 0).keeps_its_promise());
         assert!(!combination(2, 2, 1).keeps_its_promise());
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_over_records_that_are_not_there_says_so() {
+    fn sweep_reports_missing_records() {
         let mut sweep = sweep(vec![combination(2, 2, 0), combination(3, 3, 0)]);
         assert_eq!(sweep.verdict().len(), 1);
         for combination in &mut sweep.combinations {

@@ -3,7 +3,7 @@
 use super::result::{PhaseResult, RunResult, Totals};
 use crate::target::ScanMethod;
 
-/// Heads of the columns of [`run_rows`].
+/// The column headers of [`run_rows`].
 pub const RUN_COLUMNS: [&str; 11] = [
     "TARGET",
     "PHASE",
@@ -18,7 +18,7 @@ pub const RUN_COLUMNS: [&str; 11] = [
     "MAX ms",
 ];
 
-/// A row for each phase and kind of operation, and one for all kinds where there are several.
+/// Returns a row for each phase and kind of operation, plus a total for each phase with several kinds.
 #[must_use]
 pub fn run_rows(result: &RunResult) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
@@ -78,7 +78,7 @@ pub(super) fn latency_cells(totals: &Totals) -> [String; 5] {
     [us.p50, us.p90, us.p99, us.p999, us.max].map(millis)
 }
 
-/// Microseconds as milliseconds.
+/// Formats microseconds as milliseconds.
 pub(crate) fn millis(micros: f64) -> String {
     let millis = micros / 1_000.0;
     if millis < 100.0 {
@@ -88,7 +88,7 @@ pub(crate) fn millis(micros: f64) -> String {
     }
 }
 
-/// A whole number with its thousands apart.
+/// Formats a whole number with thousands separators.
 #[must_use]
 pub fn number(value: f64) -> String {
     let digits = format!("{:.0}", value.max(0.0));
@@ -108,7 +108,7 @@ mod tests {
     use crate::report::result::tests::run_of_reads;
 
     #[test]
-    fn reads_that_found_nothing_are_named_beside_their_row() {
+    fn missing_records_get_a_note_and_no_row() {
         let line = |missing| notes(&run_of_reads(2_000, missing));
         assert_eq!(run_rows(&run_of_reads(2_000, 1_500)).len(), 1);
         assert_eq!(line(1_500), ["torc: 1,500 of 2,000 reads found no record."]);

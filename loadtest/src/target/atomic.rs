@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::{Connection, Done, Failure, Request, Wire};
+use super::{Connection, Failure, StoreRequest, StoreResponse, Wire};
 
 impl Connection {
     /// Writes the key that this connection has just read; if `conditional`, only when it is unchanged.
@@ -18,7 +18,7 @@ impl Connection {
         match (&mut self.wire, conditional) {
             (Wire::Torc(wire), _) => wire.replace(key, value, conditional).await,
             (_, false) => self
-                .perform(Request::Put { key, value })
+                .perform(StoreRequest::Put { key, value })
                 .await
                 .map(|_| true),
             (Wire::Client(wire), true) => wire.swap(key, value).await,
@@ -36,9 +36,9 @@ impl Connection {
     ) -> Result<bool, Failure> {
         let began = Instant::now();
         while began.elapsed() < self.deadline {
-            let current = match self.perform(Request::Get { key }).await? {
-                Done::Value(value) => Some(value),
-                Done::Missing | Done::Written => None,
+            let current = match self.perform(StoreRequest::Get { key }).await? {
+                StoreResponse::Value(value) => Some(value),
+                StoreResponse::Missing | StoreResponse::Written => None,
             };
             let (missing, next) = (
                 current.is_none(),

@@ -8,10 +8,10 @@ use serde::Deserialize;
 use serde_json::json;
 use torc_client::Quorum;
 
-use super::http::{Asked, Http};
+use super::http::{Http, HttpRequest};
 use super::scan::prefix_end;
 use super::transfer::{Account, Bank};
-use super::{Done, Failure, Request, Target};
+use super::{Failure, StoreRequest, StoreResponse, Target};
 
 /// A connection to etcd.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(crate) struct Etcd {
     revision: u64,
 }
 
-/// What of an answer matters.
+/// The fields of a range response that are used.
 #[derive(Deserialize)]
 struct Range<'a> {
     #[serde(borrow, default)]
@@ -33,7 +33,7 @@ struct Range<'a> {
 
 #[derive(Deserialize)]
 struct Pair<'a> {
-    /// Left out when it is empty.
+    /// Omitted if the value is empty.
     #[serde(default)]
     value: &'a str,
     mod_revision: &'a str,
@@ -50,24 +50,27 @@ impl Etcd {
         }
     }
 
-    pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
+    pub(crate) async fn perform(
+        &mut self,
+        request: StoreRequest<'_>,
+    ) -> Result<StoreResponse<'_>, Failure> {
         self.body.clear();
         let path = match request {
-            Request::Get { key } => {
+            StoreRequest::Get { key } => {
                 self.push(r#"{"key":""#, key.as_bytes());
                 self.push_serializable();
                 "/v3/kv/range"
             }
-            Request::Put { key, value } => {
+            StoreRequest::Put { key, value } => {
                 self.push(r#"{"key":""#, key.as_bytes());
                 self.push(r#"","value":""#, value);
                 "/v3/kv/put"
             }
-            Request::Delete { key } => {
+            StoreRequest::Delete { key } => {
                 self.push(r#"{"key":""#, key.as_bytes());
                 "/v3/kv/deleterange"
             }
-            Request::Scan {
+            StoreRequest::Scan {
                 prefix: Some(prefix),
                 ..
             } => {
@@ -76,8 +79,8 @@ impl Etcd {
                 self.push_serializable();
                 "/v3/kv/range"
             }
-            Request::Scan { keys, .. } => {
-                // etcd's keys have an order: from the first on, to the end of all keys.
+            StoreRequest::Scan { keys, .. } => {
+                // etcd's keys are ordered: read from the first key to the end of the key space.
                 self.push(
                     r#"{"key":""#,
                     keys.first().map_or(&[][..], |key| key.as_bytes()),
@@ -94,24 +97,27 @@ impl Etcd {
             self.body.push_str("\"}");
         }
         let path = [path];
-        let asked = Asked::post(&path, "application/json", self.body.as_bytes());
-        let body = self.http.fetch(asked).await?;
-        if !matches!(request, Request::Get { .. } | Request::Scan { .. }) {
-            return Ok(Done::Written);
+        let http_request = HttpRequest::post(&path, "application/json", self.body.as_bytes());
+        let body = self.http.fetch(http_request).await?;
+        if !matches!(
+            request,
+            StoreRequest::Get { .. } | StoreRequest::Scan { .. }
+        ) {
+            return Ok(StoreResponse::Written);
         }
 
         let range: Range<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         self.revision = 0;
         let enough = range.kvs.len() >= request.records_min();
         let Some(pair) = range.kvs.first().filter(|_| enough) else {
-            return Ok(Done::Missing);
+            return Ok(StoreResponse::Missing);
         };
         self.revision = pair.mod_revision.parse().map_err(|_| Failure::Malformed)?;
         self.last.clear();
         STANDARD
             .decode_vec(pair.value, &mut self.last)
             .map_err(|_| Failure::Malformed)?;
-        Ok(Done::Value(&self.last))
+        Ok(StoreResponse::Value(&self.last))
     }
 
     /// Writes in a transaction, if the key is unchanged since the last read.
@@ -135,8 +141,8 @@ impl Etcd {
             success.push(json!({"request_put": {"key": key, "value": STANDARD.encode(value)}}));
         }
         let body = json!({"compare": compare, "success": success}).to_string();
-        let asked = Asked::post(&["/v3/kv/txn"], "application/json", body.as_bytes());
-        let body = self.http.fetch(asked).await?;
+        let http_request = HttpRequest::post(&["/v3/kv/txn"], "application/json", body.as_bytes());
+        let body = self.http.fetch(http_request).await?;
         let done: Transaction = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         Ok(done.succeeded)
     }
@@ -172,8 +178,8 @@ impl Bank for Etcd {
         }
         let ranges = keys.map(|key| json!({"request_range": {"key": STANDARD.encode(key)}}));
         let body = json!({ "success": ranges }).to_string();
-        let asked = Asked::post(&["/v3/kv/txn"], "application/json", body.as_bytes());
-        let body = self.http.fetch(asked).await?;
+        let http_request = HttpRequest::post(&["/v3/kv/txn"], "application/json", body.as_bytes());
+        let body = self.http.fetch(http_request).await?;
         let done: Transaction<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         let account = |response: &Response<'_>| {
             let Some(pair) = response.response_range.kvs.first() else {

@@ -10,7 +10,7 @@ use torc_client::Quorum;
 use super::grpc::{Channel, Pool};
 use super::scan::prefix_end;
 use super::transfer::{Account, Bank};
-use super::{Asking, Done, Failure, Request};
+use super::{Asking, Failure, StoreRequest, StoreResponse};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -120,25 +120,28 @@ impl EtcdGrpc {
         }
     }
 
-    pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
+    pub(crate) async fn perform(
+        &mut self,
+        request: StoreRequest<'_>,
+    ) -> Result<StoreResponse<'_>, Failure> {
         let (key, range_end, limit) = match request {
-            Request::Get { key } => (key, Vec::new(), 0),
-            Request::Scan {
+            StoreRequest::Get { key } => (key, Vec::new(), 0),
+            StoreRequest::Scan {
                 prefix: Some(prefix),
                 ..
             } => (prefix, prefix_end(prefix), 0),
             // A range end of one zero byte means all keys from the first on.
-            Request::Scan { keys, .. } => {
+            StoreRequest::Scan { keys, .. } => {
                 (keys.first().map_or("", String::as_str), vec![0], keys.len())
             }
-            Request::Put { key, value } => {
+            StoreRequest::Put { key, value } => {
                 let () = self.channel.call(PUT, &put(key, value)).await?;
-                return Ok(Done::Written);
+                return Ok(StoreResponse::Written);
             }
-            Request::Delete { key } => {
+            StoreRequest::Delete { key } => {
                 let request = DeleteRangeRequest { key: key.into() };
                 let () = self.channel.call(DELETE_RANGE, &request).await?;
-                return Ok(Done::Written);
+                return Ok(StoreResponse::Written);
             }
         };
         let range = RangeRequest {
@@ -150,10 +153,10 @@ impl EtcdGrpc {
         self.last = KeyValue::default();
         let mut response: RangeResponse = self.channel.call(RANGE, &range).await?;
         if response.kvs.len() < request.records_min().max(1) {
-            return Ok(Done::Missing);
+            return Ok(StoreResponse::Missing);
         }
         self.last = response.kvs.swap_remove(0);
-        Ok(Done::Value(&self.last.value))
+        Ok(StoreResponse::Value(&self.last.value))
     }
 
     /// Writes the key in a transaction if it is unchanged since the last read. Returns whether it was written.

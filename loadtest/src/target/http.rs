@@ -1,9 +1,8 @@
-//! A lean HTTP/1.1 connection: one request at a time, memory reused, heads parsed by `httparse`.
+//! A minimal HTTP/1.1 connection: one request at a time, reused buffers, headers parsed by `httparse`.
 //!
-//! Own code, because the instrument must cost little beside what it measures (docs/adr/0021): a client of
-//! hyper's needs about twice the time for an operation. It understands what servers of this bench answer:
-//! bodies with a length, in chunks, or none. After a failure, silence too, it goes on to the next address, as
-//! a load balancer would.
+//! It is custom code because the load generator must be cheap compared with its target (docs/adr/0021): hyper's client
+//! takes about twice the time per operation. It supports what the benchmarked servers send: bodies with a length,
+//! chunked bodies, or no body. After a failure or timeout it moves to the next address, as a load balancer would.
 
 use std::io;
 use std::ops::Range;
@@ -19,14 +18,14 @@ use torc_client::Credentials;
 use super::Failure;
 use crate::address::Address;
 
-/// Headers of an answer.
+/// The maximum number of headers in a response.
 const HEADERS_MAX: usize = 64;
-/// Bytes of an answer, head and body: above the largest value, in base64 too.
-const ANSWER_BYTES_MAX: usize = 128 << 20;
-/// Room that an answer begins with.
-const ROOM: usize = 16 << 10;
-/// Wait after no address took a connection, so that a dead server is not asked without end.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The maximum size of a response with its headers. It exceeds the largest value, even in base64.
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
+/// The initial size of the response buffer.
+const BUFFER_BYTES_INITIAL: usize = 16 << 10;
+/// The delay after every address has refused a connection, which avoids a busy loop against a dead server.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(10);
 
 /// A TCP or TLS stream.
 type Stream = Box<dyn Duplex>;
@@ -35,14 +34,14 @@ trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> Duplex for T {}
 
-/// A connection, made when it is needed.
+/// A connection that is opened on first use.
 #[derive(Debug)]
 pub(crate) struct Http {
     addresses: Arc<[Address]>,
-    /// Time for one request and its answer.
+    /// The timeout of one request and its response.
     deadline: Duration,
     at: usize,
-    failed_in_a_row: usize,
+    connect_failures: usize,
     stream: Option<Stream>,
     credentials: Credentials,
     out: Vec<u8>,
@@ -50,18 +49,18 @@ pub(crate) struct Http {
     filled: usize,
 }
 
-/// An answer; its body stands in the connection.
+/// A response. Its body is a range of the connection's buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answered {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) body: Range<usize>,
 }
 
-/// What a request is made of.
+/// The parts of a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct HttpRequest<'a> {
     pub(crate) method: &'static str,
-    /// Path and query, in parts that are put together.
+    /// The path and query, as parts to concatenate.
     pub(crate) path: &'a [&'a str],
     pub(crate) content_type: Option<&'static str>,
     /// Name and value of one more header.
@@ -69,12 +68,12 @@ pub(crate) struct Asked<'a> {
     pub(crate) body: &'a [u8],
 }
 
-impl<'a> Asked<'a> {
+impl<'a> HttpRequest<'a> {
     pub(crate) fn get(path: &'a [&'a str]) -> Self {
         Self::new("GET", path, &[])
     }
 
-    /// A request without a content type or another header.
+    /// Creates a request without a content type or extra header.
     pub(crate) fn new(method: &'static str, path: &'a [&'a str], body: &'a [u8]) -> Self {
         Self {
             method,
@@ -94,18 +93,18 @@ impl<'a> Asked<'a> {
 }
 
 impl Http {
-    /// To these addresses, beginning with number `first`.
+    /// Creates a connection to these addresses, starting with number `first`.
     pub(crate) fn new(addresses: Arc<[Address]>, first: usize, deadline: Duration) -> Self {
         let at = first % addresses.len().max(1);
         Self {
             addresses,
             deadline,
             at,
-            failed_in_a_row: 0,
+            connect_failures: 0,
             stream: None,
             credentials: Credentials::default(),
             out: Vec::with_capacity(4 << 10),
-            input: vec![0; ROOM],
+            input: vec![0; BUFFER_BYTES_INITIAL],
             filled: 0,
         }
     }
@@ -117,13 +116,13 @@ impl Http {
         }
     }
 
-    /// The bytes of a body.
+    /// Returns the bytes of a response body.
     pub(crate) fn body(&self, range: &Range<usize>) -> &[u8] {
         &self.input[range.clone()]
     }
 
     /// Returns the failure that an error response stands for.
-    pub(crate) fn failure(&self, response: &Answered) -> Failure {
+    pub(crate) fn failure(&self, response: &HttpResponse) -> Failure {
         Failure::of_response(response.status, self.body(&response.body))
     }
 
@@ -142,51 +141,54 @@ impl Http {
         ))
     }
 
-    /// One request and its answer, within the deadline.
-    pub(crate) async fn exchange(&mut self, asked: Asked<'_>) -> Result<Answered, Failure> {
-        let result = tokio::time::timeout(self.deadline, self.ask(asked)).await;
+    /// Sends a request and reads its response, within the deadline.
+    pub(crate) async fn exchange(
+        &mut self,
+        request: HttpRequest<'_>,
+    ) -> Result<HttpResponse, Failure> {
+        let result = tokio::time::timeout(self.deadline, self.send(request)).await;
         result.unwrap_or_else(|_| {
-            self.go_on();
+            self.next_address();
             Err(Failure::Timeout)
         })
     }
 
     /// Returns the body of the response, or fails unless its status is 200.
-    pub(crate) async fn fetch(&mut self, asked: Asked<'_>) -> Result<&[u8], Failure> {
-        let response = self.exchange(asked).await?;
+    pub(crate) async fn fetch(&mut self, request: HttpRequest<'_>) -> Result<&[u8], Failure> {
+        let response = self.exchange(request).await?;
         if response.status != 200 {
             return Err(self.failure(&response));
         }
         Ok(self.body(&response.body))
     }
 
-    async fn ask(&mut self, asked: Asked<'_>) -> Result<Answered, Failure> {
-        self.write_request(asked);
+    async fn send(&mut self, request: HttpRequest<'_>) -> Result<HttpResponse, Failure> {
+        self.write_request(request);
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => self.connect().await?,
         };
-        let mut keep = false;
-        let result = self.over(&mut stream, &mut keep).await;
+        let mut keep_alive = false;
+        let result = self.round_trip(&mut stream, &mut keep_alive).await;
         match &result {
-            Ok(_) if keep => self.stream = Some(stream),
+            Ok(_) if keep_alive => self.stream = Some(stream),
             Ok(_) => {}
-            Err(_) => self.go_on(),
+            Err(_) => self.next_address(),
         }
         result
     }
 
-    /// To the next address.
-    fn go_on(&mut self) {
+    /// Switches to the next address.
+    fn next_address(&mut self) {
         self.at = (self.at + 1) % self.addresses.len();
     }
 
-    fn write_request(&mut self, asked: Asked<'_>) {
+    fn write_request(&mut self, request: HttpRequest<'_>) {
         let out = &mut self.out;
         out.clear();
-        out.extend_from_slice(asked.method.as_bytes());
+        out.extend_from_slice(request.method.as_bytes());
         out.push(b' ');
-        for part in asked.path {
+        for part in request.path {
             out.extend_from_slice(part.as_bytes());
         }
         out.extend_from_slice(b" HTTP/1.1\r\nhost: ");
@@ -195,21 +197,21 @@ impl Http {
             out.extend_from_slice(b"\r\nauthorization: ");
             out.extend_from_slice(token.as_bytes());
         }
-        if let Some(content_type) = asked.content_type {
+        if let Some(content_type) = request.content_type {
             out.extend_from_slice(b"\r\ncontent-type: ");
             out.extend_from_slice(content_type.as_bytes());
         }
-        if let Some((name, value)) = asked.header {
+        if let Some((name, value)) = request.header {
             for part in ["\r\n", name, ": ", value] {
                 out.extend_from_slice(part.as_bytes());
             }
         }
-        if !matches!(asked.method, "GET" | "DELETE") {
+        if !matches!(request.method, "GET" | "DELETE") {
             out.extend_from_slice(b"\r\ncontent-length: ");
-            out.extend_from_slice(asked.body.len().to_string().as_bytes());
+            out.extend_from_slice(request.body.len().to_string().as_bytes());
         }
         out.extend_from_slice(b"\r\n\r\n");
-        out.extend_from_slice(asked.body);
+        out.extend_from_slice(request.body);
     }
 
     async fn dial(&self) -> io::Result<Stream> {
@@ -230,15 +232,15 @@ impl Http {
     async fn connect(&mut self) -> Result<Stream, Failure> {
         match Box::pin(self.dial()).await {
             Ok(stream) => {
-                self.failed_in_a_row = 0;
+                self.connect_failures = 0;
                 Ok(stream)
             }
             Err(error) => {
-                self.failed_in_a_row += 1;
-                if self.failed_in_a_row >= self.addresses.len() {
-                    tokio::time::sleep(PAUSE).await;
+                self.connect_failures += 1;
+                if self.connect_failures >= self.addresses.len() {
+                    tokio::time::sleep(RECONNECT_PAUSE).await;
                 }
-                self.go_on();
+                self.next_address();
                 Err(match error.kind() {
                     io::ErrorKind::ConnectionRefused => Failure::ConnectionRefused,
                     _ => Failure::NotConnected,
@@ -247,41 +249,45 @@ impl Http {
         }
     }
 
-    async fn over(&mut self, stream: &mut Stream, keep: &mut bool) -> Result<Answered, Failure> {
+    async fn round_trip(
+        &mut self,
+        stream: &mut Stream,
+        keep_alive: &mut bool,
+    ) -> Result<HttpResponse, Failure> {
         let lost = |_| Failure::ConnectionLost;
         stream.write_all(&self.out).await.map_err(lost)?;
         stream.flush().await.map_err(lost)?;
         self.filled = 0;
-        let head = loop {
+        let parsed = loop {
             self.fill(stream).await?;
-            if let Some(head) = read_head(&self.input[..self.filled])? {
-                break head;
+            if let Some(parsed) = parse_headers(&self.input[..self.filled])? {
+                break parsed;
             }
         };
-        *keep = head.keeps;
-        let body = match head.body {
+        *keep_alive = parsed.keep_alive;
+        let body = match parsed.body {
             Body::Length(length) => {
-                let end = head.len + length;
-                if end > ANSWER_BYTES_MAX {
+                let end = parsed.len + length;
+                if end > RESPONSE_BYTES_MAX {
                     return Err(Failure::Malformed);
                 }
                 while self.filled < end {
                     self.fill(stream).await?;
                 }
-                head.len..end
+                parsed.len..end
             }
-            Body::Chunks => self.chunks(stream, head.len).await?,
+            Body::Chunks => self.chunks(stream, parsed.len).await?,
         };
-        Ok(Answered {
-            status: head.status,
+        Ok(HttpResponse {
+            status: parsed.status,
             body,
         })
     }
 
-    /// Reads some more.
+    /// Reads more bytes into the buffer.
     async fn fill(&mut self, stream: &mut Stream) -> Result<(), Failure> {
         if self.filled == self.input.len() {
-            if self.filled >= ANSWER_BYTES_MAX {
+            if self.filled >= RESPONSE_BYTES_MAX {
                 return Err(Failure::Malformed);
             }
             self.input.resize(self.filled * 2, 0);
@@ -295,7 +301,7 @@ impl Http {
         }
     }
 
-    /// Reads a body in chunks, and pushes them together in place.
+    /// Reads a chunked body, and joins the chunks in place.
     async fn chunks(&mut self, stream: &mut Stream, start: usize) -> Result<Range<usize>, Failure> {
         let (mut at, mut end) = (start, start);
         loop {
@@ -308,10 +314,10 @@ impl Http {
             };
             let len = usize::try_from(len)
                 .ok()
-                .filter(|len| *len <= ANSWER_BYTES_MAX);
+                .filter(|len| *len <= RESPONSE_BYTES_MAX);
             let len = len.ok_or(Failure::Malformed)?;
             at += prefix;
-            // The line break after the chunk; after the last, which is empty, no trailers are expected.
+            // Each chunk ends with a line break. No trailers are expected after the last, empty chunk.
             while self.filled < at + len + 2 {
                 self.fill(stream).await?;
             }
@@ -333,15 +339,15 @@ enum Body {
     Chunks,
 }
 
-struct Head {
+struct ResponseHeaders {
     len: usize,
     status: u16,
     body: Body,
-    keeps: bool,
+    keep_alive: bool,
 }
 
-/// The head of an answer, when it is there as a whole.
-fn read_head(bytes: &[u8]) -> Result<Option<Head>, Failure> {
+/// Parses the status line and headers of a response. Returns `None` if they are incomplete.
+fn parse_headers(bytes: &[u8]) -> Result<Option<ResponseHeaders>, Failure> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
     let len = match response.parse(bytes) {
@@ -351,12 +357,12 @@ fn read_head(bytes: &[u8]) -> Result<Option<Head>, Failure> {
     };
     let status = response.code.unwrap_or(0);
     let mut body = None;
-    let mut keeps = response.version == Some(1);
+    let mut keep_alive = response.version == Some(1);
     for header in response.headers.iter() {
         if header.name.eq_ignore_ascii_case("content-length") {
             let text = std::str::from_utf8(header.value).map_err(|_| Failure::Malformed)?;
             let length = text.trim().parse().map_err(|_| Failure::Malformed)?;
-            if length > ANSWER_BYTES_MAX {
+            if length > RESPONSE_BYTES_MAX {
                 return Err(Failure::Malformed);
             }
             body = Some(Body::Length(length));
@@ -366,20 +372,20 @@ fn read_head(bytes: &[u8]) -> Result<Option<Head>, Failure> {
             }
             body = Some(Body::Chunks);
         } else if header.name.eq_ignore_ascii_case("connection") {
-            keeps = !header.value.eq_ignore_ascii_case(b"close");
+            keep_alive = !header.value.eq_ignore_ascii_case(b"close");
         }
     }
     let body = match (status, body) {
         (204 | 304, _) => Body::Length(0),
         (200.., Some(body)) => body,
-        // Only the end of the connection would tell the end of the body: no server of this bench does so.
+        // The body would be delimited by the end of the connection, which no benchmarked server does.
         _ => return Err(Failure::Malformed),
     };
-    Ok(Some(Head {
+    Ok(Some(ResponseHeaders {
         len,
         status,
         body,
-        keeps,
+        keep_alive,
     }))
 }
 
@@ -391,16 +397,16 @@ mod tests {
 
     use super::*;
 
-    /// Answers one request on each connection with these bytes, in pieces, then waits for the next.
-    async fn server(answers: Vec<&'static [u8]>) -> SocketAddr {
+    /// Starts a server that accepts one connection, and sends one of these responses per request, in small pieces.
+    async fn server(responses: Vec<&'static [u8]>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.expect("a connection");
-            for answer in answers {
-                let mut request = [0; 4096];
-                let _ = stream.read(&mut request).await.expect("a request");
-                for piece in answer.chunks(7) {
+            for response in responses {
+                let mut buffer = [0; 4096];
+                let _ = stream.read(&mut buffer).await.expect("a request");
+                for piece in response.chunks(7) {
                     stream.write_all(piece).await.expect("written");
                     stream.flush().await.expect("flushed");
                     tokio::task::yield_now().await;
@@ -411,28 +417,29 @@ mod tests {
     }
 
     async fn exchange(http: &mut Http) -> Result<(u16, Vec<u8>), Failure> {
-        let asked = Asked {
+        let request = HttpRequest {
             header: None,
             method: "GET",
             path: &["/", "x"],
             content_type: None,
             body: &[],
         };
-        let answer = http.exchange(asked).await?;
-        Ok((answer.status, http.body(&answer.body).to_vec()))
+        let response = http.exchange(request).await?;
+        Ok((response.status, http.body(&response.body).to_vec()))
     }
 
-    async fn client(answers: Vec<&'static [u8]>) -> Http {
-        http([&server(answers).await.to_string()])
+    async fn client(responses: Vec<&'static [u8]>) -> Http {
+        http([&server(responses).await.to_string()])
     }
 
     fn http<const N: usize>(addresses: [&String; N]) -> Http {
-        let addresses = addresses.map(|address| Address::check(address, false).expect("here"));
+        let addresses =
+            addresses.map(|address| Address::check(address, false).expect("a local address"));
         Http::new(addresses.into(), 0, Duration::from_secs(20))
     }
 
     #[tokio::test]
-    async fn bodies_with_a_length_in_chunks_and_none_follow_each_other() {
+    async fn sized_chunked_and_empty_bodies_share_a_connection() {
         let mut http = client(vec![
             b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello",
             b"HTTP/1.1 204 No Content\r\netag: \"x\"\r\n\r\n",
@@ -450,8 +457,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_answer_is_a_failure() {
-        for answer in [
+    async fn malformed_responses_fail() {
+        for response in [
             &b"HTTP/1.1 200 OK\r\ncontent-length: many\r\n\r\n"[..],
             b"HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n",
             b"HTTP/1.1 200 OK\r\n\r\nwithout end",
@@ -460,8 +467,8 @@ mod tests {
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\nabc\r\n",
             b"220 mail.example ESMTP\r\n",
         ] {
-            let mut http = client(vec![answer]).await;
-            let text = String::from_utf8_lossy(answer);
+            let mut http = client(vec![response]).await;
+            let text = String::from_utf8_lossy(response);
             assert_eq!(exchange(&mut http).await, Err(Failure::Malformed), "{text}");
         }
         let mut http = client(vec![b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\nhalf"]).await;
@@ -469,7 +476,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dead_address_is_left_for_the_next() {
+    async fn refused_connection_moves_to_the_next_address() {
         let dead = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = dead.local_addr().expect("an address").to_string();
         drop(dead);
@@ -482,8 +489,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_address_is_left_for_the_next() {
-        // Its system takes connections, and nobody reads from them: as of a process whose time is stopped.
+    async fn timeout_moves_to_the_next_address() {
+        // The kernel accepts connections but nothing reads from them, as with a suspended process.
         let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = silent.local_addr().expect("an address").to_string();
         let alive = server(vec![b"HTTP/1.1 204 No Content\r\n\r\n"])

@@ -1,4 +1,4 @@
-//! What can be driven: torc over HTTP, torc through its own client, Redis, and etcd.
+//! The benchmark targets: torc over HTTP, torc through its own client, Redis, and etcd.
 
 mod atomic;
 mod etcd;
@@ -26,8 +26,8 @@ pub use self::server::ServerInfo;
 use crate::address::Address;
 use crate::error::Error;
 
-/// Time for a target to say that it is there.
-const PROBE_MAX: Duration = Duration::from_secs(5);
+/// The timeout of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The key that a probe reads. It need not exist.
 const PROBE_KEY: &str = "user0";
 
@@ -35,9 +35,9 @@ const PROBE_KEY: &str = "user0";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TargetKind {
-    /// torc over HTTP, each connection to one of the addresses; Nginx in front is as good.
+    /// torc over HTTP. Each connection uses one of the addresses, which may also be an Nginx proxy.
     Torc,
-    /// torc through `torc-client`, which sends each request to an owner of its key.
+    /// torc through `torc-client`, which sends each request to a replica of its key.
     TorcClient,
     /// A single Redis.
     Redis,
@@ -49,11 +49,11 @@ pub enum TargetKind {
     EtcdGrpc,
 }
 
-/// Their names, for messages.
+/// The names of all kinds of targets, for messages.
 pub const TARGET_NAMES: &str = "torc, torc-client, redis, redis-cluster, etcd, etcd-grpc";
 
 impl TargetKind {
-    /// Its name on the command line and in reports.
+    /// Returns its name on the command line and in reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -70,9 +70,9 @@ impl TargetKind {
 /// A target as it is named on a command line: `torc`, `redis=127.0.0.1:6379`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetSpec {
-    /// What it is.
+    /// The kind of target.
     pub kind: TargetKind,
-    /// Its addresses; none where they are given elsewhere.
+    /// Its addresses; empty if they are given elsewhere.
     pub addresses: Vec<String>,
 }
 
@@ -103,19 +103,19 @@ impl FromStr for TargetSpec {
     }
 }
 
-/// How a target is asked.
+/// The options of requests to a target.
 #[derive(Clone, Debug, Serialize)]
 pub struct Asking {
-    /// Bucket of torc.
+    /// The torc bucket.
     pub bucket: String,
-    /// Replicas to wait for in reads of torc; the bucket's default otherwise. For etcd `one` stands for a
-    /// serializable read, which its nodes answer alone.
+    /// Replicas that a torc read waits for; the bucket's default otherwise. For etcd, `one` selects a serializable
+    /// read, which a node serves locally.
     #[serde(serialize_with = "quorum")]
     pub r: Option<Quorum>,
-    /// Replicas to wait for in writes of torc.
+    /// Replicas that a torc write waits for.
     #[serde(serialize_with = "quorum")]
     pub w: Option<Quorum>,
-    /// Time for one operation.
+    /// The timeout of one operation.
     #[serde(skip)]
     pub deadline: Duration,
 }
@@ -131,7 +131,7 @@ impl Default for Asking {
     }
 }
 
-// serde hands the field over by reference.
+// serde passes the field by reference.
 #[allow(clippy::ref_option, clippy::trivially_copy_pass_by_ref)]
 fn quorum<S: serde::Serializer>(quorum: &Option<Quorum>, serializer: S) -> Result<S::Ok, S::Error> {
     match quorum {
@@ -143,11 +143,11 @@ fn quorum<S: serde::Serializer>(quorum: &Option<Quorum>, serializer: S) -> Resul
 /// A target with checked addresses.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// What it is.
+    /// The kind of target.
     pub kind: TargetKind,
-    /// Where it is.
+    /// Its addresses.
     pub addresses: Arc<[Address]>,
-    /// How it is asked.
+    /// The request options.
     pub asking: Asking,
     /// The token and TLS settings for torc.
     pub credentials: Credentials,
@@ -158,10 +158,10 @@ pub struct Target {
 }
 
 impl Target {
-    /// Checks the addresses.
+    /// Creates a target, and checks its addresses.
     ///
     /// # Errors
-    /// When there is none, one is none, or one is another machine's and `allow_remote` is not set.
+    /// When there is no address, one is invalid, or one is remote and `allow_remote` is not set.
     pub fn new(spec: &TargetSpec, asking: Asking, allow_remote: bool) -> Result<Self, Error> {
         let addresses: Vec<Address> = spec
             .addresses
@@ -189,11 +189,11 @@ impl Target {
         })
     }
 
-    /// Makes sure that it is there, and that it sends nobody to another machine. One address that answers is enough:
-    /// connections to the others go on to it.
+    /// Checks that the target responds, and that it would not route requests to another machine. One responding address
+    /// is enough, because connections to the others fail over to it.
     ///
     /// # Errors
-    /// When nobody answers, all who answer refuse a read, or it would.
+    /// When no address responds, all that respond refuse a read, or a member is remote and `allow_remote` is not set.
     pub async fn probe(&self, allow_remote: bool) -> Result<(), Error> {
         let members = match self.kind {
             TargetKind::TorcClient => self.torc_members().await?,
@@ -208,7 +208,7 @@ impl Target {
         let connector = Connector::new(self)?;
         let (mut refusal, mut last) = (None, Failure::NotConnected);
         for at in 0..self.addresses.len() {
-            match answers(connector.connection(at)).await {
+            match probe_connection(connector.connection(at)).await {
                 Ok(()) => return Ok(()),
                 Err(Failure::Status(status) | Failure::Rejected(status)) => {
                     refusal = Some((at, status));
@@ -227,8 +227,8 @@ impl Target {
         let problem = match self.kind {
             TargetKind::Torc | TargetKind::TorcClient => {
                 let mut wire = torc::Torc::new(self, at);
-                let asked = tokio::time::timeout(PROBE_MAX, wire.problem_of_get(PROBE_KEY));
-                asked.await.ok().flatten()
+                let probe = tokio::time::timeout(PROBE_TIMEOUT, wire.problem_of_get(PROBE_KEY));
+                probe.await.ok().flatten()
             }
             _ => None,
         };
@@ -253,11 +253,11 @@ impl Target {
         })
     }
 
-    /// The same torc through all of its nodes that answer here, if one address was given and there are more: who is
-    /// behind that address, one node or a proxy before many, cannot be told.
+    /// Expands a single torc address to all members of its cluster that respond, if there are several. A single address
+    /// may be one node or a proxy for many, and the client cannot tell which.
     ///
     /// # Errors
-    /// When a node is on another machine and `allow_remote` is not set, or fewer than two of them answer.
+    /// When a node is remote and `allow_remote` is not set, or fewer than two nodes respond.
     pub async fn through_all(&self, allow_remote: bool) -> Result<Self, Error> {
         if self.addresses.len() > 1 {
             return Ok(self.clone());
@@ -275,10 +275,10 @@ impl Target {
             ..self.clone()
         };
         let connector = Connector::new(&all)?;
-        let asked = (0..members.len()).map(|at| answers(connector.connection(at)));
+        let probe = (0..members.len()).map(|at| probe_connection(connector.connection(at)));
         let (mut found, mut failed) = (Vec::new(), None);
-        for (address, seen) in all.addresses.iter().zip(join_all(asked).await) {
-            match seen {
+        for (address, result) in all.addresses.iter().zip(join_all(probe).await) {
+            match result {
                 Ok(()) => found.push(address.clone()),
                 Err(failure) => failed = Some(failure),
             }
@@ -300,23 +300,23 @@ impl Target {
     }
 }
 
-/// Whether a connection's first address answers.
-async fn answers(mut connection: Connection) -> Result<(), Failure> {
-    let asked = connection.perform(Request::Get { key: PROBE_KEY });
-    match tokio::time::timeout(PROBE_MAX, asked).await {
-        Ok(answered) => answered.map(|_| ()),
+/// Checks that a connection's first address responds.
+async fn probe_connection(mut connection: Connection) -> Result<(), Failure> {
+    let probe = connection.perform(StoreRequest::Get { key: PROBE_KEY });
+    match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
+        Ok(result) => result.map(|_| ()),
         Err(_) => Err(Failure::Timeout),
     }
 }
 
-/// Makes the connections of one worker.
+/// Creates the connections of one worker.
 #[derive(Debug)]
 pub(crate) struct Connector {
     target: Target,
     shared: Shared,
 }
 
-/// What the connections of one worker have in common.
+/// The state that the connections of one worker share.
 #[derive(Debug)]
 enum Shared {
     None,
@@ -337,11 +337,13 @@ impl Connector {
         })
     }
 
-    /// A connection, which begins with address number `first`. It is made when it is used.
+    /// Returns a connection that starts with address number `first`. It is opened on first use.
     pub(crate) fn connection(&self, first: usize) -> Connection {
         let target = &self.target;
         let wire = match (&self.shared, target.kind) {
-            (Shared::Client(client), _) => Wire::Client(torc::Routed::new(client.clone(), target)),
+            (Shared::Client(client), _) => {
+                Wire::Client(torc::RoutedClient::new(client.clone(), target))
+            }
             (Shared::Grpc(pool), _) => Wire::EtcdGrpc(etcd_grpc::EtcdGrpc::new(
                 pool.clone(),
                 first,
@@ -364,27 +366,27 @@ impl Connector {
     }
 }
 
-/// One connection, which does one operation at a time.
+/// A connection that runs one operation at a time.
 #[derive(Debug)]
 pub(crate) struct Connection {
     wire: Wire,
     deadline: Duration,
 }
 
-// One of them a connection: what a box would save is not worth its indirection on every operation.
+// There is one per connection, so the memory that a box saves is not worth an indirection on every operation.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug)]
 enum Wire {
     Torc(torc::Torc),
-    Client(torc::Routed),
+    Client(torc::RoutedClient),
     Redis(redis::Redis),
     Etcd(etcd::Etcd),
     EtcdGrpc(etcd_grpc::EtcdGrpc),
 }
 
-/// One operation.
+/// A request to the store under test.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Request<'a> {
+pub(crate) enum StoreRequest<'a> {
     Get {
         key: &'a str,
     },
@@ -403,7 +405,7 @@ pub(crate) enum Request<'a> {
     },
 }
 
-impl Request<'_> {
+impl StoreRequest<'_> {
     /// Returns how many records a read must find not to count as missing.
     fn records_min(self) -> usize {
         match self {
@@ -416,40 +418,43 @@ impl Request<'_> {
     }
 }
 
-/// What came of it.
+/// The result of a successful request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Done<'a> {
+pub(crate) enum StoreResponse<'a> {
     /// A value that was read; unspecified for a scan.
     Value(&'a [u8]),
-    /// There is none.
+    /// The record does not exist.
     Missing,
     Written,
 }
 
 impl Connection {
-    /// Does one operation, within the deadline.
-    pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
+    /// Runs one request, within the deadline.
+    pub(crate) async fn perform(
+        &mut self,
+        request: StoreRequest<'_>,
+    ) -> Result<StoreResponse<'_>, Failure> {
         let deadline = self.deadline;
         match &mut self.wire {
             // These enforce the deadline themselves, and then move on to the next address.
             Wire::Torc(wire) => wire.perform(request).await,
             Wire::Etcd(wire) => wire.perform(request).await,
             Wire::EtcdGrpc(wire) => wire.perform(request).await,
-            Wire::Client(wire) => within(deadline, wire.perform(request)).await,
-            Wire::Redis(wire) => within(deadline, wire.perform(request)).await,
+            Wire::Client(wire) => with_deadline(deadline, wire.perform(request)).await,
+            Wire::Redis(wire) => with_deadline(deadline, wire.perform(request)).await,
         }
     }
 }
 
-async fn within<'a>(
+async fn with_deadline<'a>(
     deadline: Duration,
-    work: impl Future<Output = Result<Done<'a>, Failure>>,
-) -> Result<Done<'a>, Failure> {
+    work: impl Future<Output = Result<StoreResponse<'a>, Failure>>,
+) -> Result<StoreResponse<'a>, Failure> {
     let result = tokio::time::timeout(deadline, work).await;
     result.unwrap_or(Err(Failure::Timeout))
 }
 
-/// Why an operation failed.
+/// The cause of a failed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Failure {
     /// An HTTP response with this status; a write may still take effect.
@@ -458,19 +463,19 @@ pub enum Failure {
     Rejected(u16),
     /// A gRPC call returned this status code.
     GrpcStatus(u8),
-    /// Nobody listens.
+    /// The connection was refused.
     ConnectionRefused,
-    /// No connection came about for another reason.
+    /// The connection failed for another reason.
     NotConnected,
-    /// The connection ended before the answer.
+    /// The connection closed before the response.
     ConnectionLost,
-    /// No answer within the deadline.
+    /// No response arrived within the deadline.
     Timeout,
-    /// The answer is not understood.
+    /// The response is malformed.
     Malformed,
-    /// Refused by the server, which does not speak HTTP.
+    /// A server that does not use HTTP refused the request.
     Refused,
-    /// It was its turn (open loop), but no connection was free until the end.
+    /// The operation was due (open loop), but no connection became free before the run ended.
     NotSent,
 }
 
@@ -556,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn no_target_is_on_another_machine() {
+    fn remote_targets_need_permission() {
         let spec: TargetSpec = "redis=127.0.0.1:1,192.0.2.1:6379".parse().expect("valid");
         let refused = Target::new(&spec, Asking::default(), false);
         assert!(matches!(refused, Err(Error::Remote { .. })));

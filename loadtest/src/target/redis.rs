@@ -1,4 +1,4 @@
-//! Redis, single or as a cluster, by the `redis` crate.
+//! Redis, standalone or as a cluster, through the `redis` crate.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use redis::cluster::ClusterClient;
 use redis::cluster_async::ClusterConnection;
 use redis::{AsyncConnectionConfig, Client, Cmd, InfoDict, RedisError, Value};
 
-use super::{Done, Failure, Request, Target, TargetKind};
+use super::{Failure, StoreRequest, StoreResponse, Target, TargetKind};
 
 /// A connection to Redis.
 #[derive(Debug)]
@@ -45,24 +45,27 @@ impl Redis {
         }
     }
 
-    pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
+    pub(crate) async fn perform(
+        &mut self,
+        request: StoreRequest<'_>,
+    ) -> Result<StoreResponse<'_>, Failure> {
         let mut command = Cmd::new();
         match request {
-            Request::Get { key } => drop(command.arg("GET").arg(key)),
-            Request::Put { key, value } => drop(command.arg("SET").arg(key).arg(&value[..])),
-            Request::Delete { key } => drop(command.arg("DEL").arg(key)),
-            // Redis has no order of keys: the records of a scan are read by their names, in one command.
-            Request::Scan { keys, .. } => drop(command.arg("MGET").arg(keys)),
+            StoreRequest::Get { key } => drop(command.arg("GET").arg(key)),
+            StoreRequest::Put { key, value } => drop(command.arg("SET").arg(key).arg(&value[..])),
+            StoreRequest::Delete { key } => drop(command.arg("DEL").arg(key)),
+            // Redis keys are unordered, so a scan reads its records by key, in one command.
+            StoreRequest::Scan { keys, .. } => drop(command.arg("MGET").arg(keys)),
         }
         if matches!(self.wire, Wire::None) {
             self.wire = self.connect().await.map_err(|error| failure(&error))?;
         }
-        let answered = match &mut self.wire {
+        let response = match &mut self.wire {
             Wire::Single(wire) => wire.req_packed_command(&command).await,
             Wire::Cluster(wire) => wire.req_packed_command(&command).await,
             Wire::None => return Err(Failure::NotConnected),
         };
-        let value = answered.map_err(|error| {
+        let value = response.map_err(|error| {
             if error.is_io_error() {
                 // The next operation tries the next address.
                 self.wire = Wire::None;
@@ -71,16 +74,17 @@ impl Redis {
             failure(&error)
         })?;
         match (request, value) {
-            (Request::Get { .. }, Value::Nil) => Ok(Done::Missing),
-            (Request::Get { .. }, Value::BulkString(bytes)) => {
+            (StoreRequest::Get { .. }, Value::Nil) => Ok(StoreResponse::Missing),
+            (StoreRequest::Get { .. }, Value::BulkString(bytes)) => {
                 self.last = bytes.into();
-                Ok(Done::Value(&self.last))
+                Ok(StoreResponse::Value(&self.last))
             }
-            (Request::Put { .. }, Value::Okay) | (Request::Delete { .. }, Value::Int(_)) => {
-                Ok(Done::Written)
-            }
-            (Request::Scan { keys, .. }, Value::Array(values)) if values.len() == keys.len() => {
-                Ok(Done::Value(&[]))
+            (StoreRequest::Put { .. }, Value::Okay)
+            | (StoreRequest::Delete { .. }, Value::Int(_)) => Ok(StoreResponse::Written),
+            (StoreRequest::Scan { keys, .. }, Value::Array(values))
+                if values.len() == keys.len() =>
+            {
+                Ok(StoreResponse::Value(&[]))
             }
             _ => Err(Failure::Malformed),
         }
@@ -105,19 +109,19 @@ impl Redis {
     }
 }
 
-/// Addresses of a cluster's nodes, where a client may be sent, as the first says that answers.
+/// Returns the addresses to which a cluster may redirect a client, according to the first node that responds.
 pub(crate) async fn members(target: &Target) -> Result<Vec<String>, RedisError> {
-    let mut seen = Ok(Vec::new());
+    let mut result = Ok(Vec::new());
     for address in target.addresses.iter() {
-        seen = named_by(&address.text).await;
-        if seen.is_ok() {
+        result = cluster_nodes(&address.text).await;
+        if result.is_ok() {
             break;
         }
     }
-    seen
+    result
 }
 
-async fn named_by(address: &str) -> Result<Vec<String>, RedisError> {
+async fn cluster_nodes(address: &str) -> Result<Vec<String>, RedisError> {
     let client = Client::open(format!("redis://{address}"))?;
     let mut connection = client.get_multiplexed_async_connection().await?;
     let text: String = redis::cmd("CLUSTER")
@@ -128,7 +132,7 @@ async fn named_by(address: &str) -> Result<Vec<String>, RedisError> {
     let addresses = text
         .lines()
         .filter_map(|line| line.split(' ').nth(1)?.split('@').next());
-    // A node that does not know its own address yet begins with the colon.
+    // A node that does not know its own IP address yet reports only `:PORT`.
     Ok(addresses
         .filter(|address| !address.starts_with(':'))
         .map(str::to_owned)

@@ -8,8 +8,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::http::{Asked, Http};
-use super::{Asking, Done, Failure, Target, TargetKind};
+use super::http::{Http, HttpRequest};
+use super::{Asking, Failure, StoreResponse, Target, TargetKind};
 use crate::error::Error;
 
 /// How a target performs scans.
@@ -48,7 +48,7 @@ impl Target {
         for first in 0..self.addresses.len() {
             let mut http = Http::new(self.addresses.clone(), first, self.asking.deadline)
                 .with_credentials(self.credentials.clone());
-            let response = http.exchange(Asked::get(&[&path])).await;
+            let response = http.exchange(HttpRequest::get(&[&path])).await;
             match response.map(|response| response.status) {
                 Ok(200) => self.scans = ScanMethod::Range,
                 Ok(400) => self.scans = ScanMethod::BatchGet,
@@ -74,10 +74,10 @@ pub(super) enum Selection<'a> {
 
 impl Selection<'_> {
     /// The result of a scan that reached the end of its range after `found` keys.
-    pub(super) fn ended_early(self, found: usize) -> Done<'static> {
+    pub(super) fn ended_early(self, found: usize) -> StoreResponse<'static> {
         match self {
-            Self::From(_) if found > 0 => Done::Value(&[]),
-            _ => Done::Missing,
+            Self::From(_) if found > 0 => StoreResponse::Value(&[]),
+            _ => StoreResponse::Missing,
         }
     }
 }
@@ -96,23 +96,23 @@ struct Entry {
     _value: IgnoredAny,
 }
 
-/// Reads `count` entries, following the cursor when a page ends early. Returns [`Done::Missing`] if the range is
+/// Reads `count` entries, following the cursor when a page ends early. Returns [`StoreResponse::Missing`] if the range is
 /// empty or the prefix has fewer keys.
 pub(super) async fn scan(
     http: &mut Http,
     asking: &Asking,
     selection: Selection<'_>,
     count: usize,
-) -> Result<Done<'static>, Failure> {
+) -> Result<StoreResponse<'static>, Failure> {
     let began = Instant::now();
     let (mut found, mut cursor) = (0, None::<String>);
     while began.elapsed() < asking.deadline {
         let path = page_path(asking, selection, count - found, cursor.as_deref());
-        let body = http.fetch(Asked::get(&[&path])).await?;
+        let body = http.fetch(HttpRequest::get(&[&path])).await?;
         let page: Page<'_> = serde_json::from_slice(body).map_err(|_| Failure::Malformed)?;
         found += page.keys.len();
         if found >= count {
-            return Ok(Done::Value(&[]));
+            return Ok(StoreResponse::Value(&[]));
         }
         cursor = page.cursor.map(Cow::into_owned);
         if cursor.is_none() {

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::http::{Asked, Http};
-use super::{PROBE_MAX, Target, TargetKind, redis};
+use super::http::{Http, HttpRequest};
+use super::{PROBE_TIMEOUT, Target, TargetKind, redis};
 
 /// Maximum length of a text that a server contributes to a report.
 const TEXT_CHARS_MAX: usize = 80;
@@ -28,7 +28,7 @@ impl fmt::Display for ServerInfo {
 }
 
 impl Target {
-    /// Fills in [`Target::server`] for etcd and Redis, as far as they tell. torc's data listener reports neither
+    /// Fills in [`Target::server`] for etcd and Redis, as far as they report it. torc's data listener reports neither
     /// fact, so the caller supplies them.
     pub async fn probe_server(&mut self) {
         let (version, durability) = match self.kind {
@@ -38,7 +38,7 @@ impl Target {
                 (etcd_version(self).await, Some("fsync".to_owned()))
             }
             TargetKind::Redis | TargetKind::RedisCluster => {
-                let described = tokio::time::timeout(PROBE_MAX, redis::describe(self)).await;
+                let described = tokio::time::timeout(PROBE_TIMEOUT, redis::describe(self)).await;
                 described.ok().flatten().unwrap_or_default()
             }
         };
@@ -58,8 +58,8 @@ async fn etcd_version(target: &Target) -> Option<String> {
     struct Version {
         etcdserver: String,
     }
-    let mut http = Http::new(target.addresses.clone(), 0, PROBE_MAX);
-    let response = http.exchange(Asked::get(&["/version"])).await.ok()?;
+    let mut http = Http::new(target.addresses.clone(), 0, PROBE_TIMEOUT);
+    let response = http.exchange(HttpRequest::get(&["/version"])).await.ok()?;
     let version: Version = serde_json::from_slice(http.body(&response.body)).ok()?;
     Some(version.etcdserver)
 }

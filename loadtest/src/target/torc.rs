@@ -9,10 +9,10 @@ use torc_client::{
     Error as ClientError, Problem, Quorum, ReadOptions, ScanOptions, TransactOptions, WriteOptions,
 };
 
-use super::http::{Asked, Http};
+use super::http::{Http, HttpRequest};
 use super::scan::{ScanMethod, Selection, scan};
 use super::transfer::{Account, Bank};
-use super::{Asking, Done, Failure, Request, Target};
+use super::{Asking, Failure, StoreRequest, StoreResponse, Target};
 use crate::error::Error;
 
 /// A connection to torc.
@@ -23,7 +23,7 @@ pub(crate) struct Torc {
     batch: String,
     read_query: String,
     write_query: String,
-    /// Lines of a scan.
+    /// The buffer for the lines of a batch or transaction.
     lines: String,
     asking: Asking,
     scans: ScanMethod,
@@ -48,50 +48,58 @@ impl Torc {
         }
     }
 
-    pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
+    pub(crate) async fn perform(
+        &mut self,
+        request: StoreRequest<'_>,
+    ) -> Result<StoreResponse<'_>, Failure> {
         let (method, key, query, body) = match request {
-            Request::Get { key } => ("GET", key, &self.read_query, &[][..]),
-            Request::Put { key, value } => ("PUT", key, &self.write_query, &value[..]),
-            Request::Delete { key } => ("DELETE", key, &self.write_query, &[][..]),
-            Request::Scan { keys, .. } if self.scans == ScanMethod::BatchGet => {
+            StoreRequest::Get { key } => ("GET", key, &self.read_query, &[][..]),
+            StoreRequest::Put { key, value } => ("PUT", key, &self.write_query, &value[..]),
+            StoreRequest::Delete { key } => ("DELETE", key, &self.write_query, &[][..]),
+            StoreRequest::Scan { keys, .. } if self.scans == ScanMethod::BatchGet => {
                 return self.batch_get(keys).await;
             }
-            Request::Scan { keys, prefix } => {
+            StoreRequest::Scan { keys, prefix } => {
                 let start = Selection::From(keys.first().map_or("", String::as_str));
                 let selection = prefix.map_or(start, Selection::Prefix);
                 return scan(&mut self.http, &self.asking, selection, keys.len()).await;
             }
         };
         let path = [&self.path, key, query];
-        let answer = self.http.exchange(Asked::new(method, &path, body)).await?;
-        match answer.status {
-            200 | 300 => Ok(Done::Value(self.http.body(&answer.body))),
-            204 => Ok(Done::Written),
-            404 if says(self.http.body(&answer.body), b"no-such-key") => Ok(Done::Missing),
-            _ => Err(self.http.failure(&answer)),
+        let response = self
+            .http
+            .exchange(HttpRequest::new(method, &path, body))
+            .await?;
+        match response.status {
+            200 | 300 => Ok(StoreResponse::Value(self.http.body(&response.body))),
+            204 => Ok(StoreResponse::Written),
+            404 if contains_bytes(self.http.body(&response.body), b"no-such-key") => {
+                Ok(StoreResponse::Missing)
+            }
+            _ => Err(self.http.failure(&response)),
         }
     }
 
     /// Reads a key, and returns the problem document if the read is refused.
     pub(super) async fn problem_of_get(&mut self, key: &str) -> Option<Problem> {
         let path = [&self.path, key, &self.read_query];
-        let answer = self.http.exchange(Asked::get(&path)).await.ok()?;
-        let problem = serde_json::from_slice(self.http.body(&answer.body)).ok();
-        problem.filter(|_| answer.status >= 400)
+        let response = self.http.exchange(HttpRequest::get(&path)).await.ok()?;
+        let problem = serde_json::from_slice(self.http.body(&response.body)).ok();
+        problem.filter(|_| response.status >= 400)
     }
 
-    /// Stands in for a scan on a bucket without an ordered index.
-    async fn batch_get(&mut self, keys: &[String]) -> Result<Done<'_>, Failure> {
+    /// Replaces a scan on a bucket without an ordered index.
+    async fn batch_get(&mut self, keys: &[String]) -> Result<StoreResponse<'_>, Failure> {
         self.lines.clear();
         for key in keys {
             push_get(&mut self.lines, key, self.asking.r);
             self.lines.push('\n');
         }
         let path = [self.batch.as_str()];
-        let asked = Asked::post(&path, "application/x-ndjson", self.lines.as_bytes());
-        let body = self.http.fetch(asked).await?;
+        let http_request = HttpRequest::post(&path, "application/x-ndjson", self.lines.as_bytes());
+        let body = self.http.fetch(http_request).await?;
         Self::check_lines(body, keys.len())?;
-        Ok(Done::Value(body))
+        Ok(StoreResponse::Value(body))
     }
 
     fn check_lines(body: &[u8], count: usize) -> Result<(), Failure> {
@@ -133,25 +141,25 @@ impl Torc {
                 .as_ref()
                 .map(|(_, context)| ("x-torc-context", context.as_str())),
         };
-        let asked = Asked {
+        let http_request = HttpRequest {
             method: "PUT",
             path: &[&self.path, key, &self.write_query],
             content_type: None,
             header,
             body: value,
         };
-        let answer = self.http.exchange(asked).await?;
-        match answer.status {
+        let response = self.http.exchange(http_request).await?;
+        match response.status {
             204 => Ok(true),
             412 => Ok(false),
-            _ => Err(self.http.failure(&answer)),
+            _ => Err(self.http.failure(&response)),
         }
     }
 
     pub(super) async fn increment(&mut self, key: &str) -> Result<(), Failure> {
         let path = [&self.path, key, "?incr=1"];
-        let asked = Asked::new("POST", &path, &[]);
-        self.http.fetch(asked).await.map(drop)
+        let http_request = HttpRequest::new("POST", &path, &[]);
+        self.http.fetch(http_request).await.map(drop)
     }
 }
 
@@ -162,12 +170,12 @@ impl Torc {
             [self.path.as_str(), "_txn"],
             format!(r#"{{"ops":[{}]}}"#, self.lines.trim_end_matches(',')),
         );
-        let asked = Asked::post(&path, "application/json", body.as_bytes());
-        let answer = self.http.exchange(asked).await?;
-        match answer.status {
-            200 => Ok(Some(self.http.body(&answer.body))),
+        let http_request = HttpRequest::post(&path, "application/json", body.as_bytes());
+        let response = self.http.exchange(http_request).await?;
+        match response.status {
+            200 => Ok(Some(self.http.body(&response.body))),
             412 => Ok(None),
-            _ => Err(self.http.failure(&answer)),
+            _ => Err(self.http.failure(&response)),
         }
     }
 }
@@ -220,7 +228,7 @@ impl Bank for Torc {
     }
 }
 
-/// A line of a batch that reads a record.
+/// Appends a batch line that reads a record.
 fn push_get(lines: &mut String, key: &str, r: Option<Quorum>) {
     // Writing into a String cannot fail.
     let _ = match r {
@@ -229,11 +237,11 @@ fn push_get(lines: &mut String, key: &str, r: Option<Quorum>) {
     };
 }
 
-fn says(body: &[u8], word: &[u8]) -> bool {
+fn contains_bytes(body: &[u8], word: &[u8]) -> bool {
     body.windows(word.len()).any(|window| window == word)
 }
 
-/// A client that routes by the ring.
+/// Creates a client that routes by the ring.
 pub(crate) fn client(target: &Target) -> Result<Client, Error> {
     let mut config = ClientConfig::new(target.addresses.iter().map(|address| address.text.clone()));
     config.deadline = target.asking.deadline;
@@ -245,7 +253,7 @@ pub(crate) fn client(target: &Target) -> Result<Client, Error> {
     })
 }
 
-/// Data addresses of all members, where the client may be sent.
+/// Returns the data addresses of all members, to any of which the client may send requests.
 pub(crate) async fn members(target: &Target) -> Result<Vec<String>, ClientError> {
     let config = ClientConfig::new(target.addresses.iter().map(|address| address.text.clone()));
     let ring = Client::with_credentials(config, target.credentials.clone())?
@@ -254,9 +262,9 @@ pub(crate) async fn members(target: &Target) -> Result<Vec<String>, ClientError>
     Ok(ring.members.into_iter().map(|member| member.http).collect())
 }
 
-/// One user of a client that others use too.
+/// One logical connection over a shared client.
 #[derive(Debug)]
-pub(crate) struct Routed {
+pub(crate) struct RoutedClient {
     client: Client,
     bucket: String,
     read: ReadOptions,
@@ -267,7 +275,7 @@ pub(crate) struct Routed {
     scans: ScanMethod,
 }
 
-impl Routed {
+impl RoutedClient {
     pub(crate) fn new(client: Client, target: &Target) -> Self {
         let asking = &target.asking;
         Self {
@@ -287,36 +295,39 @@ impl Routed {
         }
     }
 
-    pub(crate) async fn perform(&mut self, request: Request<'_>) -> Result<Done<'_>, Failure> {
+    pub(crate) async fn perform(
+        &mut self,
+        request: StoreRequest<'_>,
+    ) -> Result<StoreResponse<'_>, Failure> {
         let (client, bucket) = (&self.client, self.bucket.as_str());
         match request {
-            Request::Get { key } => {
+            StoreRequest::Get { key } => {
                 self.etag = None;
                 let read = client.get(bucket, key.as_bytes(), &self.read).await;
                 let Some(value) = read.map_err(|error| failure(&error))?.value else {
-                    return Ok(Done::Missing);
+                    return Ok(StoreResponse::Missing);
                 };
                 self.last = value.bytes;
                 self.etag = value.meta.etag;
-                Ok(Done::Value(&self.last))
+                Ok(StoreResponse::Value(&self.last))
             }
-            Request::Put { key, value } => {
+            StoreRequest::Put { key, value } => {
                 let put = client.put(bucket, key.as_bytes(), value.clone(), &self.write);
                 put.await.map_err(|error| failure(&error))?;
-                Ok(Done::Written)
+                Ok(StoreResponse::Written)
             }
-            Request::Delete { key } => {
+            StoreRequest::Delete { key } => {
                 let deleted = client.delete(bucket, key.as_bytes(), &self.write).await;
                 deleted.map_err(|error| failure(&error))?;
-                Ok(Done::Written)
+                Ok(StoreResponse::Written)
             }
-            Request::Scan { keys, prefix } if self.scans == ScanMethod::Range => {
+            StoreRequest::Scan { keys, prefix } if self.scans == ScanMethod::Range => {
                 let start = Selection::From(keys.first().map_or("", String::as_str));
                 self.scan(prefix.map_or(start, Selection::Prefix), keys.len())
                     .await
             }
-            Request::Scan { keys, .. } => {
-                // The client's own operations of a batch know no `r`.
+            StoreRequest::Scan { keys, .. } => {
+                // `BatchOp` has no `r`, so the lines are built here.
                 let line = |key: &String| {
                     let mut line = String::new();
                     push_get(&mut line, key, self.read.r);
@@ -329,13 +340,17 @@ impl Routed {
                         return Err(Failure::Status(reply.status));
                     }
                 }
-                Ok(Done::Value(&[]))
+                Ok(StoreResponse::Value(&[]))
             }
         }
     }
 
     /// The equivalent of [`scan`] through the client.
-    async fn scan(&self, selection: Selection<'_>, count: usize) -> Result<Done<'static>, Failure> {
+    async fn scan(
+        &self,
+        selection: Selection<'_>,
+        count: usize,
+    ) -> Result<StoreResponse<'static>, Failure> {
         let mut options = ScanOptions::default();
         match selection {
             Selection::From(start) => options.start = start.to_owned().into(),
@@ -349,7 +364,7 @@ impl Routed {
             let page = page.map_err(|error| failure(&error))?;
             found += page.keys.len();
             if found >= count {
-                return Ok(Done::Value(&[]));
+                return Ok(StoreResponse::Value(&[]));
             }
             options.cursor = page.cursor;
             if options.cursor.is_none() {
@@ -383,7 +398,7 @@ impl Routed {
     }
 }
 
-impl Bank for Routed {
+impl Bank for RoutedClient {
     type Version = String;
 
     async fn read(&mut self, keys: [&str; 2]) -> Result<Vec<Account<String>>, Failure> {

@@ -1,4 +1,4 @@
-//! What is asked for: kinds of operations and their shares, which keys, how large values are.
+//! Workloads: the mix of operations, the distribution of keys, and the size of values.
 //!
 //! Source: the core workloads of YCSB (Cooper et al., SoCC 2010; `workloads/workload[a-f]`), with records
 //! of one field of 1 KiB.
@@ -22,11 +22,11 @@ use zipf::{Scrambled, Zipfian};
 
 use crate::error::Error;
 
-/// Records in one scan: uniform from 1 to this, as YCSB's workload E has it.
+/// The maximum number of records in a scan. The length is uniform from 1 to this, as in YCSB's workload E.
 pub const SCAN_MAX: u64 = 100;
 /// The balance with which an account of [`Kind::Transfer`] starts.
 pub const OPENING_BALANCE: i64 = 1_000;
-/// Bytes of random data that values are cut from, besides the length of the largest value.
+/// The size of the pool of random bytes from which values are sliced, in addition to the largest value's length.
 const POOL_BYTES: usize = 1 << 20;
 
 /// Kinds of operations.
@@ -35,13 +35,13 @@ const POOL_BYTES: usize = 1 << 20;
 pub enum Kind {
     /// Read a record (YCSB: read).
     Get,
-    /// Write a record that is there (YCSB: update).
+    /// Write an existing record (YCSB: update).
     Put,
-    /// Write a record that was not there.
+    /// Write a new record.
     Insert,
-    /// Read some records that follow each other.
+    /// Read consecutive records.
     Scan,
-    /// Read a record and write it: one operation, timed as one.
+    /// Read a record and write it, timed as one operation.
     Rmw,
     /// Delete a record.
     Delete,
@@ -70,7 +70,7 @@ pub const KINDS: [Kind; 10] = [
 ];
 
 impl Kind {
-    /// Its name in results and in mixes.
+    /// Returns its name in results and in mixes.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -92,7 +92,7 @@ impl Kind {
         !matches!(self, Self::Get | Self::Scan | Self::Prefix)
     }
 
-    /// Whether it reads, and may find nothing.
+    /// Returns whether it reads, and so may find a record missing.
     pub(crate) fn reads(self) -> bool {
         matches!(
             self,
@@ -106,7 +106,7 @@ impl Kind {
 pub struct Mix([u32; KINDS.len()]);
 
 impl Mix {
-    /// Of these weights; their sum must fit.
+    /// Creates a mix from weights, whose sum must fit in a `u32`.
     fn of(weights: &[(Kind, u32)]) -> Self {
         let mut mix = Self([0; KINDS.len()]);
         for (kind, weight) in weights {
@@ -126,7 +126,7 @@ impl Mix {
         Kind::Get
     }
 
-    /// Whether any operation is of this kind.
+    /// Returns whether any operation is of this kind.
     #[must_use]
     pub fn has(&self, kind: Kind) -> bool {
         self.0[kind as usize] > 0
@@ -184,15 +184,15 @@ impl std::fmt::Display for Mix {
     }
 }
 
-/// Which records are asked for.
+/// The distribution of accesses over the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Choice {
-    /// A few often, most seldom; which ones has nothing to do with their age.
+    /// A few records are popular, independently of their age.
     Zipfian,
-    /// The newest often.
+    /// The newest records are the most popular.
     Latest,
-    /// All alike.
+    /// All records are equally likely.
     Uniform,
 }
 
@@ -220,14 +220,14 @@ pub struct Workload {
     pub name: String,
     /// Shares of operations.
     pub mix: Mix,
-    /// Which records.
+    /// The distribution of accesses over the records.
     pub choice: Choice,
     /// Records that the load phase writes.
     pub records: u64,
     /// Number of consecutive records that share a prefix (`user123/0`, `user123/1`, ...). At least 1, which gives
     /// YCSB's keys.
     pub keys_per_prefix: u64,
-    /// Their values.
+    /// The size of values.
     pub value_size: ValueSize,
 }
 
@@ -252,7 +252,7 @@ impl Workload {
     /// Returns `cas`, `incr` or `transfer` over uniformly chosen keys, or one of YCSB's workloads.
     ///
     /// # Errors
-    /// When there is none of that name.
+    /// When the name is unknown.
     pub fn named(name: &str, records: u64, value_size: ValueSize) -> Result<Self, Error> {
         let Some(kind) = [Kind::Cas, Kind::Incr, Kind::Transfer]
             .into_iter()
@@ -270,10 +270,10 @@ impl Workload {
         })
     }
 
-    /// One of YCSB's core workloads, `a` to `f`, as published.
+    /// Returns one of YCSB's core workloads, `a` to `f`, as published.
     ///
     /// # Errors
-    /// When there is none of that name.
+    /// When the name is unknown.
     pub fn ycsb(letter: &str, records: u64, value_size: ValueSize) -> Result<Self, Error> {
         use Kind::{Get, Insert, Put, Rmw, Scan};
         let (mix, choice) = match letter {
@@ -302,26 +302,26 @@ impl Workload {
     }
 }
 
-/// The key of a record, as YCSB makes it with `insertorder=hashed`.
+/// Returns the key of a record, as YCSB generates it with `insertorder=hashed`.
 #[must_use]
 pub fn key(record: u64) -> String {
     format!("user{}", zipf::hash(record))
 }
 
-/// The key of an account.
+/// Returns the key of an account.
 pub(crate) fn account(number: u64) -> String {
     format!("account{number}")
 }
 
-/// Counts records as they are inserted, by all workers together.
+/// Counts the records that all workers have inserted.
 ///
-/// Invariant: all records below `known` are written, so that reads ask for nothing that is still to come
-/// (YCSB's `AcknowledgedCounterGenerator`).
+/// Invariant: all records below `known` are written, so reads never request a record whose insert is pending (YCSB's
+/// `AcknowledgedCounterGenerator`).
 #[derive(Debug)]
 pub(crate) struct Records {
     next: AtomicU64,
     known: AtomicU64,
-    early: Mutex<BTreeSet<u64>>,
+    finished_out_of_order: Mutex<BTreeSet<u64>>,
 }
 
 impl Records {
@@ -329,21 +329,21 @@ impl Records {
         Self {
             next: AtomicU64::new(written),
             known: AtomicU64::new(written),
-            early: Mutex::default(),
+            finished_out_of_order: Mutex::default(),
         }
     }
 
-    /// A record to insert.
+    /// Allocates the number of a record to insert.
     fn begin(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// It is written, or never will be.
+    /// Marks the insert of a record as finished, whether or not it succeeded.
     pub(crate) fn end(&self, record: u64) {
-        let mut early = self.early.lock();
-        early.insert(record);
+        let mut finished_out_of_order = self.finished_out_of_order.lock();
+        finished_out_of_order.insert(record);
         let mut known = self.known.load(Ordering::Relaxed);
-        while early.remove(&known) {
+        while finished_out_of_order.remove(&known) {
             known += 1;
         }
         self.known.store(known, Ordering::Relaxed);
@@ -354,18 +354,18 @@ impl Records {
     }
 }
 
-/// What one operation asks for.
+/// A generated operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Drawn {
+pub(crate) struct GeneratedOp {
     pub(crate) kind: Kind,
     pub(crate) record: u64,
-    /// Records of a scan; 1 for others.
+    /// The number of records in a scan; 1 for other operations.
     pub(crate) count: u64,
     /// The account that a transfer pays, which is never `record`.
     pub(crate) payee: u64,
 }
 
-/// Draws operations for one worker.
+/// Generates operations for one worker.
 #[derive(Debug)]
 pub(crate) struct Generator {
     rng: SmallRng,
@@ -377,10 +377,10 @@ pub(crate) struct Generator {
 }
 
 impl Generator {
-    /// Of this workload. `seed` decides all draws.
+    /// Creates a generator for this workload. `seed` determines all random choices.
     pub(crate) fn new(workload: Arc<Workload>, records: Arc<Records>, seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let mut pool = vec![0; workload.value_size.most() + POOL_BYTES];
+        let mut pool = vec![0; workload.value_size.max_bytes() + POOL_BYTES];
         rng.fill_bytes(&mut pool);
         let latest = match workload.choice {
             Choice::Latest => workload.records,
@@ -397,8 +397,8 @@ impl Generator {
         }
     }
 
-    /// The next operation.
-    pub(crate) fn draw(&mut self) -> Drawn {
+    /// Returns the next operation.
+    pub(crate) fn draw(&mut self) -> GeneratedOp {
         let kind = self.workload.mix.draw(&mut self.rng);
         let keys_per_prefix = self.workload.keys_per_prefix;
         let record = match kind {
@@ -415,7 +415,7 @@ impl Generator {
             Some(other) if other != record => other,
             _ => (record + 1) % self.records.known().max(2),
         };
-        Drawn {
+        GeneratedOp {
             kind,
             record,
             count,
@@ -436,7 +436,7 @@ impl Generator {
         }
     }
 
-    /// A value: random bytes, which do not compress.
+    /// Returns a value of random, incompressible bytes.
     pub(crate) fn value(&mut self) -> Bytes {
         let len = self.workload.value_size.draw(&mut self.rng);
         let start = self.rng.random_range(0..POOL_BYTES);
@@ -448,24 +448,24 @@ impl Generator {
 mod tests {
     use super::*;
 
-    fn draws(letter: &str, records: u64, count: usize) -> Vec<Drawn> {
+    fn draws(letter: &str, records: u64, count: usize) -> Vec<GeneratedOp> {
         let size = "1KiB".parse().expect("a size");
         let workload = Arc::new(Workload::ycsb(letter, records, size).expect("a workload"));
         let written = Arc::new(Records::new(records));
         let mut generator = Generator::new(workload, Arc::clone(&written), 11);
         (0..count)
             .map(|_| {
-                let drawn = generator.draw();
-                if drawn.kind == Kind::Insert {
-                    written.end(drawn.record);
+                let op = generator.draw();
+                if op.kind == Kind::Insert {
+                    written.end(op.record);
                 }
-                drawn
+                op
             })
             .collect()
     }
 
-    fn share(drawn: &[Drawn], of: impl Fn(&Drawn) -> bool) -> f64 {
-        drawn.iter().filter(|drawn| of(drawn)).count() as f64 / drawn.len() as f64
+    fn share(op: &[GeneratedOp], of: impl Fn(&GeneratedOp) -> bool) -> f64 {
+        op.iter().filter(|op| of(op)).count() as f64 / op.len() as f64
     }
 
     #[test]
@@ -478,7 +478,7 @@ mod tests {
             ("e", Kind::Scan, 0.95),
             ("f", Kind::Rmw, 0.5),
         ] {
-            let seen = share(&draws(letter, 1_000, 20_000), |drawn| drawn.kind == kind);
+            let seen = share(&draws(letter, 1_000, 20_000), |op| op.kind == kind);
             assert!(
                 (seen - expected).abs() < 0.02,
                 "{letter}: {seen} of {expected}"
@@ -488,20 +488,20 @@ mod tests {
 
     #[test]
     fn zipfian_has_a_hot_record_and_latest_prefers_the_newest() {
-        let drawn = draws("c", 1_000, 50_000);
+        let op = draws("c", 1_000, 50_000);
         let mut counts = vec![0_u32; 1_000];
-        for drawn in &drawn {
-            counts[drawn.record as usize] += 1;
+        for op in &op {
+            counts[op.record as usize] += 1;
         }
-        // 1 / zeta of ten thousand million items, and what else falls on the same record.
+        // The expected share is 1 / zeta of 10^10 items, plus other ranks that hash to the same record.
         let hottest = f64::from(counts.iter().max().copied().unwrap_or(0)) / 50_000.0;
         assert!((0.03..0.06).contains(&hottest), "{hottest}");
-        let newest = share(&draws("d", 1_000, 20_000), |drawn| drawn.record >= 990);
+        let newest = share(&draws("d", 1_000, 20_000), |op| op.record >= 990);
         assert!(newest > 0.35, "{newest}");
     }
 
     #[test]
-    fn reads_ask_for_nothing_that_is_not_written_yet() {
+    fn reads_skip_records_with_pending_inserts() {
         let records = Records::new(10);
         let (first, second) = (records.begin(), records.begin());
         records.end(second);
@@ -516,8 +516,8 @@ mod tests {
         let lengths = || {
             scans
                 .iter()
-                .filter(|drawn| drawn.kind == Kind::Scan)
-                .map(|drawn| drawn.count)
+                .filter(|op| op.kind == Kind::Scan)
+                .map(|op| op.count)
         };
         assert_eq!(
             (lengths().min(), lengths().max()),
@@ -526,12 +526,12 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_draws_the_same() {
+    fn same_seed_generates_the_same_operations() {
         assert_eq!(draws("e", 50, 500), draws("e", 50, 500));
     }
 
     #[test]
-    fn mixes_are_read_and_printed() {
+    fn mixes_are_parsed_and_printed() {
         let mix: Mix = "get=90, put=9,delete=1".parse().expect("valid");
         assert_eq!(mix.to_string(), "get=90,put=9,delete=1");
         for bad in ["", "get", "get=x", "read=1", "get=0", "get=1;put=2"] {

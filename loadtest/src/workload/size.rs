@@ -1,4 +1,4 @@
-//! Sizes of values, as one names them: `1KiB`, `100B-10KiB`, `zipf:100B-10KiB`, `1KiB*9,64KiB*1`.
+//! Value size distributions, written as `1KiB`, `100B-10KiB`, `zipf:100B-10KiB` or `1KiB*9,64KiB*1`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,12 +9,12 @@ use serde::Serialize;
 use super::zipf::Zipfian;
 use crate::error::Error;
 
-/// Largest value in bytes: the greatest that a node can be set to.
+/// The maximum size of a value in bytes, which is the highest limit that a node can be configured with.
 pub const VALUE_BYTES_MAX: u64 = 64 << 20;
-/// Sizes in a list.
+/// The maximum number of sizes in a weighted list.
 const CHOICES_MAX: usize = 64;
 
-/// How large values are.
+/// A distribution of value sizes.
 #[derive(Clone, Debug)]
 pub struct ValueSize {
     text: String,
@@ -25,38 +25,38 @@ pub struct ValueSize {
 enum Kind {
     Fixed(u64),
     Uniform(u64, u64),
-    /// Small ones are frequent.
+    /// Small sizes are the most frequent.
     Zipfian(u64, Zipfian),
-    /// Sizes with cumulated weights.
+    /// Sizes with cumulative weights.
     Weighted(Vec<(u64, u32)>),
 }
 
 impl ValueSize {
-    /// The size of one value in bytes.
+    /// Returns a random size in bytes.
     pub(crate) fn draw(&self, rng: &mut impl Rng) -> usize {
         let size = match &self.kind {
             Kind::Fixed(size) => *size,
-            Kind::Uniform(least, most) => rng.random_range(*least..=*most),
-            Kind::Zipfian(least, zipfian) => least + zipfian.draw(rng),
+            Kind::Uniform(min, max) => rng.random_range(*min..=*max),
+            Kind::Zipfian(min, zipfian) => min + zipfian.draw(rng),
             Kind::Weighted(choices) => {
-                let total = choices.last().map_or(1, |(_, upto)| *upto);
+                let total = choices.last().map_or(1, |(_, cumulative)| *cumulative);
                 let at = rng.random_range(0..total);
-                let chosen = choices.iter().find(|(_, upto)| at < *upto);
+                let chosen = choices.iter().find(|(_, cumulative)| at < *cumulative);
                 chosen.map_or(0, |(size, _)| *size)
             }
         };
         size as usize
     }
 
-    /// The largest that can be drawn, in bytes.
-    pub(crate) fn most(&self) -> usize {
-        let most = match &self.kind {
+    /// Returns the largest possible size in bytes.
+    pub(crate) fn max_bytes(&self) -> usize {
+        let max = match &self.kind {
             Kind::Fixed(size) => *size,
-            Kind::Uniform(_, most) => *most,
-            Kind::Zipfian(least, zipfian) => least + zipfian.items() - 1,
+            Kind::Uniform(_, max) => *max,
+            Kind::Zipfian(min, zipfian) => min + zipfian.items() - 1,
             Kind::Weighted(choices) => choices.iter().map(|(size, _)| *size).max().unwrap_or(0),
         };
-        most as usize
+        max as usize
     }
 }
 
@@ -68,35 +68,38 @@ impl FromStr for ValueSize {
             given: text.chars().take(100).collect(),
         };
         let range = |text: &str| {
-            let (least, most) = text.split_once('-').ok_or_else(bad)?;
-            let (least, most) = (bytes(least).ok_or_else(bad)?, bytes(most).ok_or_else(bad)?);
-            if least <= most {
-                Ok((least, most))
+            let (min, max) = text.split_once('-').ok_or_else(bad)?;
+            let (min, max) = (
+                parse_bytes(min).ok_or_else(bad)?,
+                parse_bytes(max).ok_or_else(bad)?,
+            );
+            if min <= max {
+                Ok((min, max))
             } else {
                 Err(bad())
             }
         };
         let kind = if let Some(sizes) = text.strip_prefix("zipf:") {
-            let (least, most) = range(sizes)?;
-            Kind::Zipfian(least, Zipfian::new(most - least + 1))
+            let (min, max) = range(sizes)?;
+            Kind::Zipfian(min, Zipfian::new(max - min + 1))
         } else if text.contains('*') {
-            let mut upto = 0_u32;
+            let mut cumulative = 0_u32;
             let mut choices = Vec::new();
             for part in text.split(',') {
                 let (size, weight) = part.split_once('*').ok_or_else(bad)?;
                 let weight: u32 = weight.trim().parse().map_err(|_| bad())?;
-                upto = upto.checked_add(weight).ok_or_else(bad)?;
-                choices.push((bytes(size).ok_or_else(bad)?, upto));
+                cumulative = cumulative.checked_add(weight).ok_or_else(bad)?;
+                choices.push((parse_bytes(size).ok_or_else(bad)?, cumulative));
             }
-            if upto == 0 || choices.len() > CHOICES_MAX {
+            if cumulative == 0 || choices.len() > CHOICES_MAX {
                 return Err(bad());
             }
             Kind::Weighted(choices)
         } else if text.contains('-') {
-            let (least, most) = range(text)?;
-            Kind::Uniform(least, most)
+            let (min, max) = range(text)?;
+            Kind::Uniform(min, max)
         } else {
-            Kind::Fixed(bytes(text).ok_or_else(bad)?)
+            Kind::Fixed(parse_bytes(text).ok_or_else(bad)?)
         };
         Ok(Self {
             text: text.to_owned(),
@@ -117,8 +120,8 @@ impl Serialize for ValueSize {
     }
 }
 
-/// `100`, `100B`, `1KiB`, `2MiB`.
-fn bytes(text: &str) -> Option<u64> {
+/// Parses a size such as `100`, `100B`, `1KiB` or `2MiB`.
+fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let units = [("KiB", 1 << 10), ("MiB", 1 << 20), ("B", 1)];
     let (number, unit) = units
@@ -139,7 +142,7 @@ mod tests {
     #[test]
     fn sizes_stay_in_their_range_and_reach_its_ends() {
         let mut rng = SmallRng::seed_from_u64(3);
-        for (text, least, most) in [
+        for (text, min, max) in [
             ("1KiB", 1024, 1024),
             ("7-9", 7, 9),
             ("zipf:10B-12B", 10, 12),
@@ -148,14 +151,14 @@ mod tests {
         ] {
             let size: ValueSize = text.parse().expect(text);
             let drawn: Vec<usize> = (0..2_000).map(|_| size.draw(&mut rng)).collect();
-            assert_eq!(drawn.iter().min(), Some(&least), "{text}");
-            assert_eq!(drawn.iter().max(), Some(&most), "{text}");
-            assert_eq!(size.most(), most, "{text}");
+            assert_eq!(drawn.iter().min(), Some(&min), "{text}");
+            assert_eq!(drawn.iter().max(), Some(&max), "{text}");
+            assert_eq!(size.max_bytes(), max, "{text}");
         }
     }
 
     #[test]
-    fn weights_are_kept() {
+    fn sizes_follow_their_weights() {
         let mut rng = SmallRng::seed_from_u64(4);
         let size: ValueSize = "1*3,100*1".parse().expect("valid");
         let large = (0..40_000).filter(|_| size.draw(&mut rng) == 100).count();
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_size_is_refused() {
+    fn invalid_sizes_are_rejected() {
         for bad in [
             "", "KiB", "1GiB", "9-7", "1*0", "1*x", "1*1,2", "zipf:5", "-1", "65MiB",
         ] {

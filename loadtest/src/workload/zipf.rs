@@ -8,8 +8,8 @@ use rand::Rng;
 
 /// Skew of YCSB's workloads.
 const THETA: f64 = 0.99;
-/// Items that the scrambled generator draws from before it hashes, and their zeta: as published, so that
-/// the popular keys stay popular however many records there are.
+/// The number of items that the scrambled generator draws from before hashing, and their zeta. These are the published
+/// constants, with which the same keys stay popular for any number of records.
 const SCRAMBLED_ITEMS: u64 = 10_000_000_000;
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 
@@ -23,7 +23,7 @@ pub(crate) struct Zipfian {
 }
 
 impl Zipfian {
-    /// Of `items`, at least one. Takes time in proportion to them, once.
+    /// Creates a generator of `items` items, at least one. Construction takes linear time.
     pub(crate) fn new(items: u64) -> Self {
         let items = items.max(1);
         Self::with_zeta(items, zeta(0, items, 0.0))
@@ -46,12 +46,12 @@ impl Zipfian {
         self.eta = (1.0 - share) / (1.0 - self.zeta_of_two / self.zeta);
     }
 
-    /// How many there are.
+    /// Returns the number of items.
     pub(crate) fn items(&self) -> u64 {
         self.items
     }
 
-    /// Takes notice that there are more items now; never of fewer.
+    /// Raises the number of items. A smaller number is ignored.
     pub(crate) fn grow(&mut self, items: u64) {
         if items > self.items {
             self.zeta = zeta(self.items, items, self.zeta);
@@ -60,7 +60,7 @@ impl Zipfian {
         }
     }
 
-    /// The next rank.
+    /// Returns a random rank.
     pub(crate) fn draw(&self, rng: &mut impl Rng) -> u64 {
         let u: f64 = rng.random();
         let uz = u * self.zeta;
@@ -76,7 +76,7 @@ impl Zipfian {
     }
 }
 
-/// Zipfian, with the popular items strewn over the whole range.
+/// A zipfian generator whose popular items are scattered over the whole range.
 #[derive(Clone, Debug)]
 pub(crate) struct Scrambled(Zipfian);
 
@@ -85,18 +85,18 @@ impl Scrambled {
         Self(Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA))
     }
 
-    /// One of `items` items.
+    /// Returns a random item below `items`.
     pub(crate) fn draw(&self, rng: &mut impl Rng, items: u64) -> u64 {
         hash(self.0.draw(rng)) % items.max(1)
     }
 }
 
-/// Sum of 1/i^theta for i from `from + 1` to `to`, on top of `sum`.
+/// Returns `sum` plus the sum of 1/i^theta for i from `from + 1` to `to`.
 fn zeta(from: u64, to: u64, sum: f64) -> f64 {
     (from..to).fold(sum, |sum, i| sum + 1.0 / ((i + 1) as f64).powf(THETA))
 }
 
-/// YCSB's 64-bit FNV hash of a number, made positive as there.
+/// Returns YCSB's 64-bit FNV hash of a number. Like YCSB, it takes the absolute value.
 pub(crate) fn hash(number: u64) -> u64 {
     let mut hash = 0xCBF2_9CE4_8422_2325_u64;
     for byte in number.to_le_bytes() {
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn the_published_zeta_belongs_to_the_published_number_of_items() {
-        // Euler and Maclaurin: the sum beyond 1000 is the integral and half of the first term.
+        // Euler-Maclaurin: the sum beyond 1000 is the integral, corrected by half of the first term.
         let below = zeta(0, 1_000, 0.0);
         let integral = |x: f64| x.powf(1.0 - THETA) / (1.0 - THETA);
         let beyond = integral(SCRAMBLED_ITEMS as f64) - integral(1_000.0);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_are_drawn_as_often_as_zipf_says() {
+    fn rank_frequencies_follow_zipf() {
         let mut rng = SmallRng::seed_from_u64(7);
         let zipfian = Zipfian::new(1_000);
         let draws = 200_000;
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn growing_gives_what_starting_anew_gives() {
+    fn grown_generator_equals_a_new_one() {
         let mut grown = Zipfian::new(10);
         grown.grow(5_000);
         let new = Zipfian::new(5_000);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn few_items_are_enough() {
+    fn tiny_item_counts_stay_in_range() {
         let mut rng = SmallRng::seed_from_u64(1);
         for items in 1..4 {
             let zipfian = Zipfian::new(items);

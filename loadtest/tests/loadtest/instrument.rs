@@ -1,7 +1,6 @@
-//! The instrument itself: what it says of a server whose times are known must be what that server did.
+//! Accuracy of the load generator: its measurements of a server with known timing must match what the server did.
 //!
-//! A machine that is busy with other things delays both sides; so a measurement may be repeated, and a
-//! wrong instrument is wrong each time.
+//! A busy machine delays both sides, so a measurement may be repeated. A faulty load generator fails every time.
 
 use crate::common;
 
@@ -26,25 +25,25 @@ use torc_loadtest::workload::Workload;
 
 const TRIES: usize = 6;
 
-/// How a server behaves, and what it did.
+/// The scripted behaviour of a server, and its own measurements.
 #[derive(Debug)]
 struct Behaviour {
-    begun: Instant,
+    started: Instant,
     delay: fn(u64) -> Duration,
-    /// Whole server silent from then on, for that long.
+    /// The start and length of a period in which the whole server stalls.
     stall: Option<(Duration, Duration)>,
-    /// Refuses at once from then on, for that long.
+    /// The start and length of a period in which it refuses requests at once.
     refuses: Option<(Duration, Duration)>,
     requests: AtomicU64,
-    /// Times from request to answer, as the server saw them.
-    took: Mutex<Vec<Duration>>,
-    /// Processor time of the server's thread, in microseconds, and the requests that it is for: looked at now
-    /// and then, because a look costs a system call.
-    used: Mutex<(i64, u64)>,
+    /// The latencies as the server measured them.
+    latencies: Mutex<Vec<Duration>>,
+    /// The CPU time of the server's thread in microseconds, and the number of requests that it covers. It is sampled
+    /// only occasionally, because each sample costs a system call.
+    cpu_sample: Mutex<(i64, u64)>,
 }
 
-/// Requests from one look at the server's processor time to the next.
-const LOOK_EVERY: u64 = 64;
+/// The number of requests between two samples of the server's CPU time.
+const CPU_SAMPLE_EVERY: u64 = 64;
 
 impl Behaviour {
     fn of(delay: fn(u64) -> Duration, stall: Option<(Duration, Duration)>) -> Arc<Self> {
@@ -57,34 +56,34 @@ impl Behaviour {
         refuses: Option<(Duration, Duration)>,
     ) -> Self {
         Self {
-            begun: Instant::now(),
+            started: Instant::now(),
             delay,
             stall,
             refuses,
             requests: AtomicU64::new(0),
-            took: Mutex::default(),
-            used: Mutex::default(),
+            latencies: Mutex::default(),
+            cpu_sample: Mutex::default(),
         }
     }
 
-    /// Processor time that the server took for a request, in microseconds.
+    /// Returns the server's CPU time per request, in microseconds.
     fn cpu_us_per_request(&self) -> f64 {
-        let (micros, requests) = *self.used.lock();
+        let (micros, requests) = *self.cpu_sample.lock();
         micros as f64 / requests as f64
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         let begin = Instant::now();
         let is_read = request.method() == hyper::Method::GET;
-        // A body that breaks off is the client's affair.
+        // Ignore a truncated request body.
         let _ = request.into_body().collect().await;
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        if number > 0 && number.is_multiple_of(LOOK_EVERY) {
-            let usage = getrusage(UsageWho::RUSAGE_THREAD).expect("the kernel tells");
+        if number > 0 && number.is_multiple_of(CPU_SAMPLE_EVERY) {
+            let usage = getrusage(UsageWho::RUSAGE_THREAD).expect("getrusage succeeds");
             let cpu = usage.user_time() + usage.system_time();
-            *self.used.lock() = (cpu.num_microseconds(), number);
+            *self.cpu_sample.lock() = (cpu.num_microseconds(), number);
         }
-        let since = self.begun.elapsed();
+        let since = self.started.elapsed();
         if let Some((from, length)) = self.refuses
             && (from..from + length).contains(&since)
         {
@@ -101,7 +100,7 @@ impl Behaviour {
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        self.took.lock().push(begin.elapsed());
+        self.latencies.lock().push(begin.elapsed());
         let body = if is_read {
             Bytes::from_static(&[b'x'; 1024])
         } else {
@@ -118,7 +117,7 @@ impl Behaviour {
 fn serve(behaviour: Arc<Behaviour>) -> SocketAddr {
     common::serve(common::listen(), move |request| {
         let behaviour = Arc::clone(&behaviour);
-        async move { behaviour.answer(request).await }
+        async move { behaviour.respond(request).await }
     })
 }
 
@@ -157,11 +156,11 @@ fn open(per_second: f64) -> Pace {
     }
 }
 
-/// The value that this part of `took` does not exceed, in microseconds.
-fn quantile(took: &[Duration], part: f64) -> f64 {
-    let mut sorted = took.to_vec();
+/// Returns a quantile of `latencies`, in microseconds.
+fn quantile(latencies: &[Duration], fraction: f64) -> f64 {
+    let mut sorted = latencies.to_vec();
     sorted.sort_unstable();
-    let at = ((sorted.len() as f64 * part).ceil() as usize).clamp(1, sorted.len());
+    let at = ((sorted.len() as f64 * fraction).ceil() as usize).clamp(1, sorted.len());
     sorted[at - 1].as_secs_f64() * 1e6
 }
 
@@ -178,7 +177,7 @@ fn mixed(number: u64) -> Duration {
 fn percentiles_of_known_delays_are_right_within_five_percent() {
     for (name, pace) in [("closed", Pace::Closed), ("open", open(300.0))] {
         let mut seen = Vec::new();
-        let right = (0..TRIES).any(|_| {
+        let is_accurate = (0..TRIES).any(|_| {
             let behaviour = Behaviour::of(mixed, None);
             let address = serve(Arc::clone(&behaviour));
             let result = measure(address, &plan(64, pace, Duration::from_secs(2)));
@@ -187,21 +186,22 @@ fn percentiles_of_known_delays_are_right_within_five_percent() {
                 (0, 0),
                 "{result:?}"
             );
-            let took = behaviour.took.lock().clone();
+            let latencies = behaviour.latencies.lock().clone();
             assert_eq!(
                 result.totals.operations,
-                took.len() as u64,
+                latencies.len() as u64,
                 "each request counts once"
             );
             let latency = result.totals.latency_us;
             let pairs = [(latency.p50, 0.5), (latency.p90, 0.9), (latency.p99, 0.99)];
-            let pairs = pairs.map(|(measured, part)| (measured, quantile(&took, part)));
+            let pairs =
+                pairs.map(|(measured, fraction)| (measured, quantile(&latencies, fraction)));
             seen.push(pairs);
             pairs
                 .iter()
                 .all(|(measured, real)| (measured / real - 1.0).abs() <= 0.05)
         });
-        assert!(right, "{name}: (measured, real) in us: {seen:?}");
+        assert!(is_accurate, "{name}: (measured, real) in us: {seen:?}");
     }
 }
 
@@ -214,7 +214,7 @@ fn an_open_loop_shows_the_queue_that_a_closed_loop_hides() {
         assert_eq!(result.totals.errors, 0, "{result:?}");
         assert!(
             result.totals.latency_us.max >= 300_000.0,
-            "the stall was met: {result:?}"
+            "the run hit the stall: {result:?}"
         );
         result.totals.latency_us.p90 / 1_000.0
     };
@@ -222,7 +222,7 @@ fn an_open_loop_shows_the_queue_that_a_closed_loop_hides() {
     let shown = (0..TRIES).any(|_| {
         let (closed, open) = (p90(Pace::Closed), p90(open(400.0)));
         seen.push((closed, open));
-        // During the stall three in ten of the due operations wait, half a second at most.
+        // During the stall, three in ten of the due operations wait, for up to half a second.
         closed < 50.0 && open > 100.0
     });
     assert!(shown, "p90 in ms (closed, open): {seen:?}");
@@ -237,23 +237,23 @@ fn availability_does_not_depend_on_how_fast_refusals_come() {
     );
     let steady = Pace::Closed.steady(usual.totals.throughput);
     let mut seen = Vec::new();
-    let right = (0..TRIES).any(|_| {
+    let is_accurate = (0..TRIES).any(|_| {
         let refuses = Some((Duration::from_secs(1), Duration::from_secs(1)));
         let address = serve(Arc::new(Behaviour::new(delay, None, refuses)));
         let result = measure(address, &plan(8, steady, Duration::from_secs(4)));
         seen.push(result.availability.answered);
         (result.availability.answered - 0.75).abs() < 0.05
     });
-    assert!(right, "three seconds of four are 0.75: {seen:?}");
+    assert!(is_accurate, "three seconds of four are 0.75: {seen:?}");
     assert_eq!(
         open(7.0).steady(1_000.0),
         open(7.0),
-        "a rate that was given"
+        "an explicit rate is kept"
     );
 }
 
 #[test]
-fn an_open_loop_ends_though_the_target_never_catches_up_and_counts_what_was_not_sent() {
+fn overloaded_open_loop_ends_and_counts_unsent_operations() {
     let address = serve(Behaviour::of(|_| Duration::from_millis(40), None));
     let asking = Asking {
         deadline: Duration::from_millis(200),
@@ -265,7 +265,7 @@ fn an_open_loop_ends_though_the_target_never_catches_up_and_counts_what_was_not_
     let measured = run(&plan, &target, &workload, &Progress::default()).expect("measured");
     let result = RunResult::of((&target, &workload, &plan), None, &measured);
     let (totals, seen) = (&result.totals, &result.availability);
-    // Two connections answer 50 in a second; what is due within the run is 300.
+    // Two connections complete 50 operations per second, and 300 are due within the run.
     assert!(totals.errors > 200, "{totals:?}");
     assert!(
         seen.answered < 0.4 && seen.first_trouble_seconds.is_some(),
@@ -274,13 +274,13 @@ fn an_open_loop_ends_though_the_target_never_catches_up_and_counts_what_was_not_
 }
 
 #[test]
-fn a_last_answer_that_comes_late_makes_the_measurement_no_longer() {
+fn late_last_response_does_not_extend_the_run() {
     let stall = Some((Duration::from_millis(300), Duration::from_secs(2)));
     let address = serve(Behaviour::of(|_| Duration::from_millis(1), stall));
     let result = measure(address, &plan(2, Pace::Closed, Duration::from_secs(1)));
     let (totals, seen) = (&result.totals, &result.availability);
     assert!((totals.seconds - 1.0).abs() < 1e-9, "{totals:?}");
-    // Both connections wait at the end.
+    // Both connections are still waiting at the end.
     let in_time = totals.operations as f64 - 2.0;
     assert!((totals.throughput - in_time).abs() < 1e-6, "{totals:?}");
     let silence = seen.longest_silence_seconds;
@@ -294,36 +294,40 @@ fn a_run_that_is_stopped_in_its_warm_up_does_not_wait_for_it() {
     let (target, workload) = (target(address), reads());
     let mut plan = plan(2, Pace::Closed, Duration::from_secs(1));
     plan.warm_up = Duration::from_secs(60);
-    let (begun, progress) = (Instant::now(), Progress::default());
+    let (started, progress) = (Instant::now(), Progress::default());
     let measured = thread::scope(|scope| {
         let load = scope.spawn(|| run(&plan, &target, &workload, &progress));
         while progress.done() == 0 && !load.is_finished() {
             thread::yield_now();
         }
         progress.stop();
-        load.join().expect("no fault").expect("measured")
+        load.join().expect("no panic").expect("measured")
     });
-    assert!(begun.elapsed() < plan.warm_up / 2, "{:?}", begun.elapsed());
+    assert!(
+        started.elapsed() < plan.warm_up / 2,
+        "{:?}",
+        started.elapsed()
+    );
     assert!(RunResult::of((&target, &workload, &plan), None, &measured).stopped);
 }
 
 #[test]
-fn the_instrument_costs_little_enough_to_drive_three_times_what_torc_serves() {
-    // A quorum read costs torc's nodes eight times what a request costs a bare server, and the load that asks for
-    // it about one more (docs/performance.md). Three times the reads on the same processors leave a third of that
-    // to the instrument. Both sides are measured in one run: how fast the machine is does not matter.
-    let most = 3.0;
+fn generator_is_cheap_enough_for_three_times_torcs_throughput() {
+    // A quorum read costs torc's nodes eight times what a request costs a bare server, and the load generator about one
+    // more (docs/performance.md). At three times the reads on the same CPUs, a third of that is left for the load
+    // generator. Both sides are measured in the same run, so the machine's speed does not matter.
+    let ratio_max = 3.0;
     let mut seen = Vec::new();
     let cheap = (0..TRIES).any(|_| {
         let behaviour = Behaviour::of(|_| Duration::ZERO, None);
         let address = serve(Arc::clone(&behaviour));
         let result = measure(address, &plan(32, Pace::Closed, Duration::from_secs(1)));
-        let of_both = (
+        let cpu_us = (
             result.instrument.cpu_us_per_operation,
             behaviour.cpu_us_per_request(),
         );
-        seen.push(of_both);
-        of_both.0 > 0.0 && of_both.0 < most * of_both.1
+        seen.push(cpu_us);
+        cpu_us.0 > 0.0 && cpu_us.0 < ratio_max * cpu_us.1
     });
     assert!(
         cheap,
@@ -373,7 +377,7 @@ fn a_run_ends_at_its_count_and_the_load_phase_writes_every_record_once() {
 }
 
 #[test]
-fn a_server_that_is_not_there_is_counted_not_waited_for() {
+fn unreachable_server_is_counted_as_errors() {
     // A port that was free a moment ago.
     let address = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");

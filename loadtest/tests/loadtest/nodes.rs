@@ -1,4 +1,4 @@
-//! Which nodes are asked, and for what: against fake nodes that note their requests and name each other.
+//! Tests which nodes get which requests, against fake nodes that record requests and list each other in their ring.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use torc_loadtest::workload::Workload;
 
 use crate::common::{listen, serve};
 
-/// What the nodes have in common.
+/// The state that the nodes share.
 struct State {
     ring: String,
     /// Bodies of batches.
@@ -26,12 +26,12 @@ struct State {
 }
 
 impl State {
-    async fn answer(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         let path = request.uri().path().to_owned();
-        // A body that breaks off is the client's affair.
+        // Ignore a truncated request body.
         let body = request.into_body().collect().await;
         let body = body.map_or_else(|_| Bytes::new(), http_body_util::Collected::to_bytes);
-        let answer = match path.as_str() {
+        let response = match path.as_str() {
             "/ring" => self.ring.clone(),
             "/kv/default/_batch" => {
                 let text = String::from_utf8_lossy(&body).into_owned();
@@ -41,7 +41,7 @@ impl State {
             }
             _ => "x".to_owned(),
         };
-        Response::new(Full::new(answer.into()))
+        Response::new(Full::new(response.into()))
     }
 }
 
@@ -52,7 +52,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// Their ring also names `others`.
+    /// Starts `count` nodes, whose ring also lists `others`.
     fn start(count: usize, others: &[SocketAddr]) -> Self {
         let listeners: Vec<TcpListener> = (0..count).map(|_| listen()).collect();
         let addresses: Vec<SocketAddr> = listeners.iter().map(address).collect();
@@ -65,7 +65,7 @@ impl Nodes {
             let state = Arc::clone(&state);
             serve(listener, move |request| {
                 let state = Arc::clone(&state);
-                async move { state.answer(request).await }
+                async move { state.respond(request).await }
             });
         }
         Self { addresses, state }
@@ -76,8 +76,8 @@ fn address(listener: &TcpListener) -> SocketAddr {
     listener.local_addr().expect("an address")
 }
 
-/// An address at which nobody listens: a port that was free a moment ago.
-fn nobody() -> SocketAddr {
+/// Returns an address on which nothing listens: a port that was free a moment ago.
+fn unused_address() -> SocketAddr {
     address(&listen())
 }
 
@@ -119,12 +119,16 @@ fn texts(target: &Target) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_target_is_there_as_long_as_one_of_its_addresses_answers() {
+async fn probe_needs_one_responding_address() {
     let nodes = Nodes::start(1, &[]);
     for kind in ["torc", "torc-client"] {
-        let some = target(kind, &[nobody(), nodes.addresses[0]], Asking::default());
-        some.probe(false).await.expect("the second one answers");
-        let (one, other) = (nobody(), nobody());
+        let some = target(
+            kind,
+            &[unused_address(), nodes.addresses[0]],
+            Asking::default(),
+        );
+        some.probe(false).await.expect("the second one responds");
+        let (one, other) = (unused_address(), unused_address());
         let none = target(kind, &[one, other], Asking::default());
         match none.probe(false).await {
             Err(Error::Unreachable { address, .. }) => {
@@ -136,15 +140,15 @@ async fn a_target_is_there_as_long_as_one_of_its_addresses_answers() {
 }
 
 #[tokio::test]
-async fn behind_one_address_all_nodes_that_answer_are_found() {
-    let dead = nobody();
+async fn single_address_expands_to_all_responding_nodes() {
+    let dead = unused_address();
     let nodes = Nodes::start(2, &[dead]);
     let names: Vec<String> = nodes.addresses.iter().map(SocketAddr::to_string).collect();
     let given = target("torc", &nodes.addresses[1..], Asking::default());
-    let all = given.through_all(false).await.expect("two answer");
+    let all = given.through_all(false).await.expect("two respond");
     assert_eq!(texts(&all), names);
 
-    // Who names several means these.
+    // An explicit list of several addresses is not expanded.
     let given = target("torc", &[nodes.addresses[0], dead], Asking::default());
     let same = given.through_all(false).await.expect("as given");
     assert_eq!(texts(&same), texts(&given));
@@ -156,15 +160,15 @@ async fn behind_one_address_all_nodes_that_answer_are_found() {
 }
 
 #[tokio::test]
-async fn nodes_that_cannot_be_asked_are_not_taken_for_others() {
-    let given = Nodes::start(1, &[nobody()]);
+async fn expansion_fails_for_unreachable_or_remote_members() {
+    let given = Nodes::start(1, &[unused_address()]);
     let given = target("torc", &given.addresses, Asking::default());
     let refused = given.through_all(false).await;
     assert!(
         matches!(refused, Err(Error::Unreachable { .. })),
         "{refused:?}"
     );
-    // An address that is set aside for documentation: nobody has it.
+    // An address reserved for documentation, which no host has.
     let remote = Nodes::start(1, &["192.0.2.7:8081".parse().expect("an address")]);
     let given = target("torc", &remote.addresses, Asking::default());
     let refused = given.through_all(false).await;
@@ -172,7 +176,7 @@ async fn nodes_that_cannot_be_asked_are_not_taken_for_others() {
 }
 
 #[test]
-fn scans_wait_for_as_many_replicas_as_they_were_told_to() {
+fn batch_scans_use_the_requested_read_quorum() {
     for kind in ["torc", "torc-client"] {
         let nodes = Nodes::start(1, &[]);
         let asking = Asking {

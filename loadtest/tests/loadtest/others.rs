@@ -1,4 +1,4 @@
-//! Redis and etcd as targets: real servers, on free ports, in folders of their own.
+//! Redis and etcd as targets: real servers on free ports, each in its own directory.
 //! `scripts/services.sh` installs them.
 
 use std::io::Write as _;
@@ -17,25 +17,25 @@ use torc_loadtest::report::RunResult;
 use torc_loadtest::target::{Asking, Target};
 use torc_loadtest::workload::{Choice, Workload};
 
-const STARTED_MAX: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A server that ends with the test.
+/// A server that is killed at the end of the test.
 struct Server {
     child: Child,
     address: SocketAddr,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 /// Returns true, after reporting a skip, if the program is not installed. CI may not skip.
-fn lacks(program: &str) -> bool {
+fn skip_without(program: &str) -> bool {
     let missing = Command::new(program).arg("--version").output().is_err();
     if missing {
         assert!(std::env::var_os("CI").is_none(), "CI needs {program}");
@@ -49,7 +49,7 @@ fn free_port() -> SocketAddr {
     listener.local_addr().expect("an address")
 }
 
-/// Starts a server at two free ports, which `arguments` is given with a folder, and waits until it is `ready`.
+/// Starts a server and waits until it is `ready`. `arguments` receives two free ports and a directory.
 fn start(
     program: &str,
     arguments: impl Fn([SocketAddr; 2], &str) -> Vec<String>,
@@ -57,12 +57,12 @@ fn start(
 ) -> Server {
     let begin = Instant::now();
     loop {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let ports = [free_port(), free_port()];
-        let path = folder.path().to_str().expect("a plain path");
+        let path = directory.path().to_str().expect("a plain path");
         let child = Command::new(program)
             .args(arguments(ports, path))
-            .current_dir(folder.path())
+            .current_dir(directory.path())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -73,31 +73,31 @@ fn start(
         let mut server = Server {
             child,
             address: ports[0],
-            _folder: folder,
+            _directory: directory,
         };
-        // One that finds a port taken, which was free a moment ago, ends; the next one gets others.
+        // The server exits if another process took one of its ports meanwhile. The next attempt uses new ports.
         while server.child.try_wait().expect("a child").is_none() {
             if ready(server.address) {
                 return server;
             }
-            assert!(begin.elapsed() < STARTED_MAX, "{program} is not ready");
+            assert!(begin.elapsed() < START_TIMEOUT, "{program} is not ready");
             thread::sleep(Duration::from_millis(20));
         }
-        assert!(begin.elapsed() < STARTED_MAX, "{program} ends by itself");
+        assert!(begin.elapsed() < START_TIMEOUT, "{program} keeps exiting");
     }
 }
 
 fn redis(is_cluster: bool) -> Server {
-    let arguments = |[address, bus]: [SocketAddr; 2], folder: &str| {
+    let arguments = |[address, bus]: [SocketAddr; 2], directory: &str| {
         let (port, bus) = (address.port().to_string(), bus.port().to_string());
-        let mut all = vec!["--port", &port, "--bind", "127.0.0.1", "--dir", folder];
+        let mut all = vec!["--port", &port, "--bind", "127.0.0.1", "--dir", directory];
         all.extend(["--save", "", "--appendonly", "no"]);
         if is_cluster {
             all.extend(["--cluster-enabled", "yes", "--cluster-port", &bus]);
         }
         all.into_iter().map(str::to_owned).collect()
     };
-    // It listens before it has the port of its cluster's bus, and answers after that.
+    // Redis listens before it has bound its cluster bus port, but responds only afterwards.
     start("redis-server", arguments, |address| {
         redis_cli(address, &["PING"]).stdout.starts_with(b"PONG")
     })
@@ -112,11 +112,11 @@ fn redis_cli(address: SocketAddr, command: &[&str]) -> Output {
 }
 
 fn etcd() -> Server {
-    let arguments = |[client, peer]: [SocketAddr; 2], folder: &str| {
+    let arguments = |[client, peer]: [SocketAddr; 2], directory: &str| {
         let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
         [
             "--data-dir",
-            folder,
+            directory,
             "--listen-client-urls",
             &client,
             "--advertise-client-urls",
@@ -136,7 +136,7 @@ fn etcd() -> Server {
     })
 }
 
-/// Loads records, then does some of everything; answers what came of it.
+/// Loads records, runs a mix of operations, and returns the result.
 fn drive(spec: &str) -> RunResult {
     drive_mix(spec, "get=5,put=4,insert=1,scan=1,prefix=1,rmw=2")
 }
@@ -150,7 +150,7 @@ fn drive_mix(spec: &str, mix: &str) -> RunResult {
         .expect("a runtime");
     let begin = Instant::now();
     while let Err(error) = runtime.block_on(target.probe(false)) {
-        assert!(begin.elapsed() < STARTED_MAX, "{spec}: {error}");
+        assert!(begin.elapsed() < START_TIMEOUT, "{spec}: {error}");
         thread::sleep(Duration::from_millis(50));
     }
     runtime.block_on(target.probe_server());
@@ -182,7 +182,7 @@ fn check(result: &RunResult) {
         (800, 0),
         "{result:?}"
     );
-    // Nothing is deleted, so all that is read must be there.
+    // Nothing is deleted, so every read must find its record.
     assert_eq!(result.totals.missing, 0, "{result:?}");
     for kind in ["get", "put", "insert", "scan", "prefix", "rmw"] {
         assert!(
@@ -200,7 +200,7 @@ fn check(result: &RunResult) {
 
 #[test]
 fn redis_is_driven() {
-    if lacks("redis-server") {
+    if skip_without("redis-server") {
         return;
     }
     let server = redis(false);
@@ -209,7 +209,7 @@ fn redis_is_driven() {
 
 #[test]
 fn a_redis_cluster_is_driven() {
-    if lacks("redis-server") {
+    if skip_without("redis-server") {
         return;
     }
     let server = redis(true);
@@ -243,7 +243,7 @@ fn numbers(address: SocketAddr, range: [&str; 2]) -> Vec<u64> {
 }
 
 fn check_etcd(kind: &str) {
-    if lacks("etcd") {
+    if skip_without("etcd") {
         return;
     }
     let server = etcd();

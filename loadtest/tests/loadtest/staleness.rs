@@ -19,14 +19,14 @@ use torc_loadtest::target::{Asking, Target};
 /// Values of one key, with the time at which they were stored.
 type Versions = Vec<(Instant, Bytes)>;
 
-/// A server that shows a value only this long after it took it.
+/// A server on which a value becomes visible only `lag` after its write.
 struct Lagging {
     lag: Duration,
     keys: Mutex<BTreeMap<String, Versions>>,
 }
 
 impl Lagging {
-    async fn answer(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         let (method, key) = (request.method().clone(), request.uri().path().to_owned());
         let body = request
             .into_body()
@@ -43,11 +43,11 @@ impl Lagging {
             *response.status_mut() = StatusCode::NO_CONTENT;
             return response;
         }
-        let shown = versions
+        let visible = versions
             .iter()
             .rev()
             .find(|(stored, _)| *stored + self.lag <= now);
-        if let Some((_, value)) = shown {
+        if let Some((_, value)) = visible {
             *response.body_mut() = Full::new(value.clone());
         } else {
             *response.status_mut() = StatusCode::NOT_FOUND;
@@ -64,7 +64,7 @@ fn serve(lag: Duration) -> SocketAddr {
     });
     common::serve(common::listen(), move |request| {
         let server = Arc::clone(&server);
-        async move { server.answer(request).await }
+        async move { server.respond(request).await }
     })
 }
 
@@ -88,8 +88,8 @@ fn reads_within_the_lag_are_stale_and_later_ones_never() {
     let seen = probe(lag);
     assert_eq!((seen.failed, seen.probes), (0, 2_000), "{seen:?}");
     for bin in &seen.curve {
-        // A read that is sent after the lag cannot miss; one that is sent early, but arrives late on a busy
-        // machine, may be lucky.
+        // A read that is sent after the lag cannot be stale. One that is sent earlier may still be fresh, if a busy
+        // machine delays it.
         let from = seen
             .curve
             .iter()

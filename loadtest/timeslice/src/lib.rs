@@ -1,10 +1,10 @@
-//! Asks Linux to give a thread its processor time in short slices.
+//! Asks Linux to give a thread its CPU time in short slices.
 //!
-//! A thread that serves requests has little to do each time it wakes up. Where there are more threads than
-//! processors, it matters how soon it gets one, not for how long: with short slices the scheduler lets it in before
-//! threads that work for long, such as those that write tables. Its share of the time stays the same. Source: EEVDF
-//! (Stoica and Abdel-Wahab 1995) in Linux since 6.12, where `sched_setattr(2)` takes the slice of an ordinary thread;
-//! earlier kernels take the call and change nothing. Other systems return `Unsupported`.
+//! A thread that serves requests does little work each time it wakes up. With more threads than CPUs, what matters is
+//! how soon it runs, not for how long. With short slices the scheduler runs it ahead of long-running threads, such as
+//! those that write SST files. Its share of CPU time stays the same. Source: EEVDF (Stoica and Abdel-Wahab 1995). Since
+//! Linux 6.12, `sched_setattr(2)` sets the slice of an ordinary thread; earlier kernels accept the call and change
+//! nothing. Other systems return `Unsupported`.
 
 #[cfg(target_os = "linux")]
 #[path = "linux.rs"]
@@ -13,22 +13,22 @@ mod platform;
 use std::io;
 use std::time::Duration;
 
-/// Shortest slice that Linux gives (`fair.c`, `__setparam_fair`).
+/// The shortest slice that Linux grants (`fair.c`, `__setparam_fair`).
 pub const SHORTEST: Duration = Duration::from_micros(100);
 
-/// From now on the calling thread gets its time in slices of that length, within the kernel's bounds of 0.1 and 100
-/// ms. Threads that it starts get the usual ones. Threads with a real-time policy are left as they are.
+/// Sets the calling thread's time slice, within the kernel's bounds of 0.1 and 100 ms. Threads that it starts get the
+/// default slice. Threads with a real-time policy are not changed.
 ///
 /// # Errors
-/// What the kernel says, for instance where a container forbids the call. Nothing has changed then.
+/// The kernel's error, for example if a container forbids the call. Nothing is changed in that case.
 pub fn request(slice: Duration) -> io::Result<()> {
     platform::request(slice)
 }
 
-/// The slice that the calling thread gets; `None` where the kernel does not tell.
+/// Returns the calling thread's time slice, or `None` if the kernel does not report it.
 ///
 /// # Errors
-/// What the kernel says.
+/// The kernel's error.
 pub fn requested() -> io::Result<Option<Duration>> {
     platform::requested()
 }

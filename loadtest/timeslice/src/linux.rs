@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 pub(crate) fn request(slice: Duration) -> io::Result<()> {
-    let mut attributes = of_this_thread()?;
+    let mut attributes = get_for_this_thread()?;
     if attributes.sched_policy != libc::SCHED_OTHER as u32 {
         return Ok(());
     }
@@ -14,13 +14,13 @@ pub(crate) fn request(slice: Duration) -> io::Result<()> {
 }
 
 pub(crate) fn requested() -> io::Result<Option<Duration>> {
-    let runtime = of_this_thread()?.sched_runtime;
+    let runtime = get_for_this_thread()?.sched_runtime;
     Ok((runtime > 0).then(|| Duration::from_nanos(runtime)))
 }
 
 const SIZE: u32 = size_of::<libc::sched_attr>() as u32;
 
-fn of_this_thread() -> io::Result<libc::sched_attr> {
+fn get_for_this_thread() -> io::Result<libc::sched_attr> {
     let mut attributes = libc::sched_attr {
         size: SIZE,
         sched_policy: 0,
@@ -35,19 +35,19 @@ fn of_this_thread() -> io::Result<libc::sched_attr> {
     // borrowed for the call. 0 stands for the calling thread.
     #[allow(unsafe_code)]
     let result = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, SIZE, 0) };
-    outcome(result).map(|()| attributes)
+    check_result(result).map(|()| attributes)
 }
 
 fn set_for_this_thread(mut attributes: libc::sched_attr) -> io::Result<()> {
     attributes.size = SIZE;
-    // SAFETY: the kernel reads `size` bytes from the pointer, which is what the value has, and may write to that
-    // field; the value is this function's own. 0 stands for the calling thread.
+    // SAFETY: the kernel reads `size` bytes from the pointer, which is the size of the value, and may write to that
+    // field. This function owns the value. 0 stands for the calling thread.
     #[allow(unsafe_code)]
     let result = unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw mut attributes, 0) };
-    outcome(result)
+    check_result(result)
 }
 
-fn outcome(result: libc::c_long) -> io::Result<()> {
+fn check_result(result: libc::c_long) -> io::Result<()> {
     if result == 0 {
         Ok(())
     } else {
@@ -61,22 +61,26 @@ mod tests {
     use crate::SHORTEST;
 
     #[test]
-    fn a_thread_gets_what_it_asked_for_and_its_children_do_not() {
-        let usual = requested().expect("the kernel tells");
+    fn slice_applies_to_the_thread_but_not_its_children() {
+        let usual = requested().expect("sched_getattr succeeds");
         request(SHORTEST).expect("allowed");
-        let now = requested().expect("the kernel tells");
-        let of_child = std::thread::spawn(|| requested().expect("the kernel tells"));
-        let of_child = of_child.join().expect("it ran");
-        // Kernels before 6.12 tell nothing, and change nothing.
+        let now = requested().expect("sched_getattr succeeds");
+        let child_slice = std::thread::spawn(|| requested().expect("sched_getattr succeeds"));
+        let child_slice = child_slice.join().expect("no panic");
+        // Kernels before 6.12 report no slice, and change nothing.
         if usual.is_some() {
             assert_eq!(now, Some(SHORTEST));
-            assert_eq!(of_child, usual);
+            assert_eq!(child_slice, usual);
         }
     }
 
     #[test]
-    fn the_priority_stays() {
-        let nice = || of_this_thread().expect("the kernel tells").sched_nice;
+    fn priority_is_unchanged() {
+        let nice = || {
+            get_for_this_thread()
+                .expect("sched_getattr succeeds")
+                .sched_nice
+        };
         let before = nice();
         request(SHORTEST).expect("allowed");
         assert_eq!(nice(), before);

@@ -1,4 +1,4 @@
-//! Servers on this machine whose answers a test decides.
+//! Local HTTP servers whose responses a test controls.
 
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
@@ -11,13 +11,13 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 
-/// A free port.
+/// Binds a free port.
 pub(crate) fn listen() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").expect("a port")
 }
 
-/// Answers on a thread of its own, which ends with the test; returns the address.
-pub(crate) fn serve<A, F>(listener: TcpListener, answer: A) -> SocketAddr
+/// Serves requests on a separate thread, which ends with the test. Returns the address.
+pub(crate) fn serve<A, F>(listener: TcpListener, handler: A) -> SocketAddr
 where
     A: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
     F: Future<Output = Response<Full<Bytes>>> + Send,
@@ -34,13 +34,13 @@ where
             loop {
                 let (stream, _) = listener.accept().await.expect("a connection");
                 stream.set_nodelay(true).expect("no delay");
-                let answer = answer.clone();
+                let handler = handler.clone();
                 tokio::spawn(async move {
                     let service = service_fn(move |request| {
-                        let answered = answer(request);
-                        async move { Ok::<_, Infallible>(answered.await) }
+                        let response = handler(request);
+                        async move { Ok::<_, Infallible>(response.await) }
                     });
-                    // A client that goes away ends its own connection only.
+                    // A client that disconnects ends only its own connection.
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)
                         .await;

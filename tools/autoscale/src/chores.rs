@@ -1,18 +1,18 @@
-//! What is to be done with a node that was added here, whatever happened to it or to the autoscaler: nothing
-//! is remembered but what the engine and the ring know, so a restart goes on where it was. Pure.
+//! Decides how to reconcile a node that the autoscaler added, whatever happened to either of them. The decision is a
+//! pure function of what the engine and the ring report, so a restarted autoscaler continues where it stopped.
 
 use std::time::Duration;
 
-/// What the ring says of a node.
+/// A node's membership in the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
-    /// It owns keys, or will, or gives them up right now.
+pub(crate) enum Membership {
+    /// It holds data, is joining, or is leaving.
     Member,
-    /// The ring does not know it: not yet, or not any more.
-    Stranger,
+    /// It has not joined yet, or has left.
+    NonMember,
 }
 
-/// What the engine says of its container.
+/// The state of a node's container, according to the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Container {
     Running,
@@ -20,29 +20,29 @@ pub(crate) enum Container {
     Missing,
 }
 
-/// What is to be done.
+/// The action that reconciles a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Chore {
     Nothing,
-    /// A member must run: it has data.
+    /// Start the container: a member holds data, so it must run.
     Start,
-    /// It is no member: container and volumes go.
+    /// Remove the container and volumes of a node that is not a member.
     Remove,
 }
 
-/// How long a node may run that is no member: to be taken in, or to publish, after it has left, the changes that
-/// only it would tell of. It gives that up by itself after 10 minutes.
-pub(crate) const STRANGER_MAX: Duration = Duration::from_secs(15 * 60);
+/// How long a node may run without being a member: to join or, after leaving, to publish the changes that only it has.
+/// It stops trying to publish them after 10 minutes.
+pub(crate) const NON_MEMBER_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// `alone` is the time for which it is known to be no member.
-pub(crate) fn chore(place: Place, container: Container, alone: Duration) -> Chore {
+/// Returns the action for a node. `outside_for` is how long it is known not to have been a member.
+pub(crate) fn chore(membership: Membership, container: Container, outside_for: Duration) -> Chore {
     use Container::{Missing, Running, Stopped};
-    match (place, container) {
-        (Place::Member, Running) => Chore::Nothing,
-        (Place::Member, Stopped | Missing) => Chore::Start,
-        (Place::Stranger, Running) if alone < STRANGER_MAX => Chore::Nothing,
-        // A node that has left the ring ends by itself; one that fails is started again by the engine.
-        (Place::Stranger, _) => Chore::Remove,
+    match (membership, container) {
+        (Membership::Member, Running) => Chore::Nothing,
+        (Membership::Member, Stopped | Missing) => Chore::Start,
+        (Membership::NonMember, Running) if outside_for < NON_MEMBER_MAX => Chore::Nothing,
+        // A node that has left the ring exits by itself, and the engine restarts one that fails.
+        (Membership::NonMember, _) => Chore::Remove,
     }
 }
 
@@ -51,17 +51,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_run_and_what_is_no_member_goes() {
-        let (soon, late) = (Duration::from_secs(11 * 60), STRANGER_MAX);
-        for alone in [soon, late] {
+    fn members_are_started_and_non_members_removed() {
+        let (soon, late) = (Duration::from_secs(11 * 60), NON_MEMBER_MAX);
+        for outside_for in [soon, late] {
             use Container::{Missing, Running, Stopped};
-            assert_eq!(chore(Place::Member, Running, alone), Chore::Nothing);
-            assert_eq!(chore(Place::Member, Stopped, alone), Chore::Start);
-            assert_eq!(chore(Place::Member, Missing, alone), Chore::Start);
-            assert_eq!(chore(Place::Stranger, Stopped, alone), Chore::Remove);
-            assert_eq!(chore(Place::Stranger, Missing, alone), Chore::Remove);
+            assert_eq!(
+                chore(Membership::Member, Running, outside_for),
+                Chore::Nothing
+            );
+            assert_eq!(
+                chore(Membership::Member, Stopped, outside_for),
+                Chore::Start
+            );
+            assert_eq!(
+                chore(Membership::Member, Missing, outside_for),
+                Chore::Start
+            );
+            assert_eq!(
+                chore(Membership::NonMember, Stopped, outside_for),
+                Chore::Remove
+            );
+            assert_eq!(
+                chore(Membership::NonMember, Missing, outside_for),
+                Chore::Remove
+            );
         }
-        let running = |alone| chore(Place::Stranger, Container::Running, alone);
+        let running = |outside_for| chore(Membership::NonMember, Container::Running, outside_for);
         assert_eq!(running(soon), Chore::Nothing);
         assert_eq!(running(late), Chore::Remove);
     }

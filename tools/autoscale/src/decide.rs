@@ -1,108 +1,113 @@
-//! Whether something is added or removed: a pure machine, told what is seen and the time.
+//! Decides whether to add or remove an instance. It is a pure state machine, driven by observations and the time.
 //!
-//! Invariants, whatever the load does: the count stays within its bounds; between two changes lies the
-//! cooldown; nothing is removed that was not added here; nothing is changed while the cluster is changing or
-//! somebody is missing; nothing is removed if the rest would be nearer to too much than to too little.
-//! Reads no clock and does no I/O.
+//! Invariants, for any load:
+//!
+//! - The count stays within its bounds.
+//! - Two changes are at least the cooldown apart.
+//! - Only instances that the autoscaler added are removed.
+//! - Nothing changes while the ring is changing or a member is down.
+//! - Nothing is removed if the remaining instances' load would be closer to the high threshold than to the low one.
+//!
+//! It reads no clock and does no I/O.
 
 use std::fmt;
 use std::time::Duration;
 
-/// What is scaled, and when. Loads are those of one member on average.
+/// The bounds and thresholds of scaling. Loads are averages per instance.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rule {
-    /// Never fewer.
+    /// The minimum count.
     pub min: u32,
-    /// Never more.
+    /// The maximum count.
     pub max: u32,
-    /// Load from which on one more is wanted.
+    /// The load at or above which an instance is added.
     pub high: f64,
-    /// Load below which one less would do; below `high`.
+    /// The load below which an instance is removed. It must be below `high`.
     pub low: f64,
-    /// For how long a load has to last before it counts.
+    /// How long a load must last before it triggers a change.
     pub sustain: Duration,
-    /// Least time between two changes.
+    /// The minimum time between two changes.
     pub cooldown: Duration,
 }
 
-/// What is seen at a moment.
+/// An observation of the instances.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Seen {
-    /// How many there are.
+    /// The number of instances.
     pub count: u32,
-    /// How many of them were added here, and may be removed.
+    /// How many of them the autoscaler added, and may therefore remove.
     pub added: u32,
-    /// Load of one of them on average; `None` when nobody can say.
+    /// The average load per instance; `None` if it is unknown.
     pub load: Option<f64>,
-    /// Why nothing may be changed now.
+    /// The reason that no change is allowed now, if any.
     pub blocked: Option<Block>,
 }
 
-/// Why nothing may be changed, whatever the load.
+/// A reason that no change is allowed, whatever the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Block {
     /// The ring is changing.
     ChangeRunning,
-    /// A member is not alive: that is to be mended first.
+    /// A member is down, which must be fixed first.
     MemberMissing,
-    /// Nobody can say how the cluster is.
+    /// The cluster's state is unknown.
     Unknown,
 }
 
-/// What is to be done.
+/// A scaling action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// One more.
+    /// Add an instance.
     Add,
-    /// One less.
+    /// Remove an instance.
     Remove,
-    /// Nothing.
+    /// Change nothing.
     Hold,
 }
 
 /// A step and its reason.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Decision {
-    /// What is to be done.
+    /// The action.
     pub step: Step,
-    /// Why.
+    /// The reason.
     pub why: Why,
 }
 
-/// Why.
+/// The reason for a decision.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Why {
-    /// Nothing may be changed.
+    /// No change is allowed.
     Blocked(Block),
-    /// There are fewer than there must be.
+    /// The count is below the minimum.
     BelowMin(Rule),
-    /// There are more than there may be.
+    /// The count is above the maximum.
     AboveMax(Rule),
-    /// Nobody can say what the load is.
+    /// The load is unknown.
     NoFigures,
     /// The load has been high for long enough.
     High(f64, Rule),
     /// The load is high, but not for long enough yet.
     HighSince(f64, Duration, Rule),
-    /// The load is high, and there are as many as there may be.
+    /// The load is high, but the count is at the maximum.
     AtMax(f64, Rule),
     /// The load has been low for long enough.
     Low(f64, Rule),
     /// The load is low, but not for long enough yet.
     LowSince(f64, Duration, Rule),
-    /// The load is low, and there are as few as there must be.
+    /// The load is low, but the count is at the minimum.
     AtMin(f64, Rule),
-    /// The load is low, but those that are left were not added here.
+    /// The load is low, but the autoscaler added none of the remaining instances.
     NotAdded(f64, Rule),
-    /// The load is low, but would not be for those that are left.
+    /// The load is low, but would be too high with one instance fewer.
     Fewer(f64, f64, Rule),
-    /// The last change was a moment ago.
+    /// The cooldown after the last change has not ended.
     CoolingDown(Duration),
     /// The load is neither high nor low.
     Fine(f64, Rule),
 }
 
-/// Decides about one kind of thing.
+/// Makes the scaling decisions for one kind of instance.
 #[derive(Clone, Debug)]
 pub struct Scaler {
     rule: Rule,
@@ -112,7 +117,7 @@ pub struct Scaler {
 }
 
 impl Scaler {
-    /// A machine that has seen nothing yet.
+    /// Creates a scaler without any observations.
     #[must_use]
     pub fn new(rule: Rule) -> Self {
         Self {
@@ -123,9 +128,9 @@ impl Scaler {
         }
     }
 
-    /// What is to be done. `now` is the time since some fixed moment, and never goes back.
+    /// Returns the decision for an observation. `now` is a monotonic time since any fixed moment.
     pub fn decide(&mut self, seen: &Seen, now: Duration) -> Decision {
-        let why = self.judge(seen, now);
+        let why = self.evaluate(seen, now);
         let step = match why {
             Why::High(..) | Why::BelowMin(_) => Step::Add,
             Why::Low(..) | Why::AboveMax(_) => Step::Remove,
@@ -134,22 +139,22 @@ impl Scaler {
         Decision { step, why }
     }
 
-    /// A change was begun, or has ended, well or not: the load that was seen before says nothing any more.
+    /// Records that a change has started, succeeded or failed. This starts the cooldown and discards earlier loads.
     pub fn on_change(&mut self, now: Duration) {
         self.changed_at = Some(now);
         (self.high_since, self.low_since) = (None, None);
     }
 
-    fn judge(&mut self, seen: &Seen, now: Duration) -> Why {
+    fn evaluate(&mut self, seen: &Seen, now: Duration) -> Why {
         let rule = self.rule;
-        self.remember(seen, now);
+        self.track_load(seen, now);
         if let Some(block) = seen.blocked {
             return Why::Blocked(block);
         }
         if let Some(changed) = self.changed_at {
-            let passed = now.saturating_sub(changed);
-            if passed < rule.cooldown {
-                return Why::CoolingDown(rule.cooldown.saturating_sub(passed));
+            let elapsed = now.saturating_sub(changed);
+            if elapsed < rule.cooldown {
+                return Why::CoolingDown(rule.cooldown.saturating_sub(elapsed));
             }
         }
         if seen.count < rule.min {
@@ -162,24 +167,24 @@ impl Scaler {
             return Why::NoFigures;
         };
         if let Some(since) = self.high_since {
-            return self.judge_high(seen, load, now.saturating_sub(since));
+            return self.evaluate_high(seen, load, now.saturating_sub(since));
         }
         if let Some(since) = self.low_since {
-            return self.judge_low(seen, load, now.saturating_sub(since));
+            return self.evaluate_low(seen, load, now.saturating_sub(since));
         }
         Why::Fine(load, rule)
     }
 
-    /// For how long the load has been what it is.
-    fn remember(&mut self, seen: &Seen, now: Duration) {
-        let is = |holds: bool, since: Option<Duration>| holds.then(|| since.unwrap_or(now));
+    /// Tracks since when the load has been high or low.
+    fn track_load(&mut self, seen: &Seen, now: Duration) {
+        let update = |holds: bool, since: Option<Duration>| holds.then(|| since.unwrap_or(now));
         let high = seen.load.is_some_and(|load| load >= self.rule.high);
         let low = seen.load.is_some_and(|load| load < self.rule.low);
-        self.high_since = is(high, self.high_since);
-        self.low_since = is(low, self.low_since);
+        self.high_since = update(high, self.high_since);
+        self.low_since = update(low, self.low_since);
     }
 
-    fn judge_high(&self, seen: &Seen, load: f64, lasted: Duration) -> Why {
+    fn evaluate_high(&self, seen: &Seen, load: f64, lasted: Duration) -> Why {
         if seen.count >= self.rule.max {
             Why::AtMax(load, self.rule)
         } else if lasted < self.rule.sustain {
@@ -189,7 +194,7 @@ impl Scaler {
         }
     }
 
-    fn judge_low(&self, seen: &Seen, load: f64, lasted: Duration) -> Why {
+    fn evaluate_low(&self, seen: &Seen, load: f64, lasted: Duration) -> Why {
         let rule = self.rule;
         if seen.count <= rule.min || seen.count <= 1 {
             return Why::AtMin(load, rule);
@@ -197,9 +202,9 @@ impl Scaler {
         if seen.added == 0 {
             return Why::NotAdded(load, rule);
         }
-        let then = load * f64::from(seen.count) / f64::from(seen.count - 1);
-        if then >= f64::midpoint(rule.low, rule.high) {
-            return Why::Fewer(load, then, rule);
+        let projected = load * f64::from(seen.count) / f64::from(seen.count - 1);
+        if projected >= f64::midpoint(rule.low, rule.high) {
+            return Why::Fewer(load, projected, rule);
         }
         if lasted < rule.sustain {
             return Why::LowSince(load, lasted, rule);
@@ -278,9 +283,9 @@ impl fmt::Display for Why {
                 "average load is {load:.2}, below {}, but none was added by the autoscaler",
                 rule.low
             ),
-            Self::Fewer(load, then, rule) => write!(
+            Self::Fewer(load, projected, rule) => write!(
                 f,
-                "average load is {load:.2}, below {}, but would be {then:.2} with one fewer",
+                "average load is {load:.2}, below {}, but would be {projected:.2} with one fewer",
                 rule.low
             ),
             Self::CoolingDown(left) => write!(
@@ -325,23 +330,23 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// What was decided at each moment, in words.
+    /// Returns the decision for each observation, as text.
     fn transcript(events: &[(u64, Seen)]) -> Vec<String> {
         let mut scaler = Scaler::new(RULE);
-        let mut said = Vec::new();
+        let mut lines = Vec::new();
         for (second, seen) in events {
             let decision = scaler.decide(seen, at(*second));
-            said.push(format!("{second}: {} — {}", decision.step, decision.why));
+            lines.push(format!("{second}: {} — {}", decision.step, decision.why));
             if decision.step != Step::Hold {
                 scaler.on_change(at(*second));
             }
         }
-        said
+        lines
     }
 
     #[test]
-    fn a_load_that_lasts_adds_one_and_then_there_is_a_pause() {
-        let said = transcript(&[
+    fn sustained_load_adds_one_instance_per_cooldown() {
+        let lines = transcript(&[
             (0, seen(3, 12.0)),
             (10, seen(3, 12.0)),
             (20, seen(3, 12.0)),
@@ -351,7 +356,7 @@ mod tests {
             (140, seen(5, 12.0)),
         ]);
         assert_eq!(
-            said,
+            lines,
             [
                 "0: hold — average load is 12.00, at least 10 for 0 s of the required 20 s",
                 "10: hold — average load is 12.00, at least 10 for 10 s of the required 20 s",
@@ -365,8 +370,8 @@ mod tests {
     }
 
     #[test]
-    fn a_load_that_falls_removes_what_was_added_and_nothing_else() {
-        let said = transcript(&[
+    fn low_load_removes_only_added_instances() {
+        let lines = transcript(&[
             (0, seen(4, 3.9)),
             (10, seen(4, 5.0)),
             (20, seen(4, 3.0)),
@@ -381,7 +386,7 @@ mod tests {
             ),
         ]);
         assert_eq!(
-            said,
+            lines,
             [
                 "0: hold — average load is 3.90, below 4 for 0 s of the required 20 s",
                 "10: hold — average load is 5.00, between 4 and 10",
@@ -414,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_changes_or_lacks_somebody_is_left_alone_and_figures_must_be_fresh() {
+    fn blocked_cluster_or_missing_load_data_holds() {
         let mut scaler = Scaler::new(RULE);
         for block in [Block::ChangeRunning, Block::MemberMissing, Block::Unknown] {
             let blocked = Seen {
@@ -430,7 +435,7 @@ mod tests {
                 }
             );
         }
-        // Without figures nothing is known, not even how long it was so before.
+        // Missing load data also resets how long the load has lasted.
         let blind = Seen {
             load: None,
             ..seen(3, 0.0)
@@ -438,7 +443,7 @@ mod tests {
         assert_eq!(scaler.decide(&blind, at(30)).why, Why::NoFigures);
         let after = scaler.decide(&seen(3, 99.0), at(31));
         assert_eq!(after.step, Step::Hold, "{}", after.why);
-        // Too few are too few, whatever the figures say.
+        // A count below the minimum is raised even without load data.
         let few = Seen {
             count: 2,
             added: 0,
@@ -457,12 +462,12 @@ mod tests {
             let mut last: Option<u64> = None;
             for (load, pause, blocked, blind) in rounds {
                 now += pause;
-                let what = Seen {
+                let observation = Seen {
                     blocked: blocked.then_some(Block::ChangeRunning),
                     load: (blind > 0).then_some(load),
                     ..seen(count, load)
                 };
-                let step = scaler.decide(&what, at(now)).step;
+                let step = scaler.decide(&observation, at(now)).step;
                 match step {
                     Step::Hold => continue,
                     Step::Add => {
@@ -483,8 +488,8 @@ mod tests {
         }
 
         #[test]
-        fn a_load_that_stays_ends_in_rest(total in 0.0..200.0_f64) {
-            // The same total load, shared by whoever is there: the scaler must find a count and stay there.
+        fn constant_load_converges(total in 0.0..200.0_f64) {
+            // With a constant total load, shared by all instances, the count must converge.
             let mut scaler = Scaler::new(RULE);
             let (mut count, mut changes) = (RULE.min, 0);
             for round in 0..400_u64 {

@@ -1,7 +1,7 @@
-//! The Docker engine: containers like those of Compose, with other names, networks' aliases and volumes.
+//! The Docker engine: creates copies of Compose's containers, with their own names, network aliases and volumes.
 //!
-//! What is made here carries labels ([`PROJECT`], [`KIND`], [`NAME`]) and nothing else is ever touched. A node
-//! is its data volume: while that is there, the node is.
+//! Everything created here carries labels ([`PROJECT`], [`KIND`], [`NAME`]), and nothing else is ever modified. A node
+//! exists as long as its data volume does.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -28,26 +28,26 @@ const PROJECT: &str = "torc.project";
 const KIND: &str = "torc.added";
 /// Label: the node's name.
 const NAME: &str = "torc.name";
-/// Label: seconds since 1970 when it was made.
+/// Label: the creation time, in seconds since 1970.
 const CREATED: &str = "torc.created";
 /// Label of every worker's container, in compose.yaml too.
 const ROLE: &str = "torc.role";
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
-/// Names that Nginx and Prometheus ask the network for.
+/// The DNS names that Nginx and Prometheus resolve.
 const NODES_ALIAS: &str = "torc-nodes";
 const ADDED_NODES_ALIAS: &str = "torc-added-nodes";
 const ADDED_WORKERS_ALIAS: &str = "torc-added-workers";
 
-/// For one call; a stop may take as long as it is allowed to.
+/// The timeout of one engine call. It leaves room for the full grace period of a stop.
 const CALL_SECONDS_MAX: u64 = 60;
-/// Above what a node needs to stop in order.
+/// The grace period of a stop, which exceeds the time that a node needs for a graceful shutdown.
 const STOP_SECONDS_MAX: i32 = 20;
-/// For a certificate to be issued.
+/// The timeout for issuing a certificate.
 const ISSUE_MAX: Duration = Duration::from_secs(60);
 
-/// The engine, and which containers are the patterns for new ones.
+/// A connection to the engine, and the services whose containers are the templates for new ones.
 #[derive(Debug)]
 pub(crate) struct Engine {
     docker: Docker,
@@ -56,29 +56,29 @@ pub(crate) struct Engine {
     worker: String,
 }
 
-/// A node or worker that was added here.
+/// A node or worker that the autoscaler added.
 #[derive(Clone, Debug)]
 pub(crate) struct Added {
     pub(crate) name: String,
     pub(crate) container: Container,
-    /// Time since it was made.
+    /// The time since its creation.
     pub(crate) age: Duration,
 }
 
-/// Why the engine did not do something.
+/// The error of an engine operation.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// It refused, or does not answer.
+    /// The engine refused the call, or does not respond.
     #[error("the Docker engine cannot {what} {name}: {source}")]
     Refused {
-        /// What was tried.
+        /// The attempted action.
         what: &'static str,
-        /// On what.
+        /// The object of the action.
         name: String,
-        /// What it said.
+        /// The engine's error.
         source: Bollard,
     },
-    /// There is nothing to make a new one like.
+    /// There is no container to use as a template.
     #[error("project {project} has no container of service {service} to use as a template")]
     NoTemplate {
         /// The Compose project.
@@ -86,16 +86,16 @@ pub enum EngineError {
         /// The service.
         service: String,
     },
-    /// It is not known which containers are the cluster's.
+    /// The cluster's Compose project is unknown.
     #[error("this container ({host}) is not part of a Compose project: pass --project")]
     NoProject {
-        /// Its host name.
+        /// The host name of the autoscaler's container.
         host: String,
     },
-    /// The one-shot container that issues certificates did not do it.
+    /// The one-shot container that issues certificates did not finish in time.
     #[error("no certificate was issued for {name} within {ISSUE_MAX:?}")]
     NoCertificate {
-        /// Of the node.
+        /// The node's name.
         name: String,
     },
 }
@@ -106,7 +106,7 @@ fn failed(what: &'static str, name: &str) -> impl FnOnce(Bollard) -> EngineError
 }
 
 impl Engine {
-    /// Connects, and finds out the project if it is not named.
+    /// Connects, and detects the project if none is given.
     pub(crate) async fn connect(
         socket: &str,
         project: Option<&str>,
@@ -131,7 +131,7 @@ impl Engine {
         })
     }
 
-    /// Nodes that were added here, the oldest first.
+    /// Returns the added nodes, oldest first.
     pub(crate) async fn nodes(&self) -> Result<Vec<Added>, EngineError> {
         let containers = self.containers("node").await?;
         let filters = self.filters("node");
@@ -158,7 +158,7 @@ impl Engine {
         Ok(added)
     }
 
-    /// Names of workers that were added here, and how many workers run, those of Compose included.
+    /// Returns the names of the added workers, and the number of running workers, including those of Compose.
     pub(crate) async fn workers(&self) -> Result<(Vec<String>, u32), EngineError> {
         let added = self.containers("worker").await?;
         let mut names: Vec<_> = added.into_iter().map(|(name, _)| name).collect();
@@ -176,7 +176,7 @@ impl Engine {
         Ok((names, count.count() as u32))
     }
 
-    /// Makes and starts a node: volumes, a certificate, a container.
+    /// Creates a node's volumes, certificate and container, and starts it.
     pub(crate) async fn add_node(&self, name: &str, zone: Option<&str>) -> Result<(), EngineError> {
         for what in ["pki", "data"] {
             let labels = self.labels("node", name);
@@ -185,14 +185,14 @@ impl Engine {
                 labels: Some(labels),
                 ..VolumeCreateRequest::default()
             };
-            let made = self.docker.create_volume(volume).await;
-            made.map_err(failed("create a volume for", name))?;
+            let created = self.docker.create_volume(volume).await;
+            created.map_err(failed("create a volume for", name))?;
         }
-        self.issue(name).await?;
+        self.issue_certificate(name).await?;
         self.start_node(name, zone).await
     }
 
-    /// Starts a node on its volumes; makes its container first if that is not there.
+    /// Starts a node on its volumes. Creates its container first if that is missing.
     pub(crate) async fn start_node(
         &self,
         name: &str,
@@ -205,10 +205,10 @@ impl Engine {
                 (self.volume(name, "data"), "/data"),
                 (self.volume(name, "pki"), "/pki"),
             ];
-            let mut body = like(&template, &volumes, self.labels("node", name));
+            let mut body = copy_template(&template, &volumes, self.labels("node", name));
             body.env = Some(environment(body.env.take().unwrap_or_default(), name, zone));
             if let Some(host) = &mut body.host_config {
-                // One that has left the ring ends with 0, and must not be started again.
+                // A node that has left the ring exits with 0, and must not be restarted.
                 host.restart_policy = Some(RestartPolicy {
                     name: Some(RestartPolicyNameEnum::ON_FAILURE),
                     maximum_retry_count: None,
@@ -226,41 +226,41 @@ impl Engine {
         self.start(name).await
     }
 
-    /// Makes and starts a worker.
+    /// Creates and starts a worker.
     pub(crate) async fn add_worker(&self, name: &str) -> Result<(), EngineError> {
         let template = self.template(&self.worker).await?;
-        let body = like(&template, &[], self.labels("worker", name));
+        let body = copy_template(&template, &[], self.labels("worker", name));
         let aliases = |_: &[String]| vec![name.to_owned(), ADDED_WORKERS_ALIAS.to_owned()];
         self.create(name, &template, body, aliases).await?;
         self.start(name).await
     }
 
-    /// Stops it in order, then removes its container and its volumes. What is gone already is no error.
+    /// Stops a node or worker gracefully, then removes its container and volumes. Ignores those that are already gone.
     pub(crate) async fn remove(&self, name: &str) -> Result<(), EngineError> {
         let container = self.container(name);
         let options = StopContainerOptionsBuilder::new()
             .t(STOP_SECONDS_MAX)
             .build();
         let stopped = self.docker.stop_container(&container, Some(options)).await;
-        gone_is_fine(stopped).map_err(failed("stop", &container))?;
+        ignore_missing(stopped).map_err(failed("stop", &container))?;
         self.discard(&container).await?;
-        // Left by somebody who was killed while a certificate was issued.
+        // This is left over if an autoscaler was killed while a certificate was being issued.
         self.discard(&format!("{container}-pki")).await?;
         for what in ["pki", "data"] {
             let volume = self.volume(name, what);
             let none = None::<bollard::query_parameters::RemoveVolumeOptions>;
             let removed = self.docker.remove_volume(&volume, none).await;
-            gone_is_fine(removed).map_err(failed("remove the volume", &volume))?;
+            ignore_missing(removed).map_err(failed("remove the volume", &volume))?;
         }
         Ok(())
     }
 
-    /// Has a container like the project's `pki` issue a certificate into the node's own volume: the key of
-    /// the certificate authority stays in the volume that it is in.
-    async fn issue(&self, name: &str) -> Result<(), EngineError> {
+    /// Issues a certificate into the node's volume, with a copy of the project's `pki` container. The key of the
+    /// certificate authority never leaves its own volume.
+    async fn issue_certificate(&self, name: &str) -> Result<(), EngineError> {
         let template = self.template("pki").await?;
         let volumes = [(self.volume(name, "pki"), "/issued/added")];
-        let mut body = like(&template, &volumes, self.labels("pki", name));
+        let mut body = copy_template(&template, &volumes, self.labels("pki", name));
         body.cmd = Some(vec![format!("{name}=added")]);
         if let Some(host) = &mut body.host_config {
             host.restart_policy = None;
@@ -287,14 +287,14 @@ impl Engine {
         issued.and(discarded)
     }
 
-    /// Removes a container and its volumes, running or not. What is gone already is no error.
+    /// Removes a container and its volumes, even if it is running. Succeeds if it is already gone.
     async fn discard(&self, container: &str) -> Result<(), EngineError> {
         let options = RemoveContainerOptionsBuilder::new()
             .force(true)
             .v(true)
             .build();
         let removed = self.docker.remove_container(container, Some(options)).await;
-        gone_is_fine(removed).map_err(failed("remove", container))
+        ignore_missing(removed).map_err(failed("remove", container))
     }
 
     async fn create(
@@ -314,15 +314,15 @@ impl Engine {
             aliases: Some(aliases(settings.aliases.as_deref().unwrap_or_default())),
             ..EndpointSettings::default()
         };
-        // An older engine takes one network with the container, and the others one by one.
+        // An older engine accepts only one network at creation, so the others are connected afterwards.
         let first = body
             .host_config
             .as_ref()
             .and_then(|host| host.network_mode.clone());
-        let (with, after): (Vec<_>, Vec<_>) = networks
+        let (initial, remaining): (Vec<_>, Vec<_>) = networks
             .iter()
             .partition(|(network, _)| Some(*network) == first.as_ref());
-        let endpoints: HashMap<_, _> = with
+        let endpoints: HashMap<_, _> = initial
             .into_iter()
             .map(|(network, settings)| (network.clone(), endpoint(settings)))
             .collect();
@@ -330,7 +330,7 @@ impl Engine {
             endpoints_config: Some(endpoints),
         });
         self.create_container(&container, body).await?;
-        for (network, settings) in after {
+        for (network, settings) in remaining {
             let request = NetworkConnectRequest {
                 container: container.clone(),
                 endpoint_config: Some(endpoint(settings)),
@@ -367,7 +367,7 @@ impl Engine {
         seen.map_err(failed("inspect", service))
     }
 
-    /// Names and states of the containers that were added here.
+    /// Returns the names and states of the added containers.
     async fn containers(&self, kind: &str) -> Result<Vec<(String, Container)>, EngineError> {
         let listed = self.list(&self.filters(kind)).await?;
         let named = |(labels, state): (HashMap<String, String>, Container)| {
@@ -428,8 +428,8 @@ impl Engine {
         body: ContainerCreateBody,
     ) -> Result<(), EngineError> {
         let options = CreateContainerOptionsBuilder::new().name(container).build();
-        let made = self.docker.create_container(Some(options), body).await;
-        made.map(drop).map_err(failed("create", container))
+        let created = self.docker.create_container(Some(options), body).await;
+        created.map(drop).map_err(failed("create", container))
     }
 
     /// Lists the matching containers, stopped ones too. Errors name `owner`.
@@ -446,7 +446,7 @@ impl Engine {
     }
 }
 
-/// The project of the container that this runs in.
+/// Returns the Compose project of the container in which this process runs.
 async fn own_project(docker: &Docker) -> Result<String, EngineError> {
     let host = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
     let host = host.trim();
@@ -466,9 +466,9 @@ async fn own_project(docker: &Docker) -> Result<String, EngineError> {
         })
 }
 
-/// A container like this one: its image, command, limits and files, but not its name, its place in Compose,
-/// or what it has mounted where the new one has volumes of its own.
-fn like(
+/// Returns a container with the template's image, command, limits and files. It omits the template's name, its Compose
+/// labels, and the mounts that `volumes` replace.
+fn copy_template(
     template: &ContainerInspectResponse,
     volumes: &[(String, &str)],
     own_labels: HashMap<String, String>,
@@ -509,30 +509,33 @@ fn like(
     }
 }
 
-/// The environment of a node like that one, under another name: it joins through that one and its peers.
+/// Returns the environment of a new node: the template's, with a new name. It joins through the template and its peers.
 fn environment(template: Vec<String>, name: &str, zone: Option<&str>) -> Vec<String> {
-    let of = |wanted: &str| {
+    let template_var = |wanted: &str| {
         let found = template.iter().find_map(|pair| {
             let (variable, value) = pair.split_once('=')?;
             (variable == wanted).then(|| value.to_owned())
         });
         found.unwrap_or_default()
     };
-    let port = |address: String, usual: &str| match address.rsplit_once(':') {
+    let port = |address: String, default_port: &str| match address.rsplit_once(':') {
         Some((_, port)) => port.to_owned(),
-        None => usual.to_owned(),
+        None => default_port.to_owned(),
     };
-    let peers = [of("TORC_ADVERTISE_PEER"), of("TORC_JOIN")];
+    let peers = [
+        template_var("TORC_ADVERTISE_PEER"),
+        template_var("TORC_JOIN"),
+    ];
     let peers: Vec<_> = peers.into_iter().filter(|peer| !peer.is_empty()).collect();
     let mut own = vec![
         ("TORC_NAME", name.to_owned()),
         (
             "TORC_ADVERTISE_HTTP",
-            format!("{name}:{}", port(of("TORC_HTTP"), "8081")),
+            format!("{name}:{}", port(template_var("TORC_HTTP"), "8081")),
         ),
         (
             "TORC_ADVERTISE_PEER",
-            format!("{name}:{}", port(of("TORC_PEER"), "7081")),
+            format!("{name}:{}", port(template_var("TORC_PEER"), "7081")),
         ),
         ("TORC_JOIN", peers.join(",")),
     ];
@@ -551,7 +554,7 @@ fn age(created: Option<&String>) -> Duration {
     SystemTime::now().duration_since(then).unwrap_or_default()
 }
 
-fn gone_is_fine(outcome: Result<(), Bollard>) -> Result<(), Bollard> {
+fn ignore_missing(outcome: Result<(), Bollard>) -> Result<(), Bollard> {
     match outcome {
         Err(Bollard::DockerResponseServerError {
             status_code: 404 | 304,
@@ -568,17 +571,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_like_another_has_its_own_name_and_joins_through_it() {
-        let of = [
+    fn new_node_has_its_own_name_and_joins_through_the_template() {
+        let template = [
             "TORC_NAME=node-1",
             "TORC_ADVERTISE_PEER=node-1:7081",
             "TORC_JOIN=node-2:7081",
             "TORC_ZONE=a",
             "X=1",
         ];
-        let made = environment(of.map(str::to_owned).to_vec(), "added-1", Some("b"));
+        let created = environment(template.map(str::to_owned).to_vec(), "added-1", Some("b"));
         assert_eq!(
-            made,
+            created,
             [
                 "X=1",
                 "TORC_NAME=added-1",
@@ -591,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_like_another_shares_its_files_but_not_its_data_nor_its_place_in_compose() {
+    fn copy_shares_files_but_not_data_or_compose_labels() {
         let text = |text: &str| text.to_owned();
         let template = ContainerInspectResponse {
             config: Some(ContainerConfig {
@@ -617,7 +620,7 @@ mod tests {
             ..ContainerInspectResponse::default()
         };
         let volumes = [(text("p_n-data"), "/data"), (text("p_n-pki"), "/pki")];
-        let body = like(&template, &volumes, HashMap::new());
+        let body = copy_template(&template, &volumes, HashMap::new());
         let host = body.host_config.expect("limits");
         assert_eq!(
             host.binds.expect("files"),

@@ -8,7 +8,7 @@ use torc_face::Face;
 
 use crate::decide::{Decision, Seen, Step};
 
-/// What is scaled.
+/// A kind of instance that is scaled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Node,
@@ -27,80 +27,80 @@ impl Kind {
     }
 }
 
-/// What the autoscaler has seen and done.
+/// The autoscaler's observations and actions, for its health and metrics endpoints.
 #[derive(Debug, Default)]
-pub(crate) struct Book {
-    lines: Mutex<[Line; 2]>,
-    /// Why it cannot work; empty while it can.
-    trouble: Mutex<Vec<String>>,
+pub(crate) struct Monitor {
+    by_kind: Mutex<[KindStats; 2]>,
+    /// The reasons that it is not ready; empty if it is.
+    problems: Mutex<Vec<String>>,
     rounds: Mutex<u64>,
-    /// Nodes that are to get no more requests.
+    /// Nodes that must receive no new requests.
     draining: Mutex<Vec<String>>,
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct KindStats {
     seen: Option<Seen>,
     why: String,
     decisions: [u64; 3],
-    /// Of additions and removals: done, failed.
+    /// Counts of additions and removals, each as succeeded and failed.
     changes: [[u64; 2]; 2],
 }
 
-impl Book {
-    pub(crate) fn on_round(&self, trouble: Vec<String>) {
+impl Monitor {
+    pub(crate) fn on_round(&self, problems: Vec<String>) {
         *self.rounds.lock() += 1;
-        *self.trouble.lock() = trouble;
+        *self.problems.lock() = problems;
     }
 
     pub(crate) fn on_decision(&self, kind: Kind, seen: &Seen, decision: &Decision) {
-        let line = &mut self.lines.lock()[kind as usize];
-        line.seen = Some(*seen);
-        line.why = decision.why.to_string();
+        let stats = &mut self.by_kind.lock()[kind as usize];
+        stats.seen = Some(*seen);
+        stats.why = decision.why.to_string();
         let at = STEPS.iter().position(|step| *step == decision.step);
-        if let Some(count) = at.and_then(|at| line.decisions.get_mut(at)) {
+        if let Some(count) = at.and_then(|at| stats.decisions.get_mut(at)) {
             *count += 1;
         }
     }
 
     pub(crate) fn on_changed(&self, kind: Kind, added: bool, done: bool) {
-        self.lines.lock()[kind as usize].changes[usize::from(!added)][usize::from(!done)] += 1;
+        self.by_kind.lock()[kind as usize].changes[usize::from(!added)][usize::from(!done)] += 1;
     }
 
-    /// These, and no others, are to get no more requests.
+    /// Replaces the list of nodes that must receive no new requests.
     pub(crate) fn drain(&self, nodes: Vec<String>) {
         *self.draining.lock() = nodes;
     }
 }
 
-impl Face for Book {
+impl Face for Monitor {
     fn ready(&self) -> Result<(), String> {
-        let trouble = self.trouble.lock();
-        match (*self.rounds.lock(), trouble.is_empty()) {
+        let problems = self.problems.lock();
+        match (*self.rounds.lock(), problems.is_empty()) {
             (0, true) => Err("no evaluation has completed yet".to_owned()),
             (_, true) => Ok(()),
-            (_, false) => Err(trouble.join("; ")),
+            (_, false) => Err(problems.join("; ")),
         }
     }
 
     fn health(&self) -> serde_json::Value {
-        let lines = self.lines.lock();
+        let by_kind = self.by_kind.lock();
         let mut parts = serde_json::Map::new();
         for kind in KINDS {
-            let line = &lines[kind as usize];
-            if let Some(seen) = &line.seen {
+            let stats = &by_kind[kind as usize];
+            if let Some(seen) = &stats.seen {
                 let part = json!({
-                    "count": seen.count, "added": seen.added, "load": seen.load, "why": line.why,
+                    "count": seen.count, "added": seen.added, "load": seen.load, "why": stats.why,
                 });
                 parts.insert(kind.name().to_owned(), part);
             }
         }
         let status = if self.ready().is_ok() { "ok" } else { "down" };
-        json!({"status": status, "reasons": *self.trouble.lock(), "components": parts})
+        json!({"status": status, "reasons": *self.problems.lock(), "components": parts})
     }
 
     fn metrics(&self) -> String {
-        let lines = self.lines.lock();
+        let by_kind = self.by_kind.lock();
         let mut text = String::new();
         let mut family = |name: &str, kind: &str, help: &str, series: &[(String, String)]| {
             let _ = writeln!(text, "# HELP {name} {help}.\n# TYPE {name} {kind}");
@@ -108,33 +108,38 @@ impl Face for Book {
                 let _ = writeln!(text, "{name}{{{labels}}} {value}");
             }
         };
-        let of = |value: &dyn Fn(&Seen) -> Option<f64>| -> Vec<(String, String)> {
+        let gauge = |value: &dyn Fn(&Seen) -> Option<f64>| -> Vec<(String, String)> {
             let of_kind = |kind: &Kind| {
-                let seen = lines[*kind as usize].seen.as_ref()?;
+                let seen = by_kind[*kind as usize].seen.as_ref()?;
                 let labels = format!("kind=\"{}\"", kind.name());
                 Some((labels, value(seen)?.to_string()))
             };
             KINDS.iter().filter_map(of_kind).collect()
         };
         let help = "Current number of nodes or workers";
-        let count = of(&|seen| Some(f64::from(seen.count)));
+        let count = gauge(&|seen| Some(f64::from(seen.count)));
         family("torc_autoscale_count", "gauge", help, &count);
         let help = "Nodes or workers added by the autoscaler";
-        let added = of(&|seen| Some(f64::from(seen.added)));
+        let added = gauge(&|seen| Some(f64::from(seen.added)));
         family("torc_autoscale_added", "gauge", help, &added);
         let help = "Average load per node or worker, as last observed";
-        family("torc_autoscale_load", "gauge", help, &of(&|seen| seen.load));
+        family(
+            "torc_autoscale_load",
+            "gauge",
+            help,
+            &gauge(&|seen| seen.load),
+        );
         let mut decisions = Vec::new();
         let mut changes = Vec::new();
         for kind in KINDS {
-            let (line, name) = (&lines[kind as usize], kind.name());
-            for (step, count) in STEPS.iter().zip(line.decisions) {
+            let (stats, name) = (&by_kind[kind as usize], kind.name());
+            for (step, count) in STEPS.iter().zip(stats.decisions) {
                 decisions.push((
                     format!("kind=\"{name}\",decision=\"{step}\""),
                     count.to_string(),
                 ));
             }
-            for (change, outcomes) in ["add", "remove"].iter().zip(line.changes) {
+            for (change, outcomes) in ["add", "remove"].iter().zip(stats.changes) {
                 for (outcome, count) in ["done", "failed"].iter().zip(outcomes) {
                     let labels =
                         format!("kind=\"{name}\",change=\"{change}\",outcome=\"{outcome}\"");
@@ -162,7 +167,7 @@ impl Face for Book {
         text
     }
 
-    /// A name a line, for the shell script that writes Nginx' list of nodes.
+    /// Serves the draining nodes, one name per line, for the shell script that writes Nginx's list of nodes.
     fn more(&self) -> Option<(&'static str, String)> {
         let draining = self.draining.lock();
         let text = draining.iter().map(|name| format!("{name}\n"));
@@ -176,9 +181,9 @@ mod tests {
     use crate::decide::Why;
 
     #[test]
-    fn what_was_seen_and_done_is_in_the_metrics() {
-        let book = Book::default();
-        assert!(book.ready().is_err(), "before the first round nobody knows");
+    fn metrics_show_observations_and_changes() {
+        let monitor = Monitor::default();
+        assert!(monitor.ready().is_err(), "not ready before the first round");
         let seen = Seen {
             count: 4,
             added: 1,
@@ -189,12 +194,12 @@ mod tests {
             step: Step::Hold,
             why: Why::NoFigures,
         };
-        book.on_decision(Kind::Node, &seen, &decision);
-        book.on_changed(Kind::Node, true, true);
-        book.on_changed(Kind::Worker, false, false);
-        book.on_round(Vec::new());
-        let text = book.metrics();
-        for line in [
+        monitor.on_decision(Kind::Node, &seen, &decision);
+        monitor.on_changed(Kind::Node, true, true);
+        monitor.on_changed(Kind::Worker, false, false);
+        monitor.on_round(Vec::new());
+        let text = monitor.metrics();
+        for expected in [
             "torc_autoscale_count{kind=\"node\"} 4",
             "torc_autoscale_added{kind=\"node\"} 1",
             "torc_autoscale_load{kind=\"node\"} 1.5",
@@ -203,9 +208,12 @@ mod tests {
             "torc_autoscale_changes_total{kind=\"worker\",change=\"remove\",outcome=\"failed\"} 1",
             "torc_autoscale_ready 1",
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} in {text}");
+            assert!(
+                text.lines().any(|found| found == expected),
+                "{expected} in {text}"
+            );
         }
-        book.on_round(vec!["no".to_owned()]);
-        assert_eq!(book.health()["status"], "down");
+        monitor.on_round(vec!["no".to_owned()]);
+        assert_eq!(monitor.health()["status"], "down");
     }
 }

@@ -1,13 +1,12 @@
-//! `torc autoscale`: watches the load in Prometheus, and adds or removes nodes and workers, which are
-//! containers beside those of Compose.
+//! `torc autoscale`: watches the load in Prometheus, and adds or removes nodes and workers as containers next to those
+//! of Compose.
 //!
-//! What is to be done is decided by pure machines ([`decide`], `chores`); this crate's shell asks Prometheus
-//! and the nodes, and has the Docker engine and the ring do it. A node joins by a change of the ring, and
-//! leaves the ring by another; when it has ended by itself, its container goes. No round waits for that.
-//! Nothing is remembered here that matters: what exists is what the engine and the ring say, so that an
-//! autoscaler that is killed goes on where it was.
+//! Pure state machines make the decisions ([`decide`], `chores`). The rest of the crate queries Prometheus and the
+//! nodes, and applies the decisions through the Docker engine and the ring. A node joins and leaves through ring
+//! changes. Its container is removed after it has exited by itself, and no round waits for that. All essential state is
+//! in the engine and the ring, so a killed autoscaler continues where it stopped.
 //!
-//! What it does not do: touch containers that it has not made, or scale while the cluster lacks somebody.
+//! It never modifies containers that it did not create, and does not scale while a member is down.
 
 mod chores;
 pub mod decide;
@@ -29,76 +28,76 @@ use tracing::{info, warn};
 pub use crate::engine::EngineError;
 pub use crate::ring::RingError;
 
-use crate::chores::{Chore, Place, STRANGER_MAX, chore};
+use crate::chores::{Chore, Membership, NON_MEMBER_MAX, chore};
 use crate::decide::{Block, Decision, Rule, Scaler, Seen, Step};
 use crate::engine::{Added, Engine};
-use crate::face::{Book, Kind};
+use crate::face::{Kind, Monitor};
 use crate::prometheus::Prometheus;
-use crate::ring::{Ring, Sight};
+use crate::ring::{Ring, RingSnapshot};
 
-/// Between the word that a node takes no more requests (`/draining`) and its leave: Nginx asks every 2 s, and
-/// ends what it has begun.
-const DRAIN: Duration = Duration::from_secs(6);
+/// The time between listing a node in `/draining` and decommissioning it. Nginx polls the list every 2 s, and then
+/// finishes its requests in flight.
+const DRAIN_TIME: Duration = Duration::from_secs(6);
 
-/// What is scaled by what.
+/// The autoscaler's settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Prometheus, `host:port`.
     pub prometheus: String,
-    /// Admin addresses of the nodes that are always there.
+    /// Admin addresses of the permanent nodes.
     pub admin: Vec<String>,
-    /// The engine's socket; `None`: only explain.
+    /// The engine's socket. With `None`, decisions are only logged.
     pub docker: Option<String>,
-    /// Compose project; `None`: that of the container it runs in.
+    /// The Compose project; `None` for that of the container in which the autoscaler runs.
     pub project: Option<String>,
-    /// Services whose containers are the patterns of new nodes and workers.
+    /// The services whose containers are the templates for new nodes and workers.
     pub templates: (String, String),
-    /// Nodes.
+    /// The scaling policy for nodes.
     pub nodes: Target,
-    /// Workers.
+    /// The scaling policy for workers.
     pub workers: Target,
-    /// Between two rounds.
+    /// The interval between two rounds.
     pub interval: Duration,
-    /// Where health and metrics are served.
+    /// The address on which health and metrics are served.
     pub http: SocketAddr,
-    /// Only explain.
+    /// Whether to log decisions without applying them.
     pub dry_run: bool,
-    /// One round only.
+    /// Whether to exit after one round.
     pub once: bool,
 }
 
-/// Something that is scaled.
+/// The scaling policy for one kind of instance.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Query of its load. Of nodes: the load of each; of workers: of all together.
+    /// The Prometheus query for the load: per node for nodes, and in total for workers.
     pub query: String,
-    /// When.
+    /// The bounds and thresholds.
     pub rule: Rule,
 }
 
-/// Query of how many workers there are, where there is no engine to ask.
+/// The query for the number of workers, used when there is no engine.
 const WORKERS_QUERY: &str = "count(up{job=\"torc-workers\"} == 1)";
 
-/// Why an autoscaler cannot work.
+/// The reason that the autoscaler cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum AutoscaleError {
-    /// It cannot listen.
+    /// It cannot bind its listener.
     #[error("cannot listen on {address} for health and metrics: {source}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// An admin address is none.
+    /// An admin address is invalid.
     #[error(transparent)]
     Ring(#[from] RingError),
 }
 
-/// Scales until `stop` is ready. A change of the ring that is under way then goes on without it.
+/// Scales until `stop` completes. A ring change that is running then continues without the autoscaler.
 ///
 /// # Errors
-/// When it cannot begin; that Prometheus, nodes or engine are away is no reason.
+/// When it cannot start. It is not an error if Prometheus, the nodes or the engine are unreachable.
 pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> Result<(), AutoscaleError> {
     run_with_credentials(settings, Credentials::default(), stop).await
 }
@@ -112,10 +111,10 @@ pub async fn run_with_credentials(
     credentials: Credentials,
     stop: impl Future<Output = ()>,
 ) -> Result<(), AutoscaleError> {
-    let book = Arc::new(Book::default());
+    let monitor = Arc::new(Monitor::default());
     let (_stopped, stopping) = watch::channel(false);
     if !settings.once {
-        let address = torc_face::serve(settings.http, Arc::clone(&book), stopping)
+        let address = torc_face::serve(settings.http, Arc::clone(&monitor), stopping)
             .await
             .map_err(|source| AutoscaleError::Listen {
                 address: settings.http,
@@ -129,18 +128,18 @@ pub async fn run_with_credentials(
         engine: None,
         nodes: Scaler::new(settings.nodes.rule),
         workers: Scaler::new(settings.workers.rule),
-        begun: None,
-        strangers: BTreeMap::new(),
+        pending: None,
+        non_members: BTreeMap::new(),
         began: Instant::now(),
-        said: [None, None],
-        book,
+        last_logged: [None, None],
+        monitor,
         settings,
     };
     tokio::pin!(stop);
     loop {
         tokio::select! {
             () = &mut stop => break,
-            // Boxed, or whoever runs this would hold all of a round's state.
+            // Boxed, so that the caller's future does not contain a whole round's state.
             () = Box::pin(autoscaler.round()) => {}
         }
         if autoscaler.settings.once {
@@ -162,25 +161,25 @@ struct Autoscaler {
     engine: Option<Engine>,
     nodes: Scaler,
     workers: Scaler,
-    /// The change of the ring that was begun here, until it is seen to be over.
-    begun: Option<Begun>,
-    /// Added nodes that are no members, and since when that is known.
-    strangers: BTreeMap<String, Duration>,
+    /// The ring change that this autoscaler started, until its end is observed.
+    pending: Option<PendingChange>,
+    /// Added nodes that are not members, with the time at which that was first observed.
+    non_members: BTreeMap<String, Duration>,
     began: Instant,
-    /// What was said last, so that the same is not said every few seconds.
-    said: [Option<(Step, std::mem::Discriminant<decide::Why>)>; 2],
-    book: Arc<Book>,
+    /// The last logged decision of each kind, to avoid repeating it every few seconds.
+    last_logged: [Option<(Step, std::mem::Discriminant<decide::Why>)>; 2],
+    monitor: Arc<Monitor>,
 }
 
-/// A change of the ring.
+/// A ring change that the autoscaler started.
 #[derive(Debug)]
-enum Begun {
+enum PendingChange {
     Join {
         node: String,
     },
     Leave {
         node: String,
-        /// Of the ring from which on it leaves.
+        /// The ring version in which the node starts leaving.
         ring_version: u64,
     },
 }
@@ -191,19 +190,19 @@ impl Autoscaler {
     }
 
     async fn round(&mut self) {
-        let mut trouble = Vec::new();
+        let mut problems = Vec::new();
         if let Err(error) = self.connect().await {
-            trouble.push(error.to_string());
+            problems.push(error.to_string());
         }
-        self.scale_nodes(&mut trouble).await;
-        self.scale_workers(&mut trouble).await;
-        for reason in &trouble {
+        self.scale_nodes(&mut problems).await;
+        self.scale_workers(&mut problems).await;
+        for reason in &problems {
             warn!(reason, "autoscaler not ready");
         }
-        self.book.on_round(trouble);
+        self.monitor.on_round(problems);
     }
 
-    /// The engine is there, unless this one only explains and has none.
+    /// Connects to the engine, unless it is connected already or no socket is configured.
     async fn connect(&mut self) -> Result<(), EngineError> {
         let (Some(socket), None) = (&self.settings.docker, &self.engine) else {
             return Ok(());
@@ -214,11 +213,11 @@ impl Autoscaler {
         Ok(())
     }
 
-    async fn number(&self, query: &str, trouble: &mut Vec<String>) -> Option<f64> {
+    async fn number(&self, query: &str, problems: &mut Vec<String>) -> Option<f64> {
         match self.prometheus.number(query).await {
             Ok(number) => number,
             Err(error) => {
-                trouble.push(error.to_string());
+                problems.push(error.to_string());
                 None
             }
         }
@@ -226,128 +225,139 @@ impl Autoscaler {
 
     // ---- nodes ---------------------------------------------------------------------------------------
 
-    async fn scale_nodes(&mut self, trouble: &mut Vec<String>) {
-        // The engine first: a node that has left and ended must not be taken for a member that does not run.
+    async fn scale_nodes(&mut self, problems: &mut Vec<String>) {
+        // Query the engine first, so that a node that has left and exited is not mistaken for a stopped member.
         let added = match &self.engine {
             Some(engine) => engine.nodes().await,
             None => Ok(Vec::new()),
         };
-        let sight = self.ring.look().await;
-        let sight = sight.map_err(|error| trouble.push(error.to_string())).ok();
+        let snapshot = self.ring.fetch_snapshot().await;
+        let snapshot = snapshot
+            .map_err(|error| problems.push(error.to_string()))
+            .ok();
         let added = match added {
             Ok(added) => added,
             Err(error) => {
-                trouble.push(error.to_string());
+                problems.push(error.to_string());
                 return;
             }
         };
-        let load = self.number(&self.settings.nodes.query, trouble).await;
-        let (mut members, mut coming) = (Vec::new(), false);
-        if let Some(sight) = &sight {
-            coming = self.follow(sight, &added).await;
-            let is_member = |node: &&Added| sight.place(&node.name) == Place::Member;
+        let load = self.number(&self.settings.nodes.query, problems).await;
+        let (mut members, mut is_changing) = (Vec::new(), false);
+        if let Some(snapshot) = &snapshot {
+            is_changing = self.reconcile_nodes(snapshot, &added).await;
+            let is_member = |node: &&Added| snapshot.membership(&node.name) == Membership::Member;
             members.extend(added.iter().filter(is_member));
         }
         let seen = Seen {
-            count: sight.as_ref().map_or(0, |sight| sight.members.len() as u32),
+            count: snapshot
+                .as_ref()
+                .map_or(0, |snapshot| snapshot.members.len() as u32),
             added: members.len() as u32,
             load,
-            blocked: match &sight {
+            blocked: match &snapshot {
                 None => Some(Block::Unknown),
-                Some(sight) if sight.changing || coming => Some(Block::ChangeRunning),
-                Some(sight) if sight.members.iter().any(|member| !member.alive) => {
+                Some(snapshot) if snapshot.changing || is_changing => Some(Block::ChangeRunning),
+                Some(snapshot) if snapshot.members.iter().any(|member| !member.alive) => {
                     Some(Block::MemberMissing)
                 }
                 Some(_) => None,
             },
         };
         let decision = self.nodes.decide(&seen, self.now());
-        self.tell(Kind::Node, &seen, &decision);
+        self.log_decision(Kind::Node, &seen, &decision);
         let Some(engine) = self.engine.as_ref().filter(|_| !self.settings.dry_run) else {
             return;
         };
-        let begun = match (decision.step, members.last(), &sight) {
-            (Step::Add, _, Some(sight)) => add_node(engine, sight).await,
+        let pending = match (decision.step, members.last(), &snapshot) {
+            (Step::Add, _, Some(snapshot)) => add_node(engine, snapshot).await,
             (Step::Remove, Some(node), _) => self.remove_node(&node.name).await,
             _ => return,
         };
-        match begun {
-            Ok(begun) => self.begun = Some(begun),
-            Err(error) => self.end(Kind::Node, decision.step, Err(error)),
+        match pending {
+            Ok(pending) => self.pending = Some(pending),
+            Err(error) => self.record_result(Kind::Node, decision.step, Err(error)),
         }
         self.nodes.on_change(self.now());
     }
 
-    /// Compares added nodes with the ring, and does what has to be done; answers whether somebody is on the way
-    /// into the ring or out of it.
-    async fn follow(&mut self, sight: &Sight, added: &[Added]) -> bool {
+    /// Reconciles the added nodes with the ring. Returns whether a node is joining or leaving.
+    async fn reconcile_nodes(&mut self, snapshot: &RingSnapshot, added: &[Added]) -> bool {
         let now = self.now();
-        let strangers = added
+        let non_members = added
             .iter()
-            .filter(|node| sight.place(&node.name) == Place::Stranger)
+            .filter(|node| snapshot.membership(&node.name) == Membership::NonMember)
             .map(|node| {
-                let since = self.strangers.get(&node.name).copied();
+                let since = self.non_members.get(&node.name).copied();
                 (node.name.clone(), since.unwrap_or(now))
             });
-        self.strangers = strangers.collect();
-        // Whoever had it leave, and until it is gone.
-        let leaving = sight.members.iter().filter(|node| node.state == "leaving");
-        let names = leaving.map(|node| &node.name).chain(self.strangers.keys());
-        self.book.drain(names.cloned().collect());
-        self.settle(sight, added);
-        let mut coming = self.begun.is_some();
+        self.non_members = non_members.collect();
+        // Drain a leaving node until it is removed, even if the autoscaler did not decommission it.
+        let leaving = snapshot
+            .members
+            .iter()
+            .filter(|node| node.state == "leaving");
+        let names = leaving
+            .map(|node| &node.name)
+            .chain(self.non_members.keys());
+        self.monitor.drain(names.cloned().collect());
+        self.finish_pending_change(snapshot, added);
+        let mut is_changing = self.pending.is_some();
         for node in added {
-            coming |= self.tend(node, sight).await;
+            is_changing |= self.reconcile_node(node, snapshot).await;
         }
-        coming
+        is_changing
     }
 
-    /// Says how the change that was begun here has ended, if it has.
-    fn settle(&mut self, sight: &Sight, added: &[Added]) {
-        let Some(begun) = self.begun.as_ref().filter(|_| !sight.changing) else {
+    /// Records the result of the pending ring change, if it has ended.
+    fn finish_pending_change(&mut self, snapshot: &RingSnapshot, added: &[Added]) {
+        let Some(pending) = self.pending.as_ref().filter(|_| !snapshot.changing) else {
             return;
         };
-        let (step, done) = match begun {
-            Begun::Join { node } => match sight.place(node) {
-                Place::Member => {
+        let (step, done) = match pending {
+            PendingChange::Join { node } => match snapshot.membership(node) {
+                Membership::Member => {
                     info!(node, "node joined the ring");
                     (Step::Add, Ok(()))
                 }
-                // It asks to be taken in.
-                Place::Stranger if added.iter().any(|added| added.name == *node) => return,
-                Place::Stranger => (Step::Add, Err(Failed::Late)),
+                // It is still asking to join.
+                Membership::NonMember if added.iter().any(|added| added.name == *node) => return,
+                Membership::NonMember => (Step::Add, Err(ChangeError::JoinTimeout)),
             },
-            Begun::Leave { ring_version, .. } if sight.ring_version < *ring_version => return,
-            Begun::Leave { node, .. } => match sight.place(node) {
-                Place::Stranger => {
+            PendingChange::Leave { ring_version, .. } if snapshot.ring_version < *ring_version => {
+                return;
+            }
+            PendingChange::Leave { node, .. } => match snapshot.membership(node) {
+                Membership::NonMember => {
                     info!(node, "node left the ring");
                     (Step::Remove, Ok(()))
                 }
-                Place::Member => {
-                    let end = sight.end.clone();
+                Membership::Member => {
+                    let end = snapshot.end.clone();
                     (Step::Remove, Err(RingError::TakenBack { end }.into()))
                 }
             },
         };
-        self.begun = None;
-        // What a change costs is no load to decide by.
+        self.pending = None;
+        // Discard the load that the change itself caused.
         self.nodes.on_change(self.now());
-        self.end(Kind::Node, step, done);
+        self.record_result(Kind::Node, step, done);
     }
 
-    /// Does what has to be done with an added node, whatever happened; answers whether it is on its way into
-    /// the ring.
-    async fn tend(&self, node: &Added, sight: &Sight) -> bool {
+    /// Reconciles one added node from any state. Returns whether it is about to join the ring.
+    async fn reconcile_node(&self, node: &Added, snapshot: &RingSnapshot) -> bool {
         let Some(engine) = self.engine.as_ref().filter(|_| !self.settings.dry_run) else {
             return false;
         };
-        let place = sight.place(&node.name);
-        let since = self.strangers.get(&node.name);
-        let alone = since.map_or(Duration::ZERO, |since| self.now().saturating_sub(*since));
-        let todo = chore(place, node.container, alone);
-        let outcome = match todo {
-            // An older one has left, and has still something to tell: nobody waits for it.
-            Chore::Nothing => return place == Place::Stranger && node.age < STRANGER_MAX,
+        let membership = snapshot.membership(&node.name);
+        let since = self.non_members.get(&node.name);
+        let outside_for = since.map_or(Duration::ZERO, |since| self.now().saturating_sub(*since));
+        let action = chore(membership, node.container, outside_for);
+        let outcome = match action {
+            // An older non-member has left and is still publishing its changes. Scaling does not wait for it.
+            Chore::Nothing => {
+                return membership == Membership::NonMember && node.age < NON_MEMBER_MAX;
+            }
             Chore::Start => {
                 warn!(node = node.name, "added node is not running; starting it");
                 engine.start_node(&node.name, None).await
@@ -363,20 +373,19 @@ impl Autoscaler {
         if let Err(error) = outcome {
             warn!(node = node.name, %error, "failed to reconcile an added node");
         }
-        todo == Chore::Start
+        action == Chore::Start
     }
 
-    async fn remove_node(&self, name: &str) -> Result<Begun, Failed> {
-        // Who sends it requests has to stop before it does: a write that meets a node that stops is answered
-        // with an error.
+    async fn remove_node(&self, name: &str) -> Result<PendingChange, ChangeError> {
+        // Clients must stop sending requests before the node stops, because a write to a stopping node fails.
         info!(
             node = name,
             "draining requests from the node before it leaves"
         );
-        self.book.drain(vec![name.to_owned()]);
-        tokio::time::sleep(DRAIN).await;
+        self.monitor.drain(vec![name.to_owned()]);
+        tokio::time::sleep(DRAIN_TIME).await;
         info!(node = name, "decommissioning node");
-        Ok(Begun::Leave {
+        Ok(PendingChange::Leave {
             ring_version: self.ring.leave(name).await?,
             node: name.to_owned(),
         })
@@ -384,27 +393,27 @@ impl Autoscaler {
 
     // ---- workers -------------------------------------------------------------------------------------
 
-    /// Names of those that were added, and how many there are.
+    /// Returns the names of the added workers, and the total number of workers.
     async fn count_workers(
         &self,
-        trouble: &mut Vec<String>,
+        problems: &mut Vec<String>,
     ) -> Result<(Vec<String>, u32), EngineError> {
         if let Some(engine) = &self.engine {
             return engine.workers().await;
         }
-        let count = self.number(WORKERS_QUERY, trouble).await;
+        let count = self.number(WORKERS_QUERY, problems).await;
         Ok((Vec::new(), count.map_or(0, |count| count as u32)))
     }
 
-    async fn scale_workers(&mut self, trouble: &mut Vec<String>) {
-        let (added, count) = match self.count_workers(trouble).await {
+    async fn scale_workers(&mut self, problems: &mut Vec<String>) {
+        let (added, count) = match self.count_workers(problems).await {
             Ok(found) => found,
             Err(error) => {
-                trouble.push(error.to_string());
+                problems.push(error.to_string());
                 return;
             }
         };
-        let waiting = self.number(&self.settings.workers.query, trouble).await;
+        let waiting = self.number(&self.settings.workers.query, problems).await;
         let seen = Seen {
             count,
             added: added.len() as u32,
@@ -413,7 +422,7 @@ impl Autoscaler {
         };
         let now = self.now();
         let decision = self.workers.decide(&seen, now);
-        self.tell(Kind::Worker, &seen, &decision);
+        self.log_decision(Kind::Worker, &seen, &decision);
         let Some(engine) = self.engine.as_ref().filter(|_| !self.settings.dry_run) else {
             return;
         };
@@ -430,49 +439,53 @@ impl Autoscaler {
             _ => return,
         };
         self.workers.on_change(now);
-        self.end(Kind::Worker, decision.step, done.map_err(Failed::Engine));
+        self.record_result(
+            Kind::Worker,
+            decision.step,
+            done.map_err(ChangeError::Engine),
+        );
     }
 
-    fn tell(&mut self, kind: Kind, seen: &Seen, decision: &Decision) {
-        self.book.on_decision(kind, seen, decision);
-        let said = Some((decision.step, std::mem::discriminant(&decision.why)));
-        let same = self.said[kind as usize] == said;
-        self.said[kind as usize] = said;
+    fn log_decision(&mut self, kind: Kind, seen: &Seen, decision: &Decision) {
+        self.monitor.on_decision(kind, seen, decision);
+        let last_logged = Some((decision.step, std::mem::discriminant(&decision.why)));
+        let same = self.last_logged[kind as usize] == last_logged;
+        self.last_logged[kind as usize] = last_logged;
         if self.settings.dry_run || !same {
             let (what, why) = (kind.name(), decision.why.to_string());
             info!(what, count = seen.count, decision = %decision.step, why, "decided");
         }
     }
 
-    fn end(&self, kind: Kind, step: Step, done: Result<(), Failed>) {
+    fn record_result(&self, kind: Kind, step: Step, done: Result<(), ChangeError>) {
         let ok = done.is_ok();
         if let Err(error) = done {
             warn!(what = kind.name(), %step, %error, "scaling change failed");
         }
-        self.book.on_changed(kind, step == Step::Add, ok);
+        self.monitor.on_changed(kind, step == Step::Add, ok);
     }
 }
 
-/// Why a change was not made.
+/// The reason that a scaling change failed.
 #[derive(Debug, thiserror::Error)]
-enum Failed {
+enum ChangeError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error(transparent)]
     Ring(#[from] RingError),
-    #[error("the node did not become a member within {STRANGER_MAX:?}")]
-    Late,
+    #[error("the node did not become a member within {NON_MEMBER_MAX:?}")]
+    JoinTimeout,
 }
 
-/// It asks the members to take it in, and they do; that may take as long as its share takes to copy.
-async fn add_node(engine: &Engine, sight: &Sight) -> Result<Begun, Failed> {
+/// Starts a new node, which asks the members to admit it. Joining lasts until its share of the data is copied.
+async fn add_node(engine: &Engine, snapshot: &RingSnapshot) -> Result<PendingChange, ChangeError> {
     let node = new_name("node");
     info!(node, "adding node");
-    engine.add_node(&node, sight.emptiest_zone()).await?;
-    Ok(Begun::Join { node })
+    engine.add_node(&node, snapshot.emptiest_zone()).await?;
+    Ok(PendingChange::Join { node })
 }
 
-/// A name that nobody has had: the ring remembers those that have left.
+/// Returns a name that was never used, because the ring remembers former members.
 fn new_name(kind: &str) -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -1,28 +1,28 @@
-//! The ring, as most of the nodes that are always there see it.
+//! The ring, as a majority of the permanent nodes sees it.
 
 use std::time::Duration;
 
 use torc_client::{Admin, Change, Credentials, Error, RingMember};
 
-use crate::chores::Place;
+use crate::chores::Membership;
 
-/// For one answer of a node.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// A change is decided by a majority: longer than looking.
-const DECIDE_MAX: Duration = Duration::from_secs(20);
+/// The timeout of a read from one node.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a commit. It needs a majority, so it takes longer than a read.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The nodes that are always there.
+/// Admin clients of the permanent nodes.
 #[derive(Debug)]
 pub(crate) struct Ring {
     each: Vec<Admin>,
     all: Admin,
 }
 
-/// What the newest of their answers shows.
+/// The newest state of the ring that they reported.
 #[derive(Clone, Debug)]
-pub(crate) struct Sight {
+pub(crate) struct RingSnapshot {
     version: u64,
-    /// Version of the configuration that last touched the ring.
+    /// Version of the configuration that last changed the ring.
     pub(crate) ring_version: u64,
     pub(crate) changing: bool,
     /// How the last change ended.
@@ -30,24 +30,24 @@ pub(crate) struct Sight {
     pub(crate) members: Vec<RingMember>,
 }
 
-/// Why nothing is known of the ring, or it was not changed.
+/// The reason that the ring could not be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
-    /// An address is none.
+    /// An address is invalid.
     #[error("admin address: {0}")]
     Address(Error),
-    /// Too few answer to be sure that none knows of something newer.
+    /// Too few nodes responded to rule out a newer ring.
     #[error("only {answered} of {asked} nodes reported the ring, which is not a majority")]
     Minority {
-        /// Nodes that answered.
+        /// The number of nodes that responded.
         answered: usize,
-        /// Nodes asked.
+        /// The number of nodes queried.
         asked: usize,
     },
-    /// The change was refused, or its fate is unknown.
+    /// The change was refused, or its outcome is unknown.
     #[error("the ring was not changed: {0}")]
     Refused(Error),
-    /// It was taken back.
+    /// The change was aborted.
     #[error("the ring change was aborted ({end})")]
     TakenBack {
         /// How it ended.
@@ -58,27 +58,27 @@ pub enum RingError {
 impl Ring {
     pub(crate) fn new(addresses: &[String], credentials: Credentials) -> Result<Self, RingError> {
         let one = |address: &String| {
-            Admin::with_credentials(vec![address.clone()], PATIENCE, credentials.clone())
+            Admin::with_credentials(vec![address.clone()], READ_TIMEOUT, credentials.clone())
         };
         let each: Result<Vec<_>, _> = addresses.iter().map(one).collect();
         Ok(Self {
             each: each.map_err(RingError::Address)?,
-            all: Admin::with_credentials(addresses.to_vec(), DECIDE_MAX, credentials)
+            all: Admin::with_credentials(addresses.to_vec(), COMMIT_TIMEOUT, credentials)
                 .map_err(RingError::Address)?,
         })
     }
 
-    /// What is not known to a majority may be old: who takes a member for a stranger would throw its data
-    /// away.
-    pub(crate) async fn look(&self) -> Result<Sight, RingError> {
-        let mut newest: Option<Sight> = None;
+    /// Reads the ring from a majority of the nodes. A minority's view may be stale, and mistaking a member for a
+    /// non-member would delete its data.
+    pub(crate) async fn fetch_snapshot(&self) -> Result<RingSnapshot, RingError> {
+        let mut newest: Option<RingSnapshot> = None;
         let mut answered = 0;
         for admin in &self.each {
             let (Ok(ring), Ok(change)) = (admin.ring().await, admin.change().await) else {
                 continue;
             };
             answered += 1;
-            let sight = Sight {
+            let snapshot = RingSnapshot {
                 version: ring.config_version.min(change.config_version),
                 ring_version: ring.ring_version,
                 changing: ring.changing || !change.is_idle(),
@@ -86,10 +86,10 @@ impl Ring {
                 members: ring.members,
             };
             match &mut newest {
-                Some(present) if present.version >= sight.version => {
-                    present.changing |= sight.changing;
+                Some(current) if current.version >= snapshot.version => {
+                    current.changing |= snapshot.changing;
                 }
-                present => *present = Some(sight),
+                current => *current = Some(snapshot),
             }
         }
         let asked = self.each.len();
@@ -97,7 +97,7 @@ impl Ring {
         newest.filter(|_| answered * 2 > asked).ok_or(minority)
     }
 
-    /// Has a member leave; answers with the version of the ring from which on it does.
+    /// Decommissions a member. Returns the ring version in which it starts leaving.
     pub(crate) async fn leave(&self, name: &str) -> Result<u64, RingError> {
         let change = Change::Leave {
             node: name.to_owned(),
@@ -107,18 +107,18 @@ impl Ring {
     }
 }
 
-impl Sight {
-    pub(crate) fn place(&self, name: &str) -> Place {
+impl RingSnapshot {
+    pub(crate) fn membership(&self, name: &str) -> Membership {
         if self.members.iter().any(|member| member.name == name) {
-            Place::Member
+            Membership::Member
         } else {
-            Place::Stranger
+            Membership::NonMember
         }
     }
 
-    /// The failure domain with the fewest members.
+    /// Returns the failure domain with the fewest members.
     pub(crate) fn emptiest_zone(&self) -> Option<&str> {
-        let of = |zone: &str| {
+        let member_count = |zone: &str| {
             self.members
                 .iter()
                 .filter(|member| member.zone == zone)
@@ -130,6 +130,6 @@ impl Sight {
             .map(|member| member.zone.as_str())
             .collect();
         zones.sort_unstable();
-        zones.into_iter().min_by_key(|zone| of(zone))
+        zones.into_iter().min_by_key(|zone| member_count(zone))
     }
 }

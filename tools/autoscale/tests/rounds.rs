@@ -1,6 +1,6 @@
-//! What the autoscaler does while something else takes long.
+//! The autoscaler's rounds while a slow ring change is running.
 
-mod pretended;
+mod fake;
 
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use torc_autoscale::decide::Rule;
 use torc_autoscale::{Settings, Target};
 
-use pretended::{PROJECT, Pretended, World, get};
+use fake::{FakePlatform, PROJECT, World, get};
 
-/// Decides at once: one more from a load of 10 on, one less below 1.
-fn settings(platform: &Pretended) -> Settings {
+/// Returns settings that act at once: add at a load of 10 or more, and remove below 1.
+fn settings(platform: &FakePlatform) -> Settings {
     let target = |query: &str| Target {
         query: query.to_owned(),
         rule: Rule {
@@ -39,16 +39,16 @@ fn settings(platform: &Pretended) -> Settings {
     }
 }
 
-/// Runs an autoscaler for as long as `story` takes.
-async fn beside(settings: Settings, story: impl Future<Output = ()>) {
+/// Runs an autoscaler until `scenario` completes.
+async fn with_autoscaler(settings: Settings, scenario: impl Future<Output = ()>) {
     tokio::select! {
         ended = torc_autoscale::run(settings, std::future::pending()) => panic!("{ended:?}"),
-        () = story => {}
+        () = scenario => {}
     }
 }
 
 /// Waits until the added node has been told to leave.
-async fn leaves(platform: &Pretended) {
+async fn wait_until_leaving(platform: &FakePlatform) {
     let is_leaving = |world: &World| world.members["added"] == "leaving";
     platform.until("the node leaves", is_leaving).await;
 }
@@ -60,7 +60,7 @@ async fn is_drained(http: SocketAddr, node: &str) -> bool {
         .any(|line| line == node)
 }
 
-/// Whether one change of the nodes has ended like that.
+/// Returns whether exactly one node change of this kind has ended with this outcome.
 async fn has_ended(http: SocketAddr, change: &str, outcome: &str) -> bool {
     let metric = "torc_autoscale_changes_total{kind=\"node\"";
     let one = format!("{metric},change=\"{change}\",outcome=\"{outcome}\"}} 1");
@@ -68,20 +68,20 @@ async fn has_ended(http: SocketAddr, change: &str, outcome: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_node_that_has_left_ends_by_itself_before_its_container_and_volumes_go() {
-    let platform = Pretended::start("left").await;
+async fn departed_node_is_removed_only_after_it_exits() {
+    let platform = FakePlatform::start("left").await;
     platform.add_node("added", "member");
     platform.world().loads = [("nodes", 0.0), ("queue", 5.0)].into();
     let settings = settings(&platform);
     let http = settings.http;
-    beside(settings, async {
-        leaves(&platform).await;
+    with_autoscaler(settings, async {
+        wait_until_leaving(&platform).await;
         {
             let mut world = platform.world();
             world.members.remove("added");
             world.ring_version += 1;
         }
-        // It runs on, because the queue does not take its last changes.
+        // The node keeps running, because the queue does not accept its last changes.
         platform.round().await;
         {
             let world = platform.world();
@@ -99,7 +99,7 @@ async fn a_node_that_has_left_ends_by_itself_before_its_container_and_volumes_go
             *runs = false;
         }
         platform
-            .until("nothing is left of it", |world| {
+            .until("its container and volumes are removed", |world| {
                 !world.containers.contains_key("p-added") && world.volumes.is_empty()
             })
             .await;
@@ -109,14 +109,14 @@ async fn a_node_that_has_left_ends_by_itself_before_its_container_and_volumes_go
 }
 
 #[tokio::test]
-async fn a_node_whose_leave_is_taken_back_gets_requests_again() {
-    let platform = Pretended::start("back").await;
+async fn aborted_leave_stops_draining_the_node() {
+    let platform = FakePlatform::start("back").await;
     platform.add_node("added", "member");
     platform.world().loads = [("nodes", 0.0), ("queue", 5.0)].into();
     let settings = settings(&platform);
     let http = settings.http;
-    beside(settings, async {
-        leaves(&platform).await;
+    with_autoscaler(settings, async {
+        wait_until_leaving(&platform).await;
         platform.world().loads.insert("nodes", 5.0);
         platform.round().await;
         assert!(is_drained(http, "added").await);
@@ -134,11 +134,11 @@ async fn a_node_whose_leave_is_taken_back_gets_requests_again() {
 
 #[tokio::test]
 async fn workers_follow_the_queue_while_a_node_joins() {
-    let platform = Pretended::start("joins").await;
+    let platform = FakePlatform::start("joins").await;
     platform.world().loads = [("nodes", 20.0), ("queue", 5.0)].into();
     let settings = settings(&platform);
     let http = settings.http;
-    beside(settings, async {
+    with_autoscaler(settings, async {
         let added = |kind| move |world: &World| world.added(kind).is_some();
         platform.until("a node is added", added("node")).await;
         platform.world().loads.insert("queue", 1_000.0);
@@ -156,13 +156,13 @@ async fn workers_follow_the_queue_while_a_node_joins() {
 }
 
 #[tokio::test]
-async fn a_node_that_leaves_gets_no_requests_also_after_a_restart_of_the_autoscaler() {
-    let platform = Pretended::start("restart").await;
+async fn leaving_node_is_drained_after_an_autoscaler_restart() {
+    let platform = FakePlatform::start("restart").await;
     platform.add_node("added", "leaving");
     platform.world().loads = [("nodes", 5.0), ("queue", 5.0)].into();
     let settings = settings(&platform);
     let http = settings.http;
-    beside(settings, async {
+    with_autoscaler(settings, async {
         platform.round().await;
         assert!(is_drained(http, "added").await);
     })

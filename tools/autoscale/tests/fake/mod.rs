@@ -1,4 +1,4 @@
-//! Prometheus, a node and a Docker engine as far as the autoscaler asks them: one state behind three listeners.
+//! Fakes of Prometheus, a node and a Docker engine, as far as the autoscaler uses them. All three share one state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,35 +15,35 @@ use tokio::io::{
 use tokio::io::{BufReader, copy};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 
-/// For anything to happen: longer than the time for which a node is drained.
-const SOON: Duration = Duration::from_secs(60);
+/// The timeout of every wait. It exceeds the time for which a node is drained.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const PROJECT: &str = "p";
 
-/// What there is.
+/// The state of the fakes.
 #[derive(Debug, Default)]
 pub(crate) struct World {
-    /// What each query finds.
+    /// The result of each query.
     pub(crate) loads: BTreeMap<&'static str, f64>,
     /// `member`, `joining` or `leaving`, by name.
     pub(crate) members: BTreeMap<String, &'static str>,
     pub(crate) ring_version: u64,
-    /// Labels and whether it runs, by name.
+    /// The labels of each container and whether it runs, by name.
     pub(crate) containers: BTreeMap<String, (Value, bool)>,
     /// Labels by name.
     pub(crate) volumes: BTreeMap<String, Value>,
-    /// How often the ring was looked at.
-    pub(crate) looks: usize,
+    /// The number of requests for the ring.
+    pub(crate) ring_requests: usize,
 }
 
-/// A platform of one node, a worker, and what the autoscaler makes of it.
-pub(crate) struct Pretended {
+/// A fake platform with one node, one worker, and whatever the autoscaler adds.
+pub(crate) struct FakePlatform {
     world: Arc<Mutex<World>>,
     pub(crate) prometheus: SocketAddr,
     pub(crate) admin: SocketAddr,
     pub(crate) engine: PathBuf,
 }
 
-impl Pretended {
+impl FakePlatform {
     pub(crate) async fn start(name: &str) -> Self {
         let mut world = World::default();
         world.members.insert("node-1".to_owned(), "member");
@@ -59,10 +59,10 @@ impl Pretended {
         let file = format!("torc-autoscale-{}-{name}", std::process::id());
         let engine = std::env::temp_dir().join(file);
         let listener = UnixListener::bind(&engine).expect("a socket");
-        let of = Arc::clone(&world);
+        let shared = Arc::clone(&world);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(answer(stream, Arc::clone(&of)));
+                tokio::spawn(serve(stream, Arc::clone(&shared)));
             }
         });
         Self {
@@ -77,7 +77,7 @@ impl Pretended {
         self.world.lock()
     }
 
-    /// A node that was added long ago.
+    /// Adds a node that the autoscaler created long ago.
     pub(crate) fn add_node(&self, name: &str, state: &'static str) {
         let labels = json!({
             "torc.project": PROJECT, "torc.added": "node", "torc.name": name, "torc.created": "1",
@@ -91,25 +91,30 @@ impl Pretended {
             .insert(format!("{PROJECT}_{name}-data"), labels);
     }
 
-    /// Until the autoscaler has gone round once more, whatever it is at now.
+    /// Waits until the autoscaler has completed another full round.
     pub(crate) async fn round(&self) {
-        // The ring is asked twice in each round.
-        let looks = self.world().looks + 6;
-        self.until("a round", |world| world.looks > looks).await;
+        // The ring is requested twice in each round.
+        let ring_requests = self.world().ring_requests + 6;
+        self.until("a round", |world| world.ring_requests > ring_requests)
+            .await;
     }
 
     pub(crate) async fn until(&self, what: &str, holds: impl Fn(&World) -> bool) {
         let began = Instant::now();
         while !holds(&self.world()) {
-            assert!(began.elapsed() < SOON, "{what}: {:#?}", *self.world());
+            assert!(
+                began.elapsed() < WAIT_TIMEOUT,
+                "{what}: {:#?}",
+                *self.world()
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 }
 
-impl Drop for Pretended {
+impl Drop for FakePlatform {
     fn drop(&mut self) {
-        // Where it is left, nobody is hurt.
+        // A leftover socket file is harmless.
         let _ = std::fs::remove_file(&self.engine);
     }
 }
@@ -120,16 +125,16 @@ async fn listen(world: &Arc<Mutex<World>>) -> SocketAddr {
     let world = Arc::clone(world);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(stream, Arc::clone(&world)));
+            tokio::spawn(serve(stream, Arc::clone(&world)));
         }
     });
     address
 }
 
-/// One request of HTTP/1.1 with its answer.
-async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin, world: Arc<Mutex<World>>) {
+/// Serves one HTTP/1.1 request.
+async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, world: Arc<Mutex<World>>) {
     let mut stream = BufReader::new(stream);
-    let (mut head, mut length) = (Vec::new(), 0);
+    let (mut headers, mut length) = (Vec::new(), 0);
     loop {
         let mut line = String::new();
         stream.read_line(&mut line).await.expect("a line");
@@ -140,9 +145,9 @@ async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin, world: Arc<Mutex<Wo
         if line.is_empty() {
             break;
         }
-        head.push(line.to_owned());
+        headers.push(line.to_owned());
     }
-    let Some(first) = head.first() else {
+    let Some(first) = headers.first() else {
         return;
     };
     let mut body = vec![0; length];
@@ -152,17 +157,20 @@ async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin, world: Arc<Mutex<Wo
     let target = target.split(' ').next().unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let query = percent_decode_str(query).decode_utf8_lossy();
-    let answer = world.lock().answer(method, path, &query, &body).to_string();
-    let length = answer.len();
-    let answer = format!(
-        "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{answer}"
+    let response = world
+        .lock()
+        .respond(method, path, &query, &body)
+        .to_string();
+    let length = response.len();
+    let response = format!(
+        "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{response}"
     );
     // The autoscaler may have been stopped.
-    let _ = stream.write_all(answer.as_bytes()).await;
+    let _ = stream.write_all(response.as_bytes()).await;
 }
 
-/// Whether all labels are there that a query asks for.
-fn wanted(query: &str, labels: &Value) -> bool {
+/// Returns whether `labels` match all label filters of a query.
+fn matches_filters(query: &str, labels: &Value) -> bool {
     let filters = query
         .split('&')
         .find_map(|part| part.strip_prefix("filters="));
@@ -178,14 +186,14 @@ fn wanted(query: &str, labels: &Value) -> bool {
 }
 
 impl World {
-    /// Name of a node or worker that was added and runs.
+    /// Returns the name of a running node or worker that the autoscaler added.
     pub(crate) fn added(&self, kind: &str) -> Option<String> {
         let mut all = self.containers.values();
         let (labels, _) = all.find(|(labels, runs)| *runs && labels["torc.added"] == kind)?;
         labels["torc.name"].as_str().map(str::to_owned)
     }
 
-    fn answer(&mut self, method: &str, path: &str, query: &str, body: &Value) -> Value {
+    fn respond(&mut self, method: &str, path: &str, query: &str, body: &Value) -> Value {
         let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
         match (method, parts.as_slice()) {
             ("GET", ["api", ..]) => {
@@ -204,7 +212,7 @@ impl World {
                 let all = self
                     .containers
                     .iter()
-                    .filter(|(_, (labels, _))| wanted(query, labels));
+                    .filter(|(_, (labels, _))| matches_filters(query, labels));
                 let all = all.map(|(name, (labels, runs))| {
                     let state = if *runs { "running" } else { "exited" };
                     json!({"Id": name, "Labels": labels, "State": state})
@@ -216,7 +224,7 @@ impl World {
                 let all = self
                     .volumes
                     .iter()
-                    .filter(|(_, labels)| wanted(query, labels));
+                    .filter(|(_, labels)| matches_filters(query, labels));
                 let all: Value = all.map(|(name, labels)| volume(name, labels)).collect();
                 json!({"Volumes": all})
             }
@@ -247,13 +255,13 @@ impl World {
                 self.containers.remove(*name);
                 Value::Null
             }
-            other => panic!("nobody answers {other:?}"),
+            other => panic!("unexpected request {other:?}"),
         }
     }
 
-    /// `GET /ring` and `GET /ring/change` in one.
+    /// Returns a body that serves both `GET /ring` and `GET /ring/change`.
     fn ring(&mut self) -> Value {
-        self.looks += 1;
+        self.ring_requests += 1;
         let changing = self.members.values().any(|state| *state != "member");
         let members: Value = self
             .members
@@ -277,15 +285,15 @@ fn volume(name: &str, labels: &Value) -> Value {
     json!({"Name": name, "Driver": "local", "Mountpoint": "", "Labels": labels, "Options": {}, "Scope": "local"})
 }
 
-/// What is answered there; empty while nobody listens.
+/// Returns the raw response to a GET, or an empty string if nothing listens.
 pub(crate) async fn get(address: SocketAddr, path: &str) -> String {
     let Ok(mut stream) = TcpStream::connect(address).await else {
         return String::new();
     };
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     if stream.write_all(request.as_bytes()).await.is_ok() {
-        let _ = copy(&mut stream, &mut answer).await;
+        let _ = copy(&mut stream, &mut response).await;
     }
-    String::from_utf8_lossy(&answer).into_owned()
+    String::from_utf8_lossy(&response).into_owned()
 }

@@ -17,8 +17,8 @@ use crate::support::connect::{self, AccessArgs};
 use crate::support::runtime::block_on;
 use crate::support::{VERSION, contexts, errors, transfer};
 
-/// Serves RocksDB too. Requests make many small and short-lived pieces of memory on several threads, for which the
-/// system's allocator takes locks and time.
+/// Also used by RocksDB. Requests make many small, short-lived allocations on several threads, for which the system
+/// allocator takes locks and is slower.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
@@ -182,12 +182,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn several_nodes_are_one_argument() {
+    fn node_flag_accepts_a_list() {
         let cli = Cli::try_parse_from(["torc", "get", "k", "--node", "a:1,b:2", "-r", "2"])
             .expect("valid");
         let Command::Get(get) = cli.command else {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_excludes_each_other_is_refused() {
+    fn conflicting_or_invalid_flags_are_rejected() {
         for bad in [
             &["torc", "serve", "--bootstrap", "--join", "a:1"][..],
             &["torc", "put", "k", "v", "--file", "f"],

@@ -1,4 +1,4 @@
-//! `torc autoscale`: arguments, a runtime, signals; the work is `torc_autoscale`'s.
+//! `torc autoscale`: handles arguments, the runtime and signals. `torc_autoscale` does the scaling.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt as _;
@@ -12,9 +12,9 @@ use torc_autoscale::{Settings, Target};
 use crate::support::args::time;
 use crate::support::{connect, daemon, runtime};
 
-/// Busy processors of each node, as the recording rules have it.
+/// Average CPU cores in use per node, from the recording rules.
 const NODE_LOAD: &str = "avg(instance:process_cpu_seconds:rate1m)";
-/// Queued writes that wait, as the nodes see it that have a broker.
+/// Queue depth, as reported by the nodes that are connected to a broker.
 const QUEUE: &str =
     "max(torc_queue_depth{job=\"torc\"} and on (instance) torc_queue_connected == 1)";
 
@@ -113,7 +113,7 @@ fn settings(args: AutoscaleArgs) -> Settings {
             cooldown: args.cooldown,
         },
     };
-    // Who only explains can do without the engine.
+    // A dry run does not need the Docker engine.
     let is_socket = std::fs::metadata(&args.docker).is_ok_and(|file| file.file_type().is_socket());
     Settings {
         nodes: target(args.node_load, args.nodes, args.node_band),
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_and_bands_are_read_and_what_is_none_is_refused() {
+    fn bounds_and_bands_parse_and_reject_invalid_input() {
         assert_eq!(bounds("3..6"), Ok((3, 6)));
         assert_eq!(bounds("3..3"), Ok((3, 3)));
         assert_eq!(band("0.4..1.2"), Ok((0.4, 1.2)));

@@ -11,7 +11,7 @@ use torc_client::{BatchReply, plural};
 
 use self::input::Input;
 use crate::support::args::DataArgs;
-use crate::support::errors::{UNREACHABLE, Unreachable, is_read_enough, refusal_code};
+use crate::support::errors::{UNREACHABLE, Unreachable, is_output_closed, refusal_code};
 use crate::support::{connect, output};
 
 #[derive(Debug, Args)]
@@ -28,11 +28,11 @@ pub(crate) struct BatchArgs {
 /// Sends the lines as they arrive, one request at a time. It stops at a request that fails as a whole, but not when
 /// the reader of its output exits.
 pub(crate) async fn run(args: BatchArgs) -> anyhow::Result<ExitCode> {
-    // One node gives the writes to a key rising versions, whatever the other nodes' clocks say.
+    // A single node gives the writes to a key increasing versions, regardless of the other nodes' clocks.
     let client = connect::data(&args.data)?.sticky();
     let mut input = Input::open(args.file.as_deref())?;
     let (mut done, mut refused, mut unavailable) = (0, 0, 0);
-    let mut is_read = true;
+    let mut is_output_open = true;
     while refused == 0 || !args.fail_fast {
         let lines = input.next_lines().context("cannot read the operations")?;
         if lines.is_empty() {
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: BatchArgs) -> anyhow::Result<ExitCode> {
             .with_context(|| format!("stopped after {}", plural(done, "operation")))?;
         done += replies.len();
         for reply in &replies {
-            // A missing key is the result of a get, but the failure of an expire, which has an outcome.
+            // A 404 is a normal result for a get. For an expire, whose error has an `outcome`, it is a failure.
             let has_outcome = || {
                 reply
                     .more
@@ -56,25 +56,25 @@ pub(crate) async fn run(args: BatchArgs) -> anyhow::Result<ExitCode> {
                 unavailable += usize::from(refusal_code(reply.status) == UNREACHABLE);
             }
         }
-        is_read = is_read
+        is_output_open = is_output_open
             && print_replies(&replies)
                 .with_context(|| format!("stopped after {}", plural(done, "operation")))?;
     }
     if refused == 0 {
         return Ok(ExitCode::SUCCESS);
     }
-    let said = format!(
+    let message = format!(
         "{refused} of {} failed; see the output for details",
         plural(done, "operation")
     );
-    // Where nothing else is at fault, the same operations may go through later.
+    // If unavailability caused every failure, the same operations may succeed later.
     if unavailable == refused {
-        bail!(Unreachable(said));
+        bail!(Unreachable(message));
     }
-    bail!(said)
+    bail!(message)
 }
 
-/// Answers whether anybody reads them.
+/// Prints the replies. Returns false if the reader of standard output has exited.
 fn print_replies(replies: &[BatchReply]) -> anyhow::Result<bool> {
     let mut text = String::new();
     for reply in replies {
@@ -82,7 +82,7 @@ fn print_replies(replies: &[BatchReply]) -> anyhow::Result<bool> {
         text.push('\n');
     }
     match output::text(text.as_bytes()) {
-        Err(error) if is_read_enough(&error) => Ok(false),
+        Err(error) if is_output_closed(&error) => Ok(false),
         written => written.map(|()| true),
     }
 }

@@ -18,7 +18,7 @@ use crate::support::confirm::confirm;
 use crate::support::errors::Unreachable;
 use crate::support::output::{self, Output};
 use crate::support::progress::Progress;
-use crate::support::ring_change::{self, agree};
+use crate::support::ring_change::{self, confirm_plan};
 use crate::support::{connect, tokens};
 
 /// The wait for an index ends after this long without progress.
@@ -140,7 +140,7 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
             };
             let moves = ring_change_for(bucket, &settings);
             if let Some(change) = moves.clone() {
-                agree(&connection, &[change], how.yes, output).await?;
+                confirm_plan(&connection, &[change], how.yes, output).await?;
             }
             let builds_index = settings.ordered;
             let bucket = put(&connection, &name, settings).await?;
@@ -152,7 +152,7 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
                 && !how.no_wait
             {
                 let seen = ring_change::wait(&connection, joint).await?;
-                ring_change::end(&seen, joint).map_err(anyhow::Error::msg)?;
+                ring_change::outcome(&seen, joint).map_err(anyhow::Error::msg)?;
             }
             output.print(&bucket, table(std::slice::from_ref(&bucket), &[]))?;
         }
@@ -188,13 +188,13 @@ fn warn_of_tokens(tokens: &[String], effect: &str) {
 }
 
 /// Returns the ring change that these settings start, if any.
-fn ring_change_for(present: &BucketDetails, settings: &BucketSettings) -> Option<RingEdit> {
-    let bucket = present.bucket.settings.name.clone();
+fn ring_change_for(current: &BucketDetails, settings: &BucketSettings) -> Option<RingEdit> {
+    let bucket = current.bucket.settings.name.clone();
     match &settings.replicas {
-        Some(replicas) if present.replicas.as_ref() == Some(replicas) => None,
+        Some(replicas) if current.replicas.as_ref() == Some(replicas) => None,
         Some(replicas) => Some(RingEdit::replicas(bucket, replicas.clone())),
         None => {
-            let n = settings.n.filter(|n| *n != present.bucket.settings.n)?;
+            let n = settings.n.filter(|n| *n != current.bucket.settings.n)?;
             Some(Change::Replicas { bucket, n }.into())
         }
     }
@@ -245,12 +245,12 @@ async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Res
         w: settings.w.map(quorum),
         conflict: settings
             .conflict
-            .map(|mode| word("--conflict", mode))
+            .map(|mode| parse_variant("--conflict", mode))
             .transpose()?,
         ttl: settings.ttl.map(|ttl| (ttl != "none").then_some(ttl)),
         read_repair: settings
             .read_repair
-            .map(|mode| word("--read-repair", mode))
+            .map(|mode| parse_variant("--read-repair", mode))
             .transpose()?,
         sloppy: settings.sloppy,
         ordered: (settings.ordered || settings.no_ordered).then_some(settings.ordered),
@@ -267,14 +267,14 @@ async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Res
 }
 
 /// Parses the name of an enum variant.
-fn word<T: serde::de::DeserializeOwned>(flag: &str, text: String) -> anyhow::Result<T> {
+fn parse_variant<T: serde::de::DeserializeOwned>(flag: &str, text: String) -> anyhow::Result<T> {
     serde_json::from_value(text.into()).map_err(|error| anyhow::anyhow!("{flag}: {error}"))
 }
 
 /// Shows the progress of a bucket's index until the live replicas have built it.
 async fn wait_for_index(admin: &Admin, name: &str) -> anyhow::Result<()> {
     let (mut progress, mut done, mut since) = (Progress::new(), 0, Instant::now());
-    progress.say(&format!(
+    progress.show(&format!(
         "building the index of `{name}`; this continues if the command is interrupted"
     ));
     while done < 100 {
@@ -282,11 +282,12 @@ async fn wait_for_index(admin: &Admin, name: &str) -> anyhow::Result<()> {
         let percent = admin.bucket(name).await?.index_percent.unwrap_or(0);
         if percent > done {
             (done, since) = (percent, Instant::now());
-            progress.at(done.into(), 100);
-            progress.say(&format!("{done} % indexed"));
+            progress.set_position(done.into(), 100);
+            progress.show(&format!("{done} % indexed"));
         } else if since.elapsed() > INDEX_STALL_TIMEOUT {
-            let said = format!("the index of `{name}` has stalled at {done} %; see `torc status`");
-            bail!(Unreachable(said));
+            let message =
+                format!("the index of `{name}` has stalled at {done} %; see `torc status`");
+            bail!(Unreachable(message));
         }
     }
     Ok(())

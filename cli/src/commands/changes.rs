@@ -19,7 +19,7 @@ use torc_client::{BatchLine, BatchOp, Client, FollowEvent, FollowOptions, Follow
 use self::cursor_file::CursorFile;
 use self::line_output::LineOutput;
 use crate::support::args::DataArgs;
-use crate::support::errors::is_read_enough;
+use crate::support::errors::is_output_closed;
 use crate::support::{connect, output};
 
 /// The default timeout of a request, which reads up to 1,000 keys.
@@ -154,7 +154,7 @@ impl Printer {
 
     fn flush(&mut self) -> anyhow::Result<()> {
         match self.out.write(&std::mem::take(&mut self.lines)) {
-            Err(error) if is_read_enough(&error) && self.file.is_some() => bail!(
+            Err(error) if is_output_closed(&error) && self.file.is_some() => bail!(
                 "the reader of standard output has exited; the cursor file may cover lines that it never processed"
             ),
             written => written,

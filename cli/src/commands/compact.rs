@@ -60,7 +60,7 @@ async fn compact(args: &CompactArgs) -> anyhow::Result<Compaction> {
                 "timed out after {waited}; {node} continues compacting"
             )));
         }
-        progress.say(&format!("{node}: compacting {before}"));
+        progress.show(&format!("{node}: compacting {before}"));
         tokio::time::sleep(POLL).await;
         status = admin.compaction().await?;
     }

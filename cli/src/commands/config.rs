@@ -24,10 +24,10 @@ pub(crate) fn run(command: &ConfigCommand) -> anyhow::Result<ExitCode> {
         ConfigCommand::Default => output::raw(default_config().as_bytes())?,
         ConfigCommand::Check { file } => {
             let text = daemon::read_config(file)?;
-            let wrong = |error| anyhow::anyhow!("{}: {error}", file.display());
+            let with_path = |error| anyhow::anyhow!("{}: {error}", file.display());
             let mut layers = Layers::new();
-            layers.file(&text).map_err(wrong)?;
-            layers.settings().map_err(wrong)?;
+            layers.file(&text).map_err(with_path)?;
+            layers.settings().map_err(with_path)?;
             for warning in layers.warnings() {
                 output::line(format!("{}: {warning}", file.display()))?;
             }

@@ -112,6 +112,6 @@ async fn delete_prefix(
             progress.finish();
             return output::line(done);
         }
-        progress.say(&done);
+        progress.show(&done);
     }
 }

@@ -75,7 +75,7 @@ pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
             .with_context(|| format!("cannot write {}", file.display()))?,
         (Output::Text, None) => {
             output::text(&value.bytes)?;
-            // So that the shell's prompt does not stand behind it. A pipe gets the value as it is.
+            // Keep the shell prompt on its own line. A pipe gets the value unchanged.
             if io::stdout().is_terminal() && !value.bytes.ends_with(b"\n") {
                 output::raw(b"\n")?;
             }
@@ -101,7 +101,7 @@ pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints all values as JSON. Raw output has room for only one value, so it fails instead.
+/// Prints all values as JSON. Raw output can hold only one value, so it fails instead.
 fn show_siblings(args: &GetArgs, siblings: &Siblings) -> anyhow::Result<ExitCode> {
     if args.output == Output::Json && args.file.is_none() {
         let values: Vec<_> = siblings.values.iter().map(to_json).collect();

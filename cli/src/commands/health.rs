@@ -1,4 +1,4 @@
-//! `torc health`: for health checks of containers, which have no curl.
+//! `torc health`: a health check for containers, which have no curl.
 
 use std::process::ExitCode;
 use std::time::Duration;

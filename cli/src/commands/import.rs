@@ -16,9 +16,9 @@ use crate::support::errors::{REFUSED, Usage};
 use crate::support::output::{self, Output};
 use crate::support::{connect, progress};
 
-/// How long a batch is tried while the cluster is away or has no quorum.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Time for one batch, unless --deadline names another.
+/// How long a batch is retried while the cluster is unreachable or has no quorum.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Default timeout of one batch; `--deadline` overrides it.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
@@ -31,10 +31,10 @@ pub(crate) struct ImportArgs {
     export: PathBuf,
     /// Format of the export [default: detected from the content]
     #[arg(long, value_enum)]
-    format: Option<Form>,
+    format: Option<FormatArg>,
     /// How a JSON export holds its keys and values [default: detected from the content]
     #[arg(long, value_enum, value_name = "LAYOUT")]
-    json_layout: Option<Layout>,
+    json_layout: Option<JsonLayoutArg>,
     /// Table of a SQL dump, as NAME or SCHEMA.NAME; separate several with commas [default: the only table
     /// with the key and value columns, or else kv]
     #[arg(long, value_name = "NAME")]
@@ -47,10 +47,10 @@ pub(crate) struct ImportArgs {
     value_column: String,
     /// Type of the key column in SQL or CSV [default: as the dump declares]
     #[arg(long, value_enum, value_name = "TYPE")]
-    key_type: Option<Type>,
+    key_type: Option<ColumnTypeArg>,
     /// Type of the value column in SQL or CSV [default: as the dump declares]
     #[arg(long, value_enum, value_name = "TYPE")]
-    value_type: Option<Type>,
+    value_type: Option<ColumnTypeArg>,
     /// Character encoding to convert from, such as windows-1252 [default: UTF-8, UTF-16, or as the dump declares]
     #[arg(long, value_name = "NAME")]
     encoding: Option<String>,
@@ -80,7 +80,7 @@ pub(crate) struct ImportArgs {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Form {
+enum FormatArg {
     #[value(alias = "tsv")]
     Csv,
     #[value(alias = "json")]
@@ -89,14 +89,14 @@ enum Form {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Layout {
+enum JsonLayoutArg {
     Records,
     Consul,
     Map,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Type {
+enum ColumnTypeArg {
     Text,
     Bytea,
 }
@@ -111,17 +111,17 @@ fn delimiter(text: &str) -> Result<u8, &'static str> {
 
 fn options(args: &ImportArgs) -> Options {
     let column_type = |kind| match kind {
-        Type::Text => ColumnType::Text,
-        Type::Bytea => ColumnType::Bytea,
+        ColumnTypeArg::Text => ColumnType::Text,
+        ColumnTypeArg::Bytea => ColumnType::Bytea,
     };
     let mut options = Options::default();
     options.detect_format = args.format.is_none();
     options.encoding.clone_from(&args.encoding);
     options.delimiter = args.delimiter;
     options.json_layout = args.json_layout.map(|layout| match layout {
-        Layout::Records => JsonLayout::Records,
-        Layout::Consul => JsonLayout::Consul,
-        Layout::Map => JsonLayout::Map,
+        JsonLayoutArg::Records => JsonLayout::Records,
+        JsonLayoutArg::Consul => JsonLayout::Consul,
+        JsonLayoutArg::Map => JsonLayout::Map,
     });
     options.trim = args.trim;
     options.skip_nulls = args.skip_nulls;
@@ -131,14 +131,14 @@ fn options(args: &ImportArgs) -> Options {
 }
 
 pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
-    if args.json_layout.is_some() && matches!(args.format, Some(Form::Csv | Form::Sql)) {
+    if args.json_layout.is_some() && matches!(args.format, Some(FormatArg::Csv | FormatArg::Sql)) {
         bail!(Usage("--json-layout is only for JSON exports".to_owned()));
     }
     let format = match args.format {
-        Some(Form::Csv) => Format::Csv,
-        Some(Form::Jsonl) => Format::JsonLines,
-        Some(Form::Sql) => Format::Sql,
-        None => by_name(&args.export).unwrap_or(Format::Csv),
+        Some(FormatArg::Csv) => Format::Csv,
+        Some(FormatArg::Jsonl) => Format::JsonLines,
+        Some(FormatArg::Sql) => Format::Sql,
+        None => format_from_extension(&args.export).unwrap_or(Format::Csv),
     };
     let options = options(&args);
     let scratch;
@@ -166,7 +166,7 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         bucket: args.data.bucket,
         checkpoint,
         verify_only: args.verify_only,
-        patience: PATIENCE,
+        patience: RETRY_TIMEOUT,
     };
     let failed = || format!("cannot import {}", import.export.display());
     let export = Checked::new(&import, &options).with_context(failed)?;
@@ -182,10 +182,10 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     // Storing the same record twice leaves the same value.
     config.retry_unknown = true;
     let client = connect::client(config)?;
-    let mut said = progress::Progress::new();
+    let mut display = progress::Progress::new();
     let mut skipped = 0;
     let summary = torc_import::run_checked(&export, &client, &mut |step| {
-        said.say(&match step {
+        display.show(&match step {
             Progress::Resumed(records) => {
                 skipped = records;
                 format!(
@@ -199,7 +199,7 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     })
     .await
     .with_context(failed)?;
-    said.finish();
+    display.finish();
     args.output.print(&summary, text(&summary))?;
     if summary.is_equal() {
         return Ok(ExitCode::SUCCESS);
@@ -250,7 +250,7 @@ fn preview(export: &Checked) -> anyhow::Result<String> {
     Ok(lines.join("\n"))
 }
 
-fn by_name(export: &Path) -> Option<Format> {
+fn format_from_extension(export: &Path) -> Option<Format> {
     match export.extension()?.to_ascii_lowercase().to_str()? {
         "csv" => Some(Format::Csv),
         "json" | "jsonl" | "ndjson" => Some(Format::JsonLines),
@@ -302,14 +302,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_export_says_its_form_by_its_name() {
+    fn extension_selects_the_format() {
         for (name, format) in [
             ("a.csv", Format::Csv),
             ("b.NDJSON", Format::JsonLines),
             ("/x/c.sql", Format::Sql),
         ] {
-            assert_eq!(by_name(Path::new(name)).expect(name), format);
+            assert_eq!(format_from_extension(Path::new(name)).expect(name), format);
         }
-        assert!(by_name(Path::new("dump")).is_none());
+        assert!(format_from_extension(Path::new("dump")).is_none());
     }
 }

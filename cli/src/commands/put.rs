@@ -20,7 +20,7 @@ use crate::support::writes::{
     AtomicArgs, WriteArgs, committed_json, unquoted, warn_superseded, write_options,
 };
 
-/// Greatest value that is read from a file or standard input: the greatest that a node can be set to.
+/// Maximum size of a value from a file or standard input: the highest limit that a node supports.
 const VALUE_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Debug, Args)]

@@ -1,4 +1,4 @@
-//! `torc repair`: has a node compare its copies with their other owners' now.
+//! `torc repair`: makes a node compare its data with the other replicas now.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::support::connect;
 use crate::support::errors::Unreachable;
 use crate::support::progress::Progress;
 
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
@@ -28,7 +28,7 @@ pub(crate) struct RepairArgs {
 }
 
 pub(crate) async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
-    // The same node must be asked all the time.
+    // All requests must go to the same node.
     let mut error = None;
     for address in &args.admin.admin {
         let admin = connect::admin(vec![address.clone()], DEADLINE)?;
@@ -46,36 +46,36 @@ pub(crate) async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
 async fn follow(
     admin: &Admin,
     address: &str,
-    mut now: Agreement,
+    mut status: Agreement,
     args: &RepairArgs,
 ) -> anyhow::Result<ExitCode> {
     let end = Instant::now() + args.timeout;
 
     let mut progress = Progress::new();
-    while !args.no_wait && now.doubts > 0 {
-        progress.say(&format!(
+    while !args.no_wait && status.doubts > 0 {
+        progress.show(&format!(
             "repairing: {} of {} left",
-            now.doubts,
-            plural(now.pairs, "replica pair")
+            status.doubts,
+            plural(status.pairs, "replica pair")
         ));
         if Instant::now() >= end {
-            let left = now.doubts;
+            let left = status.doubts;
             let waited = torc_node::config::format_duration(args.timeout);
             bail!(Unreachable(format!(
                 "timed out after {waited} with {} left; the repair continues on the node. Is another replica down?",
                 plural(left, "replica pair")
             )));
         }
-        tokio::time::sleep(PAUSE).await;
-        now = admin.agreement().await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        status = admin.agreement().await?;
     }
     progress.finish();
-    let pairs = plural(now.pairs, "replica pair");
+    let pairs = plural(status.pairs, "replica pair");
     let text = if args.no_wait {
         format!("repair started for {pairs}")
     } else {
         format!("repair complete on {address}: {pairs} in sync")
     };
-    args.admin.output.print(&now, text)?;
+    args.admin.output.print(&status, text)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `torc status`: the verdict first, then why, then a line for each node.
+//! `torc status`: prints the verdict, its reasons, and a line for each node.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -17,10 +17,10 @@ use crate::support::errors::{REFUSED, UNREACHABLE, Unreachable, success_if};
 use crate::support::output::{self, Output};
 use crate::support::progress::Progress;
 
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_UNTIL: Duration = Duration::from_millis(200);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Time for each of several addresses to show that it responds.
+/// Timeout for probing each of several addresses.
 const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
@@ -87,12 +87,12 @@ async fn connect(mut addresses: Vec<String>) -> anyhow::Result<Admin> {
     Ok(in_order)
 }
 
-/// Until Ctrl-C. A node that does not answer is shown as such and asked again.
+/// Refreshes the status until Ctrl-C. If the node does not respond, shows the error and retries.
 async fn watch(admin: &Admin, output: Output) -> anyhow::Result<ExitCode> {
     loop {
         let status = admin.status_report().await;
         if output == Output::Text && io::stdout().is_terminal() {
-            // Home, and clear what is below.
+            // Moves the cursor home, and clears the screen.
             output::raw(b"\x1b[H\x1b[2J")?;
         }
         match status {
@@ -100,7 +100,7 @@ async fn watch(admin: &Admin, output: Output) -> anyhow::Result<ExitCode> {
             Err(error) if output == Output::Text => output::line(format!("unknown: {error}"))?,
             Err(_) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 
@@ -119,12 +119,12 @@ async fn until_healthy(admin: &Admin, args: &StatusArgs) -> anyhow::Result<ExitC
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no response".to_owned(),
         };
-        progress.say(&format!("waiting: {seen}"));
-        if Instant::now() + PAUSE_UNTIL >= end {
+        progress.show(&format!("waiting: {seen}"));
+        if Instant::now() + POLL_INTERVAL >= end {
             let waited = torc_node::config::format_duration(args.timeout);
             bail!(Unreachable(format!("not healthy after {waited}: {seen}")));
         }
-        tokio::time::sleep(PAUSE_UNTIL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -149,7 +149,7 @@ struct Report<'a> {
 }
 
 async fn show(admin: &Admin, status: &StatusReport, output: Output) -> anyhow::Result<()> {
-    // The verdict stands without the notices.
+    // The notices are optional, so errors are ignored.
     let findings = admin
         .cluster()
         .await
@@ -277,8 +277,8 @@ fn placement_table(seen: &RegionOverview) -> String {
             survives,
         ]
     });
-    let is_whole = seen.regions.iter().all(|it| it.alive == it.nodes.len());
-    let survives = if is_whole {
+    let all_alive = seen.regions.iter().all(|it| it.alive == it.nodes.len());
+    let survives = if all_alive {
         "SURVIVES THE LOSS OF"
     } else {
         "ONCE ALL NODES ARE BACK, SURVIVES THE LOSS OF"
@@ -292,7 +292,7 @@ mod tests {
     use torc_client::NodeStatus;
 
     #[test]
-    fn the_verdict_comes_first_and_rows_begin_with_the_name() {
+    fn status_text_has_verdict_then_node_rows() {
         let status = Status {
             verdict: Verdict::Degraded,
             reasons: vec!["node-2 is down.".into()],

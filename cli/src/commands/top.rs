@@ -12,7 +12,7 @@ use crate::support::output::{self, Output};
 use crate::support::{connect, errors, escape};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Above the time that a node waits for the others.
+/// Longer than a node waits for the other nodes.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Longer keys are shortened in text output.
 const KEY_CHARS_MAX: usize = 60;
@@ -82,18 +82,18 @@ fn render(top: &Top) -> String {
         row.extend([it.bucket.clone(), it.partition.to_string(), replicas]);
         row
     });
-    let head = |last| ["READS/S", "WRITES/S", "SHARE", "BUCKET", "PARTITION", last];
+    let header = |last| ["READS/S", "WRITES/S", "SHARE", "BUCKET", "PARTITION", last];
     let mut sections = vec![summary(top)];
     if top.keys_hidden {
         sections.push("Keys are hidden: they need the admin role.".to_owned());
     } else if !top.keys.is_empty() {
-        sections.push(output::table(&head("KEY"), keys));
+        sections.push(output::table(&header("KEY"), keys));
     }
     if !top.partitions.is_empty() {
-        sections.push(output::table(&head("REPLICAS"), partitions));
+        sections.push(output::table(&header("REPLICAS"), partitions));
     }
     if !top.slow.is_empty() {
-        let head = [
+        let header = [
             "SLOWEST",
             "AGO",
             "NODE",
@@ -104,7 +104,7 @@ fn render(top: &Top) -> String {
             "KEY",
         ];
         let rows = top.slow.iter().map(|it| slow_row(it, top.now_ms));
-        sections.push(output::table(&head, rows));
+        sections.push(output::table(&header, rows));
     }
     sections.join("\n\n")
 }

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use torc_client::{TransactOptions, Transacted};
 
 use crate::support::args::DataArgs;
-use crate::support::errors::is_read_enough;
+use crate::support::errors::is_output_closed;
 use crate::support::{connect, output};
 
 /// Maximum size of the input: twice the largest request, for indentation or UTF-16.
@@ -54,7 +54,7 @@ pub(crate) async fn run(args: TxnArgs) -> anyhow::Result<ExitCode> {
         Transacted::Replayed => output::line(json!({ "replayed": true }).to_string()),
     };
     match printed {
-        Err(error) if !is_read_enough(&error) => {
+        Err(error) if !is_output_closed(&error) => {
             Err(error.context("the transaction committed, but its results are lost"))
         }
         _ => Ok(ExitCode::SUCCESS),
@@ -65,7 +65,7 @@ pub(crate) async fn run(args: TxnArgs) -> anyhow::Result<ExitCode> {
 fn read(input: impl Read) -> anyhow::Result<Vec<String>> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Request<'a> {
+    struct TxnDocument<'a> {
         #[serde(borrow)]
         ops: Vec<&'a RawValue>,
     }
@@ -92,7 +92,7 @@ fn read(input: impl Read) -> anyhow::Result<Vec<String>> {
     };
     let is_list = |value: &RawValue| value.get().starts_with('[') || is_request(value);
     let operations = match values[..] {
-        [only] if is_request(only) => serde_json::from_str::<Request<'_>>(&text)?.ops,
+        [only] if is_request(only) => serde_json::from_str::<TxnDocument<'_>>(&text)?.ops,
         [only] if is_list(only) => serde_json::from_str(&text)?,
         _ if values.iter().copied().any(is_list) => {
             bail!("the input has more than one transaction; run them one at a time")
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn flawed_input_gives_no_operations() {
+    fn invalid_input_is_rejected() {
         for (input, expected) in [
             (format!("{GET}\n{{\"op\":"), "invalid JSON"),
             (format!("[{GET}] [{GET}]"), "more than one"),

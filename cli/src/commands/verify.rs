@@ -1,4 +1,4 @@
-//! `torc verify`: what each owner holds of a key.
+//! `torc verify`: shows the state of a key on each replica.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
@@ -27,34 +27,34 @@ pub(crate) struct VerifyArgs {
 
 pub(crate) async fn run(args: VerifyArgs) -> anyhow::Result<ExitCode> {
     let admin = connect::admin(args.admin.admin.clone(), DEADLINE)?;
-    let seen = admin.verify(&args.bucket, args.key.as_bytes()).await?;
-    args.admin.output.print(&seen, show(&seen))?;
-    Ok(success_if(seen.agree))
+    let view = admin.verify(&args.bucket, args.key.as_bytes()).await?;
+    args.admin.output.print(&view, show(&view))?;
+    Ok(success_if(view.agree))
 }
 
-fn show(seen: &VerifyView) -> String {
+fn show(view: &VerifyView) -> String {
     let dash = || "-".to_owned();
-    let rows = seen.owners.iter().map(|copy| {
-        let name = copy.owner.name.clone();
-        let floor = copy.floor_micros.map(|micros| micros.to_string());
+    let rows = view.owners.iter().map(|replica| {
+        let name = replica.owner.name.clone();
+        let floor = replica.floor_micros.map(|micros| micros.to_string());
         vec![
-            name.unwrap_or_else(|| copy.owner.id.clone()),
-            copy.answer.clone(),
-            copy.version.clone().unwrap_or_else(dash),
-            copy.hash.clone().unwrap_or_else(dash),
+            name.unwrap_or_else(|| replica.owner.id.clone()),
+            replica.answer.clone(),
+            replica.version.clone().unwrap_or_else(dash),
+            replica.hash.clone().unwrap_or_else(dash),
             floor.unwrap_or_else(dash),
         ]
     });
-    let verdict = if seen.agree {
+    let verdict = if view.agree {
         "all replicas agree"
     } else {
         "the replicas differ, or some did not respond"
     };
     format!(
         "key `{}` of bucket `{}` is in partition {}: {verdict}\n\n{}",
-        seen.key(),
-        seen.bucket,
-        seen.partition,
+        view.key(),
+        view.bucket,
+        view.partition,
         output::table(&["NODE", "RESPONSE", "VERSION", "HASH", "FLOOR"], rows)
     )
 }
@@ -64,14 +64,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_owner_has_its_row_and_the_verdict_comes_first() {
+    fn verify_text_has_verdict_then_replica_rows() {
         let text = r#"{"bucket":"default","key":"k","n":2,"partition":7,"agree":false,"owners":[
             {"id":"01","name":"node-1","http":null,"zone":null,"alive":true,"answer":"holds",
              "version":"5.0-01","hash":"00000000000000ff","floor_micros":12},
             {"id":"02","name":null,"http":null,"zone":null,"alive":false,"answer":"silent",
              "version":null,"hash":null}]}"#;
-        let seen: VerifyView = serde_json::from_str(text).expect("what is held");
-        let shown = show(&seen);
+        let view: VerifyView = serde_json::from_str(text).expect("valid JSON");
+        let shown = show(&view);
         let lines: Vec<&str> = shown.lines().collect();
         assert!(lines[0].contains("partition 7: the replicas differ"));
         assert!(

@@ -17,7 +17,7 @@ use crate::support::connect;
 use crate::support::output::{self, Output};
 use crate::support::records::{RecordFormat, named};
 
-/// The most keys that one page, and so one watch, can hold.
+/// Maximum number of keys in one page, and so in one watch.
 const PAGE_MAX: usize = 10_000;
 /// The size of the keys and values at which a page with values ends, in bytes.
 const PAGE_BYTES: usize = 4 << 20;
@@ -148,7 +148,7 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
         };
         check_complete(&page)?;
         etag = Some(page.etag.unwrap_or_default());
-        // A page that ran out of time says nothing about the keys after its last one.
+        // A page that timed out says nothing about the keys after its last one.
         let end = page
             .keys
             .last()

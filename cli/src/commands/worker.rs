@@ -1,4 +1,4 @@
-//! `torc worker`: settings, a runtime, signals; the work is `torc_node::side::worker`'s.
+//! `torc worker`: handles settings, the runtime and signals. `torc_node::side::worker` does the work.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -52,7 +52,7 @@ pub(crate) fn time_to_live(text: &str) -> Result<Duration, &'static str> {
         .ok_or("expected a positive duration, such as 60 (seconds), 1h30m or 7d")
 }
 
-/// A time above zero.
+/// Parses a positive duration.
 pub(crate) fn time(text: &str) -> Result<Duration, &'static str> {
     torc_node::config::parse_duration(text)
         .filter(|time| !time.is_zero())

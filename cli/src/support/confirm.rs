@@ -6,7 +6,7 @@ use anyhow::bail;
 
 use crate::support::errors::Usage;
 
-/// What cannot simply be taken back is asked for on a terminal; elsewhere it needs --yes.
+/// Asks for confirmation of an irreversible action. Without a terminal, `--yes` is required.
 pub(crate) fn confirm(yes: bool, what: &str, question: &str) -> anyhow::Result<()> {
     if yes {
         return Ok(());

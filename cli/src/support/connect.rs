@@ -86,19 +86,19 @@ pub(crate) fn context_in_use() -> Option<&'static str> {
     CONTEXT.get().map(String::as_str)
 }
 
-fn remembered(addresses: &[String]) -> anyhow::Result<Credentials> {
+fn cache_credentials(addresses: &[String]) -> anyhow::Result<Credentials> {
     let credentials = credentials(addresses)?;
     let _ = CREDENTIALS.set(credentials.clone());
     Ok(credentials)
 }
 
 pub(crate) fn client(config: ClientConfig) -> anyhow::Result<Client> {
-    let credentials = remembered(&config.nodes)?;
+    let credentials = cache_credentials(&config.nodes)?;
     Ok(Client::with_credentials(config, credentials)?)
 }
 
 pub(crate) fn admin(addresses: Vec<String>, deadline: Duration) -> anyhow::Result<Admin> {
-    let credentials = remembered(&addresses)?;
+    let credentials = cache_credentials(&addresses)?;
     Ok(Admin::with_credentials(addresses, deadline, credentials)?)
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Its token goes only to its own addresses, and to servers that its CA vouches for.
+    /// Returns whether the token may be sent to these addresses: the context's own, or servers that its CA verifies.
     pub(crate) fn applies_to(&self, addresses: &[String]) -> bool {
         addresses.iter().all(|address| {
             self.node.contains(address)

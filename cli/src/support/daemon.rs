@@ -15,7 +15,7 @@ pub(crate) fn start_logs() -> Result<(), Usage> {
     torc_node::logs::start(filter.as_deref()).map_err(|error| Usage(error.to_string()))
 }
 
-/// The text of a configuration file, which is no longer than one can be.
+/// Reads a configuration file, up to one byte beyond the maximum size.
 pub(crate) fn read_config(file: &Path) -> anyhow::Result<String> {
     use std::io::Read as _;
     let open =
@@ -27,7 +27,7 @@ pub(crate) fn read_config(file: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// The configuration file and the environment.
+/// Loads the settings from the configuration file and the environment.
 pub(crate) fn layers(file: Option<&Path>) -> anyhow::Result<Layers> {
     let mut layers = Layers::new();
     if let Some(file) = file {
@@ -44,7 +44,7 @@ pub(crate) fn layers(file: Option<&Path>) -> anyhow::Result<Layers> {
     Ok(layers)
 }
 
-/// What `--set` says.
+/// Parses the `--set` arguments.
 pub(crate) fn assignments(set: &[String]) -> Result<Vec<(&str, String, String)>, SettingsError> {
     let each = set.iter().map(|assignment| {
         let (key, value) =
@@ -58,8 +58,8 @@ pub(crate) fn assignments(set: &[String]) -> Result<Vec<(&str, String, String)>,
     each.collect()
 }
 
-/// Ends with the first SIGTERM, SIGINT, or the parent's end. A second signal ends the process at once, also while
-/// nobody waits for the first yet. SIGHUP is ignored from now on.
+/// Returns a future that completes on the first SIGTERM or SIGINT, or when the parent exits. A second signal exits the
+/// process immediately, even if the future is not awaited yet. SIGHUP is ignored from now on.
 pub(crate) fn stop(
     parent: Option<oneshot::Receiver<()>>,
 ) -> anyhow::Result<impl Future<Output = ()>> {

@@ -1,4 +1,4 @@
-//! Errors, their exit codes, and their one line on standard error.
+//! Errors, their exit codes, and their one-line messages on standard error.
 
 use std::io;
 use std::process::ExitCode;
@@ -15,18 +15,18 @@ pub(crate) const USAGE: u8 = 2;
 /// The cluster cannot be reached, or has no quorum.
 pub(crate) const UNREACHABLE: u8 = 3;
 
-/// An error of whoever wrote the command line.
+/// A mistake in the command line.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) String);
 
-/// The cluster is not there, or not in the state that was waited for.
+/// The cluster is unreachable, or did not reach the expected state.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Unreachable(pub(crate) String);
 
-/// Whether whoever reads standard output has seen enough, as `head` does.
-pub(crate) fn is_read_enough(error: &anyhow::Error) -> bool {
+/// Returns whether the reader of standard output has closed it, as `head` does.
+pub(crate) fn is_output_closed(error: &anyhow::Error) -> bool {
     // A broken connection to a node or to S3 has the same kind, but is a failure.
     let mut local = error.chain().take_while(|cause| {
         !cause.is::<ClientError>()
@@ -46,7 +46,7 @@ pub(crate) fn success_if(is_success: bool) -> ExitCode {
 
 /// Prints the error and returns its exit code. `context` names the context that the command connected with.
 pub(crate) fn report(error: &anyhow::Error, context: Option<&str>) -> ExitCode {
-    if is_read_enough(error) {
+    if is_output_closed(error) {
         return ExitCode::SUCCESS;
     }
     let mut line = text(error);
@@ -68,7 +68,7 @@ pub(crate) fn report(error: &anyhow::Error, context: Option<&str>) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Whether a wrong address, token or CA may be the cause.
+/// Returns whether a wrong address, token or CA may be the cause.
 fn is_access_error(cause: &(dyn std::error::Error + 'static)) -> bool {
     match cause.downcast_ref() {
         Some(ClientError::Refused { problem, .. }) => matches!(problem.status, 401 | 403),
@@ -77,7 +77,7 @@ fn is_access_error(cause: &(dyn std::error::Error + 'static)) -> bool {
     }
 }
 
-/// The error and its causes; a cause that the message before it tells already is not told twice.
+/// Formats the error and its causes, omitting any cause that the preceding text already contains.
 fn text(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain() {
@@ -114,7 +114,7 @@ fn code(error: &anyhow::Error) -> u8 {
                 _ => REFUSED,
             };
         }
-        // Without a source, single records found no quorum.
+        // No source means that individual records failed to reach a quorum.
         if let Some(ImportError::Unavailable { source, .. }) = cause.downcast_ref() {
             return source.as_deref().map_or(UNREACHABLE, client_code);
         }
@@ -137,13 +137,13 @@ fn client_code(error: &ClientError) -> u8 {
     }
 }
 
-/// What a refusal with this status means.
+/// Returns the exit code for an HTTP error status.
 pub(crate) fn refusal_code(status: u16) -> u8 {
     let problem = Problem {
         status,
         ..Problem::default()
     };
-    // A full disk is no quorum's fault, and trying again helps as little as with other refusals.
+    // A full disk is not a quorum failure: as with other refusals, retrying does not help.
     if problem.is_clusters_fault() && status != 507 {
         UNREACHABLE
     } else {
@@ -151,7 +151,7 @@ pub(crate) fn refusal_code(status: u16) -> u8 {
     }
 }
 
-/// What to do about it.
+/// Returns a suggested remedy for the error.
 fn hint(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Refused { problem, .. } if problem.status == 401 => {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_is_told_once() {
+    fn repeated_cause_is_printed_once() {
         let error = anyhow::anyhow!("in use")
             .context("cannot listen: in use")
             .context("cannot start");

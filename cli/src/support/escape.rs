@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_destination_gets_what_it_can_take() {
+    fn escaping_depends_on_the_destination() {
         let given = ["é\x1b[2J\t\r\n\u{9b}\u{202e}".as_bytes(), b"\xff"].concat();
         assert_eq!(field(&given), r"é\x1b[2J\t\r\n\u009b\u202e\xff".as_bytes());
         assert_eq!(

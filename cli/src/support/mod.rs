@@ -1,4 +1,4 @@
-//! What several commands share.
+//! Code shared by several commands.
 
 pub(crate) mod args;
 pub(crate) mod confirm;

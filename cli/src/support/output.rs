@@ -1,4 +1,4 @@
-//! What goes to standard output: values as they are, tables, JSON.
+//! Writes raw values, tables and JSON to standard output.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -89,7 +89,7 @@ pub(crate) fn line(text: impl AsRef<str>) -> anyhow::Result<()> {
     self::text(format!("{}\n", text.as_ref()).as_bytes())
 }
 
-/// Writes a value as JSON, indented for people when they read it.
+/// Writes a value as JSON, indented on a terminal.
 pub(crate) fn json(value: &impl Serialize) -> anyhow::Result<()> {
     let text = if io::stdout().is_terminal() {
         serde_json::to_string_pretty(value)
@@ -99,7 +99,7 @@ pub(crate) fn json(value: &impl Serialize) -> anyhow::Result<()> {
     line(text.context("cannot write JSON")?)
 }
 
-/// Writes a line to standard error. A closed standard error is no reason to stop.
+/// Writes a line to standard error, and ignores errors.
 pub(crate) fn note(text: impl AsRef<str>) {
     let _ = writeln!(io::stderr(), "{}", text.as_ref());
 }
@@ -112,13 +112,13 @@ pub(crate) fn warnings(warnings: &[String]) {
     }
 }
 
-/// A table without borders, which can be cut by columns too.
-pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+/// Formats a table without borders, so that scripts can split it into columns.
+pub(crate) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table
         .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(head);
+    table.set_header(header);
     for row in rows {
         table.add_row(row.iter().map(|cell| escape::string(cell)));
     }
@@ -134,27 +134,27 @@ pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) 
 /// Like [`table`], but omits the column `optional` if all of its cells are empty.
 pub(crate) fn table_without_empty(
     optional: &str,
-    head: &[&str],
+    header: &[&str],
     rows: impl IntoIterator<Item = Vec<String>>,
 ) -> String {
-    let (mut head, mut rows): (_, Vec<_>) = (head.to_vec(), rows.into_iter().collect());
-    if let Some(at) = head.iter().position(|name| *name == optional)
+    let (mut header, mut rows): (_, Vec<_>) = (header.to_vec(), rows.into_iter().collect());
+    if let Some(at) = header.iter().position(|name| *name == optional)
         && rows.iter().all(|row| row[at].is_empty())
     {
-        head.remove(at);
+        header.remove(at);
         for row in &mut rows {
             row.remove(at);
         }
     }
-    table(&head, rows)
+    table(&header, rows)
 }
 
-/// A share as people read it.
+/// Formats a fraction as a percentage.
 pub(crate) fn percent(share: f64) -> String {
     format!("{:.1} %", share * 100.0)
 }
 
-/// Bytes as people read them.
+/// Formats a byte count with a binary unit.
 pub(crate) fn size(bytes: u64) -> String {
     BinaryBytes(bytes).to_string()
 }

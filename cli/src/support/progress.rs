@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::support::{escape, output};
 
-/// Says what goes on, on standard error: in place on a terminal, a line each in a pipe.
+/// Shows progress on standard error: in place on a terminal, or one line per message to a pipe.
 pub(crate) struct Progress {
     bar: Option<ProgressBar>,
     last: String,
@@ -29,8 +29,8 @@ impl Progress {
         }
     }
 
-    /// What is done now.
-    pub(crate) fn say(&mut self, text: &str) {
+    /// Shows the current activity.
+    pub(crate) fn show(&mut self, text: &str) {
         if text == self.last {
             return;
         }
@@ -42,8 +42,8 @@ impl Progress {
         }
     }
 
-    /// How far it is: a bar, on a terminal.
-    pub(crate) fn at(&self, done: u64, total: u64) {
+    /// Updates the progress bar, on a terminal only.
+    pub(crate) fn set_position(&self, done: u64, total: u64) {
         let Some(bar) = self.bar.as_ref().filter(|_| total > 0) else {
             return;
         };
@@ -57,7 +57,7 @@ impl Progress {
         bar.set_position(done.min(total));
     }
 
-    /// Nothing more is to be said.
+    /// Clears the display.
     pub(crate) fn finish(&mut self) {
         if let Some(bar) = self.bar.take() {
             bar.finish_and_clear();

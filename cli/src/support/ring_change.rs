@@ -14,14 +14,14 @@ use crate::support::errors::{Unreachable, success_if};
 use crate::support::output::{self, Output};
 use crate::support::progress::Progress;
 
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) const CHANGES_RING: &str = "this changes the ring";
-/// A node that does not answer for so long while a change is followed is given up.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// Following a change fails once the node has not responded for this long.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const OTHERS_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Shows what would move, and asks whether it may.
-pub(crate) async fn agree(
+/// Previews the data movement, and asks for confirmation.
+pub(crate) async fn confirm_plan(
     admin: &Admin,
     changes: &[RingEdit],
     yes: bool,
@@ -35,46 +35,46 @@ pub(crate) async fn agree(
     Ok(report.plan)
 }
 
-/// Until the change of that joint ring version is over; then says how it ended.
+/// Waits for the change with this joint ring version to end, then prints its outcome.
 pub(crate) async fn follow(admin: &Admin, joint: u64, output: Output) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
-    let seen = wait(admin, joint).await?;
-    let end = end(&seen, joint);
-    let (Ok(text) | Err(text)) = end;
+    let view = wait(admin, joint).await?;
+    let outcome = outcome(&view, joint);
+    let (Ok(text) | Err(text)) = outcome;
     output.print(
-        &seen,
+        &view,
         format!(
             "{text}: ring version {} after {:.1} s",
-            seen.ring_version,
+            view.ring_version,
             began.elapsed().as_secs_f64()
         ),
     )?;
-    Ok(success_if(end.is_ok()))
+    Ok(success_if(outcome.is_ok()))
 }
 
-/// The state of the ring after the change of that joint ring version.
+/// Waits for the change with this joint ring version to end, and returns the resulting state.
 pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView> {
-    // Whoever leaves stops at the end: then those who stay are asked.
+    // The polled node exits if it leaves the ring, and the remaining members are then asked instead.
     let before = admin.ring().await.ok();
-    let mut heard = Instant::now();
+    let mut last_response = Instant::now();
     let mut progress = Progress::new();
-    let mut last_seen: Option<ChangeView> = None;
+    let mut last_view: Option<ChangeView> = None;
     loop {
         match admin.change().await {
-            Ok(seen) if seen.is_idle() && seen.ring_version >= joint => {
+            Ok(view) if view.is_idle() && view.ring_version >= joint => {
                 progress.finish();
-                return Ok(seen);
+                return Ok(view);
             }
-            Ok(seen) => {
-                heard = Instant::now();
-                progress.say(&describe(&seen));
-                let moved = seen.progress();
-                progress.at(moved.done, moved.total);
-                last_seen = Some(seen);
+            Ok(view) => {
+                last_response = Instant::now();
+                progress.show(&describe(&view));
+                let moved = view.progress();
+                progress.set_position(moved.done, moved.total);
+                last_view = Some(view);
             }
             Err(error) => {
-                if let (Some(before), Some(seen)) = (&before, &last_seen)
-                    && let Some(ring) = without_the_asked(before).await
+                if let (Some(before), Some(view)) = (&before, &last_view)
+                    && let Some(ring) = ring_after_departure(before).await
                 {
                     progress.finish();
                     return Ok(ChangeView {
@@ -87,27 +87,27 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
                             ring_version: joint,
                             end: "switched".to_owned(),
                         }),
-                        ..seen.clone()
+                        ..view.clone()
                     });
                 }
-                if heard.elapsed() > SILENCE_MAX {
+                if last_response.elapsed() > RESPONSE_TIMEOUT {
                     progress.finish();
-                    let far = last_seen.map_or_else(String::new, |seen| {
-                        format!(" The last known phase was {}.", seen.phase)
+                    let last_phase = last_view.map_or_else(String::new, |view| {
+                        format!(" The last known phase was {}.", view.phase)
                     });
                     bail!(Unreachable(format!(
-                        "the node stopped responding ({error}).{far} Try another node: torc ring \
+                        "the node stopped responding ({error}).{last_phase} Try another node: torc ring \
                          follow --admin URL"
                     )));
                 }
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The ring as its other members show it, once the node that showed it before has left it.
-async fn without_the_asked(before: &RingView) -> Option<RingView> {
+/// Fetches the ring from the other members. Returns it only if the node that reported `before` has left.
+async fn ring_after_departure(before: &RingView) -> Option<RingView> {
     let others = before.members.iter().filter(|m| m.id != before.node);
     // The data listener shows the ring too.
     let others = connect::admin(others.map(|m| m.http.clone()).collect(), OTHERS_DEADLINE).ok()?;
@@ -116,10 +116,10 @@ async fn without_the_asked(before: &RingView) -> Option<RingView> {
     has_left.then_some(ring)
 }
 
-/// How the change of that joint ring version ended: an error when it was taken back.
-pub(crate) fn end(seen: &ChangeView, joint: u64) -> Result<&'static str, &'static str> {
-    let end = seen.last.as_ref().filter(|last| last.ring_version == joint);
-    match end.map(|last| last.end.as_str()) {
+/// Returns the outcome of the change with this joint ring version; an error if it was aborted.
+pub(crate) fn outcome(view: &ChangeView, joint: u64) -> Result<&'static str, &'static str> {
+    let outcome = view.last.as_ref().filter(|last| last.ring_version == joint);
+    match outcome.map(|last| last.end.as_str()) {
         Some("switched") => Ok("done"),
         Some("aborted") => Err("aborted"),
         Some("no_target_quorum") => {
@@ -129,26 +129,26 @@ pub(crate) fn end(seen: &ChangeView, joint: u64) -> Result<&'static str, &'stati
     }
 }
 
-/// One line about a change that is running.
-pub(crate) fn describe(seen: &ChangeView) -> String {
-    let progress = seen.progress();
+/// Describes a running change in one line.
+pub(crate) fn describe(view: &ChangeView) -> String {
+    let progress = view.progress();
     if progress.total == 0 {
-        // No node has said yet what it has to copy.
-        return format!("{}: starting", seen.phase);
+        // No node has reported yet how much it must copy.
+        return format!("{}: starting", view.phase);
     }
     let mut line = format!(
         "{}: {} of {} bucket partitions, {} received",
-        seen.phase,
+        view.phase,
         progress.done,
         progress.total,
         output::size(progress.bytes)
     );
-    if let Some(seconds) = seen.seconds_left() {
+    if let Some(seconds) = view.seconds_left() {
         // Writing into a String cannot fail.
         let _ = write!(line, ", about {seconds} s left");
     }
-    let waiting: Vec<&str> = seen.incomplete().collect();
-    if seen.phase == "moving" && !waiting.is_empty() && waiting.len() < seen.nodes.len() {
+    let waiting: Vec<&str> = view.incomplete().collect();
+    if view.phase == "moving" && !waiting.is_empty() && waiting.len() < view.nodes.len() {
         line.push_str("; waiting for ");
         line.push_str(&waiting.join(", "));
     }
@@ -240,26 +240,26 @@ mod tests {
     }
 
     #[test]
-    fn a_running_change_says_whom_it_waits_for() {
+    fn running_change_lists_pending_nodes() {
         let text = r#"{"phase":"moving","config_version":4,"ring_version":4,"running_seconds":10.5,"plan":null,
             "last":null,"waiting":[],"nodes":[
               {"id":"1","name":"node-1","role":"stays","silent_ms":0,"config_version":4,
                "progress":{"covered":true,"done":5,"total":5,"bytes":0}},
               {"id":"4","name":"node-4","role":"joins","silent_ms":3,"config_version":4,
                "progress":{"covered":false,"done":5,"total":15,"bytes":2048}}]}"#;
-        let mut seen: ChangeView = serde_json::from_str(text).expect("a change");
-        let line = describe(&seen);
+        let mut view: ChangeView = serde_json::from_str(text).expect("a change");
+        let line = describe(&view);
         assert_eq!(
             line,
             "moving: 10 of 20 bucket partitions, 2.00 KiB received, about 11 s left; waiting for node-4"
         );
-        seen.running_seconds = Some(1.0);
-        let early = describe(&seen);
+        view.running_seconds = Some(1.0);
+        let early = describe(&view);
         assert!(!early.contains("left"), "{early}");
     }
 
     #[test]
-    fn a_plan_that_leaves_too_few_nodes_says_so() {
+    fn plan_warns_of_too_few_nodes() {
         let plan = |after: u32| -> PlanView {
             let text = serde_json::json!({"config_version": 4, "partitions": 8, "estimated_bytes": 0, "layouts": [{
                 "n_before": 3, "n_after": 3, "buckets": ["default"], "partitions_moving": 8, "replicas_before": 24,
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_that_gives_up_most_owners_of_a_partition_says_so() {
+    fn plan_warns_of_losing_a_replica_majority() {
         let plan = |partitions: u32| -> PlanView {
             let text = serde_json::json!({"partitions": 8, "layouts": [{
                 "n_before": 3, "n_after": 3, "buckets": ["default"], "partitions_moving": 8, "replicas_before": 24,

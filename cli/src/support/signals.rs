@@ -6,13 +6,13 @@ use nix::sys::signal::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 /// SIGINT, SIGTERM and SIGHUP.
-pub(crate) struct Stops {
+pub(crate) struct StopSignals {
     interrupt: unix::Signal,
     terminate: unix::Signal,
     hangup: Option<unix::Signal>,
 }
 
-impl Stops {
+impl StopSignals {
     pub(crate) fn new() -> io::Result<Self> {
         Self::listen(true)
     }

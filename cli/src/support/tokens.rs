@@ -1,4 +1,4 @@
-//! Facts about API tokens.
+//! Helpers for API tokens.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

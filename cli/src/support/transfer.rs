@@ -1,4 +1,4 @@
-//! What `torc backup`, `torc restore` and `torc export` share.
+//! Code shared by `torc backup`, `torc restore` and `torc export`.
 
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
@@ -108,7 +108,7 @@ pub(crate) fn reporter() -> impl FnMut(Progress<'_>) {
         );
         display
             .get_or_insert_with(progress::Progress::new)
-            .say(&text);
+            .show(&text);
     }
 }
 

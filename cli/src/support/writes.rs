@@ -81,7 +81,7 @@ pub(crate) fn write_options(write: WriteArgs, data: &DataArgs) -> WriteOptions {
     }
 }
 
-/// As lists and batches show it: the quotes are HTTP's.
+/// Removes an ETag's HTTP quotes, to match listings and batches.
 pub(crate) fn unquoted(etag: Option<&str>) -> Option<&str> {
     etag.map(|etag| etag.trim_matches('"'))
 }

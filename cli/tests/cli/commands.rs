@@ -1,4 +1,4 @@
-//! The binary as scripts see it: exit codes, one line of error, shapes of JSON.
+//! The binary's contract with scripts: exit codes, one-line errors and JSON fields.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-const START_MAX: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn torc(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_torc"));
@@ -31,8 +31,8 @@ fn run(arguments: &[&str]) -> Output {
     torc(arguments).output().expect("run torc")
 }
 
-/// Exit code, standard output, standard error.
-fn said(output: &Output) -> (Option<i32>, String, String) {
+/// Returns the exit code, standard output and standard error.
+fn outcome(output: &Output) -> (Option<i32>, String, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (
         output.status.code(),
@@ -51,10 +51,10 @@ fn free_udp() -> String {
     socket.local_addr().expect("address").to_string()
 }
 
-fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
-    let end = Instant::now() + START_MAX;
+fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+    let end = Instant::now() + WAIT_TIMEOUT;
     loop {
-        match look() {
+        match poll() {
             Ok(value) => return value,
             Err(seen) => assert!(Instant::now() < end, "no {what}: {seen}"),
         }
@@ -72,7 +72,7 @@ impl Running {
     }
 
     fn exit_code(&mut self) -> Option<i32> {
-        until("end", || match self.0.try_wait() {
+        wait_for("exit", || match self.0.try_wait() {
             Ok(Some(status)) => Ok(status.code()),
             other => Err(format!("{other:?}")),
         })
@@ -81,7 +81,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended already.
+        // It may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -89,22 +89,25 @@ impl Drop for Running {
 
 #[test]
 fn the_default_configuration_is_accepted_unchanged() {
-    let (code, defaults, _) = said(&run(&["config", "default"]));
+    let (code, defaults, _) = outcome(&run(&["config", "default"]));
     assert_eq!(code, Some(0));
-    let folder = TempDir::new().expect("a folder");
-    let file = folder.path().join("torc.toml");
+    let directory = TempDir::new().expect("a directory");
+    let file = directory.path().join("torc.toml");
     fs::write(&file, &defaults).expect("write");
     let path = file.to_str().expect("a path");
-    assert_eq!(said(&run(&["config", "check", path])).0, Some(0));
+    assert_eq!(outcome(&run(&["config", "check", path])).0, Some(0));
 
     fs::write(&file, "weigth = 3\n").expect("write");
-    let (code, _, error) = said(&run(&["config", "check", path]));
+    let (code, _, error) = outcome(&run(&["config", "check", path]));
     assert_eq!(code, Some(1));
     assert!(
         error.contains("line 1: unknown key `weigth`; did you mean `weight`?"),
         "{error}"
     );
-    assert_eq!(said(&run(&["config", "check", "/nonexistent"])).0, Some(1));
+    assert_eq!(
+        outcome(&run(&["config", "check", "/nonexistent"])).0,
+        Some(1)
+    );
 }
 
 #[test]
@@ -126,14 +129,14 @@ fn usage_errors_exit_with_two_before_anything_happens() {
         &["demo", "--durability", "never"],
         &["bench", "run", "--start", "2", "--kill-after", "10s"],
     ] {
-        let (code, out, error) = said(&run(arguments));
+        let (code, out, error) = outcome(&run(arguments));
         assert_eq!(code, Some(2), "{arguments:?}: {error}");
         assert_eq!(out, "", "{arguments:?}");
         assert!(!error.is_empty(), "{arguments:?}");
     }
     let mut command = torc(&["serve"]);
     command.env("TORC_WEIGTH", "3");
-    let (code, _, error) = said(&command.output().expect("run torc"));
+    let (code, _, error) = outcome(&command.output().expect("run torc"));
     assert_eq!(code, Some(2), "{error}");
     assert!(
         error.contains("TORC_WEIGTH") && error.contains("`weight`"),
@@ -142,27 +145,27 @@ fn usage_errors_exit_with_two_before_anything_happens() {
 }
 
 #[test]
-fn nobody_there_is_told_apart_from_a_refusal() {
-    let nobody = free_tcp();
+fn unreachable_node_exits_with_three() {
+    let closed_port = free_tcp();
     for arguments in [
-        &["get", "k", "--node", &nobody][..],
-        &["put", "k", "v", "--node", &nobody],
-        &["delete", "k", "--node", &nobody],
-        &["ls", "--node", &nobody],
-        &["status", "--admin", &nobody],
-        &["ring", "show", "--admin", &nobody],
-        &["health", "--node", &nobody],
+        &["get", "k", "--node", &closed_port][..],
+        &["put", "k", "v", "--node", &closed_port],
+        &["delete", "k", "--node", &closed_port],
+        &["ls", "--node", &closed_port],
+        &["status", "--admin", &closed_port],
+        &["ring", "show", "--admin", &closed_port],
+        &["health", "--node", &closed_port],
         &[
             "status",
             "--admin",
-            &nobody,
+            &closed_port,
             "--until",
             "healthy",
             "--timeout",
             "300ms",
         ],
     ] {
-        let (code, out, error) = said(&run(arguments));
+        let (code, out, error) = outcome(&run(arguments));
         assert_eq!(
             (code, out.as_str()),
             (Some(3), ""),
@@ -177,23 +180,23 @@ fn json(output: &Output) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
 }
 
-/// Names of an object's members, in order of the alphabet, separated by spaces.
-fn names(value: &serde_json::Value) -> String {
+/// Returns an object's field names, sorted and separated by spaces.
+fn field_names(value: &serde_json::Value) -> String {
     let object = value
         .as_object()
-        .unwrap_or_else(|| panic!("{value} is no object"));
-    let mut names: Vec<&str> = object.keys().map(String::as_str).collect();
-    names.sort_unstable();
-    names.join(" ")
+        .unwrap_or_else(|| panic!("{value} is not an object"));
+    let mut field_names: Vec<&str> = object.keys().map(String::as_str).collect();
+    field_names.sort_unstable();
+    field_names.join(" ")
 }
 
-/// One node, ready.
-fn one_node(folder: &Path) -> (Running, String, String) {
+/// Starts one node, and waits until it is ready.
+fn one_node(directory: &Path) -> (Running, String, String) {
     let (http, admin) = (free_tcp(), free_tcp());
-    let pki = folder.join("pki");
-    let made = run(&["pki", "init", "--out", pki.to_str().expect("a path")]);
-    assert!(made.status.success(), "{made:?}");
-    let log = fs::File::create(folder.join("log")).expect("a log");
+    let pki = directory.join("pki");
+    let created = run(&["pki", "init", "--out", pki.to_str().expect("a path")]);
+    assert!(created.status.success(), "{created:?}");
+    let log = fs::File::create(directory.join("log")).expect("a log");
     let child = torc(&[
         "serve",
         "--bootstrap",
@@ -205,7 +208,7 @@ fn one_node(folder: &Path) -> (Running, String, String) {
         &free_udp(),
     ])
     .arg("--data")
-    .arg(folder.join("data"))
+    .arg(directory.join("data"))
     .arg("--pki")
     .arg(&pki)
     .args(["--set", "shards=1", "--set", "limits.value_bytes=1KiB"])
@@ -214,9 +217,9 @@ fn one_node(folder: &Path) -> (Running, String, String) {
     .spawn()
     .expect("start a node");
     let node = Running(child);
-    until("node that is ready", || {
+    wait_for("ready node", || {
         let output = run(&["health", "--node", &http]);
-        let log = fs::read_to_string(folder.join("log")).unwrap_or_default();
+        let log = fs::read_to_string(directory.join("log")).unwrap_or_default();
         if output.status.success() {
             Ok(())
         } else {
@@ -227,10 +230,10 @@ fn one_node(folder: &Path) -> (Running, String, String) {
 }
 
 #[test]
-fn keys_go_in_and_out_as_they_are_and_sigterm_stops_a_node_in_order() {
-    let folder = TempDir::new().expect("a folder");
-    let (mut node, http, admin) = one_node(folder.path());
-    let file = folder.path().join("value");
+fn values_round_trip_and_sigterm_exits_cleanly() {
+    let directory = TempDir::new().expect("a directory");
+    let (mut node, http, admin) = one_node(directory.path());
+    let file = directory.path().join("value");
     let value: Vec<u8> = (0..=255).collect();
     fs::write(&file, &value).expect("write");
     let path = file.to_str().expect("a path");
@@ -251,7 +254,7 @@ fn keys_go_in_and_out_as_they_are_and_sigterm_stops_a_node_in_order() {
         .expect("stdin")
         .write_all(b"from stdin")
         .expect("write");
-    assert!(child.wait().expect("end").success());
+    assert!(child.wait().expect("wait for exit").success());
     assert_eq!(run(&["get", "k/2", "--node", &http]).stdout, b"from stdin");
     assert!(
         run(&["put", "k/3", "argument", "--node", &http, "--ttl", "1h"])
@@ -259,85 +262,85 @@ fn keys_go_in_and_out_as_they_are_and_sigterm_stops_a_node_in_order() {
             .success()
     );
 
-    let (code, out, error) = said(&run(&["get", "absent", "--node", &http]));
+    let (code, out, error) = outcome(&run(&["get", "absent", "--node", &http]));
     assert_eq!((code, out.as_str()), (Some(1), ""));
     assert_eq!(error, "torc: key `absent` not found in bucket `default`\n");
     assert_eq!(
-        said(&run(&["get", "k/1", "--node", &http, "-b", "nosuch"])).0,
+        outcome(&run(&["get", "k/1", "--node", &http, "-b", "nosuch"])).0,
         Some(1)
     );
     fs::write(&file, vec![0; 2048]).expect("write");
-    let (code, _, error) = said(&run(&["put", "big", "--node", &http, "--file", path]));
+    let (code, _, error) = outcome(&run(&["put", "big", "--node", &http, "--file", path]));
     assert_eq!(code, Some(1), "{error}");
     assert!(error.contains("1024"), "names the limit: {error}");
     // A quorum above n is refused, not unreachable.
     assert_eq!(
-        said(&run(&["get", "k/1", "-r", "9", "--node", &http])).0,
+        outcome(&run(&["get", "k/1", "-r", "9", "--node", &http])).0,
         Some(1)
     );
 
     let got = json(&run(&["get", "k/1", "--node", &http, "--output", "json"]));
     assert_eq!(
-        names(&got),
+        field_names(&got),
         "content_type context encoding etag expires_ms key last_modified value"
     );
     assert_eq!(got["encoding"], "base64");
     let put = json(&run(&[
         "put", "k/4", "v", "--node", &http, "--output", "json",
     ]));
-    assert_eq!(names(&put), "context etag key superseded");
+    assert_eq!(field_names(&put), "context etag key superseded");
     let listed = json(&run(&["ls", "k/", "--node", &http, "--output", "json"]));
-    assert_eq!(names(&listed), "keys");
+    assert_eq!(field_names(&listed), "keys");
     assert_eq!(listed["keys"].as_array().map(Vec::len), Some(4));
-    let text = said(&run(&["ls", "k/", "-n", "2", "--node", &http])).1;
+    let text = outcome(&run(&["ls", "k/", "-n", "2", "--node", &http])).1;
     assert_eq!(text.lines().count(), 2, "{text}");
 
     let status = json(&run(&["status", "--admin", &admin, "--output", "json"]));
     assert_eq!(
-        names(&status),
+        field_names(&status),
         "agreement_age_seconds change config_version failures_survived nodes reasons seen_from verdict"
     );
     assert_eq!(
-        names(&status["nodes"][0]),
+        field_names(&status["nodes"][0]),
         "alive disk_bytes hint_bytes hints_waiting http id name requests_per_second share zone"
     );
     let ring = json(&run(&[
         "ring", "show", "--admin", &admin, "--output", "json",
     ]));
     assert_eq!(
-        names(&ring),
+        field_names(&ring),
         "buckets changing cluster config_version members node partition_bits ring_version token_seed"
     );
     assert_eq!(
-        names(&ring["members"][0]),
+        field_names(&ring["members"][0]),
         "alive http id name peer share state weight zone"
     );
     let owners = json(&run(&[
         "ring", "owners", "k/1", "--admin", &admin, "--output", "json",
     ]));
     assert_eq!(
-        names(&owners),
+        field_names(&owners),
         "bucket key n owners partition stand_ins token"
     );
-    assert_eq!(names(&owners["owners"][0]), "alive http id name zone");
+    assert_eq!(field_names(&owners["owners"][0]), "alive http id name zone");
 
     assert!(
         run(&["delete", "k/1", "k/2", "--node", &http])
             .status
             .success()
     );
-    assert_eq!(said(&run(&["get", "k/1", "--node", &http])).0, Some(1));
+    assert_eq!(outcome(&run(&["get", "k/1", "--node", &http])).0, Some(1));
     node.signal(Signal::SIGTERM);
     assert_eq!(node.exit_code(), Some(0));
 }
 
 #[test]
-fn another_number_of_replicas_is_asked_for_and_other_settings_are_not() {
-    let folder = TempDir::new().expect("a folder");
-    let (_node, _, admin) = one_node(folder.path());
+fn only_replica_count_changes_need_confirmation() {
+    let directory = TempDir::new().expect("a directory");
+    let (_node, _, admin) = one_node(directory.path());
     let update = |more: &[&str]| {
         let begin = ["bucket", "update", "default", "--admin", &admin];
-        said(&run(&[&begin[..], more].concat()))
+        outcome(&run(&[&begin[..], more].concat()))
     };
     let (code, out, error) = update(&["-n", "2"]);
     assert_eq!(code, Some(2), "{error}");
@@ -347,7 +350,7 @@ fn another_number_of_replicas_is_asked_for_and_other_settings_are_not() {
     );
     let (code, out, error) = update(&["-n", "2", "--yes"]);
     assert_eq!(code, Some(0), "{out}{error}");
-    // Also when it is as it should be.
+    // The second update changes nothing, and must succeed too.
     for _ in 0..2 {
         let (code, out, error) = update(&["--ttl", "7d"]);
         assert_eq!(code, Some(0), "{error}");
@@ -356,17 +359,17 @@ fn another_number_of_replicas_is_asked_for_and_other_settings_are_not() {
 }
 
 #[test]
-fn a_batch_tells_what_was_refused() {
-    let folder = TempDir::new().expect("a folder");
-    let (_node, http, _) = one_node(folder.path());
-    let file = folder.path().join("operations");
+fn batch_reports_failed_operations() {
+    let directory = TempDir::new().expect("a directory");
+    let (_node, http, _) = one_node(directory.path());
+    let file = directory.path().join("operations");
     let path = file.to_str().expect("a path");
     let mut lines = String::new();
     for number in 0..1_500 {
         writeln!(lines, r#"{{"op":"put","key":"b{number}","value":"v"}}"#).expect("memory");
     }
     fs::write(&file, lines).expect("write");
-    let (code, out, error) = said(&run(&["batch", path, "--node", &http, "--deadline", "20s"]));
+    let (code, out, error) = outcome(&run(&["batch", path, "--node", &http, "--deadline", "20s"]));
     assert_eq!(code, Some(0), "{error}");
     assert_eq!(out.lines().count(), 1_500);
     fs::write(
@@ -374,13 +377,13 @@ fn a_batch_tells_what_was_refused() {
         "{\"op\":\"get\",\"key\":\"b1\"}\n{\"op\":\"frobnicate\"}\n",
     )
     .expect("write");
-    let (code, out, error) = said(&run(&["batch", path, "--node", &http]));
+    let (code, out, error) = outcome(&run(&["batch", path, "--node", &http]));
     assert_eq!((code, out.lines().count()), (Some(1), 2), "{error}");
     assert!(error.contains("1 of 2 operations failed"), "{error}");
 }
 
-/// A node that answers each operation of each batch with this status, and counts them.
-fn batches_answered(status: u16) -> (String, Arc<AtomicUsize>) {
+/// Starts a stub node that responds to every batch operation with this status, and counts the operations.
+fn stub_batch_node(status: u16) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
     let address = listener.local_addr().expect("address").to_string();
     let operations = Arc::new(AtomicUsize::new(0));
@@ -391,7 +394,7 @@ fn batches_answered(status: u16) -> (String, Arc<AtomicUsize>) {
             let mut length = 0;
             loop {
                 let mut line = String::new();
-                stream.read_line(&mut line).expect("a head");
+                stream.read_line(&mut line).expect("a header");
                 let line = line.trim().to_ascii_lowercase();
                 if let Some(value) = line.strip_prefix("content-length: ") {
                     length = value.parse().expect("a length");
@@ -404,14 +407,14 @@ fn batches_answered(status: u16) -> (String, Arc<AtomicUsize>) {
             stream.read_exact(&mut body).expect("a body");
             let count = String::from_utf8_lossy(&body).lines().count();
             seen.fetch_add(count, Ordering::Relaxed);
-            let answers = format!("{{\"status\":{status}}}\n").repeat(count);
+            let responses = format!("{{\"status\":{status}}}\n").repeat(count);
             let head = format!(
                 "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
-                answers.len()
+                responses.len()
             );
             let stream = stream.get_mut();
             stream
-                .write_all((head + &answers).as_bytes())
+                .write_all((head + &responses).as_bytes())
                 .expect("written");
         }
     });
@@ -419,60 +422,60 @@ fn batches_answered(status: u16) -> (String, Arc<AtomicUsize>) {
 }
 
 #[test]
-fn a_batch_is_done_to_its_end_though_nobody_reads_the_answers() {
-    let folder = TempDir::new().expect("a folder");
-    let file = folder.path().join("operations");
+fn batch_completes_after_stdout_closes() {
+    let directory = TempDir::new().expect("a directory");
+    let file = directory.path().join("operations");
     fs::write(&file, "{\"op\":\"delete\",\"key\":\"k\"}\n".repeat(3_500)).expect("write");
-    let (node, operations) = batches_answered(204);
+    let (node, operations) = stub_batch_node(204);
     let mut child = torc(&["batch", "--node", &node])
         .arg(&file)
         .stdout(Stdio::piped())
         .spawn()
         .expect("run torc");
     drop(child.stdout.take());
-    assert_eq!(child.wait().expect("end").code(), Some(0));
+    assert_eq!(child.wait().expect("wait for exit").code(), Some(0));
     assert_eq!(operations.load(Ordering::Relaxed), 3_500);
 }
 
 #[test]
-fn a_batch_tells_a_cluster_without_a_quorum_from_one_that_refuses() {
-    let folder = TempDir::new().expect("a folder");
-    let file = folder.path().join("operations");
+fn batch_exit_code_separates_no_quorum_from_refusal() {
+    let directory = TempDir::new().expect("a directory");
+    let file = directory.path().join("operations");
     fs::write(&file, "{\"op\":\"delete\",\"key\":\"k\"}\n".repeat(2)).expect("write");
     let path = file.to_str().expect("a path");
     for (status, expected) in [(503, 3), (400, 1), (507, 1), (404, 0)] {
-        let (node, _) = batches_answered(status);
-        let (code, out, error) = said(&run(&["batch", path, "--node", &node]));
+        let (node, _) = stub_batch_node(status);
+        let (code, out, error) = outcome(&run(&["batch", path, "--node", &node]));
         assert_eq!(code, Some(expected), "{status}: {error}");
         assert_eq!(out.lines().count(), 2, "{status}");
     }
 }
 
 #[test]
-fn a_load_takes_nodes_of_its_own_also_where_the_environment_names_others() {
-    let folder = TempDir::new().expect("a folder");
-    for (nodes, code, said_of_it) in [
+fn bench_start_and_demo_override_node_url() {
+    let directory = TempDir::new().expect("a directory");
+    for (nodes, code, expected_error) in [
         (&["--start", "2", "--durability", "never"][..], 2, "`never`"),
         (&["--demo"], 3, "no demo is running"),
     ] {
         let output = torc(&["bench", "run"])
             .args(nodes)
             .env("TORC_NODE_URL", "http://127.0.0.1:1")
-            .env("XDG_RUNTIME_DIR", folder.path())
+            .env("XDG_RUNTIME_DIR", directory.path())
             .output();
-        let (got, _, error) = said(&output.expect("run torc"));
+        let (got, _, error) = outcome(&output.expect("run torc"));
         assert_eq!(got, Some(code), "{error}");
-        assert!(error.contains(said_of_it), "{error}");
+        assert!(error.contains(expected_error), "{error}");
     }
 }
 
 #[test]
-fn completions_and_man_pages_are_made() {
-    let (code, text, _) = said(&run(&["completions", "bash"]));
+fn completions_and_man_pages_are_generated() {
+    let (code, text, _) = outcome(&run(&["completions", "bash"]));
     assert_eq!(code, Some(0));
     assert!(text.contains("torc"));
-    let folder = TempDir::new().expect("a folder");
-    let out = folder.path().join("man");
+    let directory = TempDir::new().expect("a directory");
+    let out = directory.path().join("man");
     assert!(
         run(&["man", "--out", out.to_str().expect("a path")])
             .status
@@ -482,7 +485,7 @@ fn completions_and_man_pages_are_made() {
 }
 
 #[test]
-fn whoever_reads_only_the_beginning_is_no_error() {
+fn closed_stdout_is_not_an_error() {
     let mut child = torc(&["config", "default"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -497,7 +500,7 @@ fn whoever_reads_only_the_beginning_is_no_error() {
         .read_to_string(&mut error)
         .expect("read");
     assert_eq!(
-        (child.wait().expect("end").code(), error.as_str()),
+        (child.wait().expect("wait for exit").code(), error.as_str()),
         (Some(0), "")
     );
 }

@@ -1,4 +1,4 @@
-//! `torc demo` with its second terminal, and what is left when it is gone.
+//! `torc demo`: its control commands, and its cleanup on exit.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,9 +10,9 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
 
-const WAIT_MAX: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A demo with folders of its own. Killed when the test is over.
+/// A demo with its own directories. Killed when dropped.
 struct Demo {
     home: TempDir,
     child: Child,
@@ -45,18 +45,16 @@ fn launch(home: &Path, arguments: &[&str]) -> Child {
 }
 
 impl Demo {
-    /// Starts it and waits until it is ready. Each test has its own ports: between the moment at which a
-    /// demo lets go of a node's ports and that at which the node takes them, another demo could.
+    /// Starts a demo, and waits until it is ready. Each test needs its own port range: another demo could take a port
+    /// after this one releases it and before its node binds it.
     fn start(base_port: &str, arguments: &[&str]) -> Self {
-        let home = TempDir::new().expect("a folder");
-        fs::create_dir(home.path().join("tmp")).expect("a folder");
+        let home = TempDir::new().expect("a directory");
+        fs::create_dir(home.path().join("tmp")).expect("a directory");
         let mut all = vec!["demo", "--durability", "os", "--base-port", base_port];
         all.extend(arguments);
         let child = launch(home.path(), &all);
         let mut demo = Self { home, child };
-        demo.until("demo that is ready", |demo| {
-            demo.output().contains("Ctrl-C stops")
-        });
+        demo.wait_for("ready demo", |demo| demo.output().contains("Ctrl-C stops"));
         demo
     }
 
@@ -64,10 +62,10 @@ impl Demo {
         fs::read_to_string(self.home.path().join("output")).unwrap_or_default()
     }
 
-    fn until(&mut self, what: &str, is_met: impl Fn(&Self) -> bool) {
-        let end = Instant::now() + WAIT_MAX;
+    fn wait_for(&mut self, what: &str, is_met: impl Fn(&Self) -> bool) {
+        let end = Instant::now() + WAIT_TIMEOUT;
         while !is_met(self) {
-            let ended = self.child.try_wait().expect("look");
+            let ended = self.child.try_wait().expect("poll the demo");
             assert!(
                 ended.is_none() && Instant::now() < end,
                 "no {what} ({ended:?}): {}",
@@ -77,7 +75,7 @@ impl Demo {
         }
     }
 
-    fn ask(&self, arguments: &[&str]) -> (Option<i32>, String) {
+    fn run(&self, arguments: &[&str]) -> (Option<i32>, String) {
         let output = torc(self.home.path(), arguments)
             .output()
             .expect("run torc");
@@ -89,7 +87,7 @@ impl Demo {
     }
 
     fn nodes(&self) -> Vec<Value> {
-        let (code, text) = self.ask(&["demo", "ls", "--output", "json"]);
+        let (code, text) = self.run(&["demo", "ls", "--output", "json"]);
         assert_eq!(code, Some(0), "{text}");
         let value: Value = serde_json::from_str(&text).expect("JSON");
         value["nodes"].as_array().expect("nodes").clone()
@@ -106,32 +104,32 @@ impl Demo {
     }
 
     fn files_left(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.home.path().join("tmp")).expect("a folder");
+        let entries = fs::read_dir(self.home.path().join("tmp")).expect("a directory");
         entries.flatten().map(|entry| entry.path()).collect()
     }
 }
 
 impl Drop for Demo {
     fn drop(&mut self) {
-        // It may have ended already.
+        // It may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-fn wait_gone(pids: &[i32]) {
-    let end = Instant::now() + WAIT_MAX;
+fn wait_for_exit(pids: &[i32]) {
+    let end = Instant::now() + WAIT_TIMEOUT;
     while pids
         .iter()
         .any(|pid| Path::new(&format!("/proc/{pid}")).exists())
     {
-        assert!(Instant::now() < end, "some of {pids:?} live on");
+        assert!(Instant::now() < end, "some of {pids:?} are still running");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
-fn a_second_terminal_kills_pauses_and_restarts_nodes_and_ctrl_c_leaves_nothing() {
+fn demo_controls_nodes_and_cleans_up_on_ctrl_c() {
     let mut demo = Demo::start("22081", &["--nodes", "3", "--load"]);
     let state = |demo: &Demo, at: usize| demo.nodes()[at]["state"].as_str().map(str::to_owned);
     assert_eq!(demo.nodes().len(), 3);
@@ -140,164 +138,158 @@ fn a_second_terminal_kills_pauses_and_restarts_nodes_and_ctrl_c_leaves_nothing()
         .expect("an address")
         .to_owned();
     assert_eq!(
-        demo.ask(&["get", "hello", "--node", &http]).1,
+        demo.run(&["get", "hello", "--node", &http]).1,
         "good morning"
     );
 
-    assert_eq!(demo.ask(&["demo", "kill", "3"]).0, Some(0));
+    assert_eq!(demo.run(&["demo", "kill", "3"]).0, Some(0));
     assert_eq!(state(&demo, 2).as_deref(), Some("killed"));
-    assert_eq!(demo.ask(&["demo", "kill", "3"]).0, Some(1));
-    let (code, text) = demo.ask(&["demo", "restart", "3"]);
+    assert_eq!(demo.run(&["demo", "kill", "3"]).0, Some(1));
+    let (code, text) = demo.run(&["demo", "restart", "3"]);
     assert_eq!(code, Some(0), "{text}");
     assert_eq!(state(&demo, 2).as_deref(), Some("running"));
 
-    assert_eq!(demo.ask(&["demo", "resume", "2"]).0, Some(1));
-    assert_eq!(demo.ask(&["demo", "pause", "2"]).0, Some(0));
+    assert_eq!(demo.run(&["demo", "resume", "2"]).0, Some(1));
+    assert_eq!(demo.run(&["demo", "pause", "2"]).0, Some(0));
     assert_eq!(state(&demo, 1).as_deref(), Some("paused"));
-    assert_eq!(demo.ask(&["demo", "resume", "2"]).0, Some(0));
-    assert_eq!(demo.ask(&["demo", "pause", "0"]).0, Some(1));
-    assert_eq!(demo.ask(&["demo", "pause", "4"]).0, Some(1));
+    assert_eq!(demo.run(&["demo", "resume", "2"]).0, Some(0));
+    assert_eq!(demo.run(&["demo", "pause", "0"]).0, Some(1));
+    assert_eq!(demo.run(&["demo", "pause", "4"]).0, Some(1));
 
     // A paused node is stopped too.
-    assert_eq!(demo.ask(&["demo", "pause", "1"]).0, Some(0));
+    assert_eq!(demo.run(&["demo", "pause", "1"]).0, Some(0));
     let pids = demo.pids();
     assert_eq!(pids.len(), 3);
     demo.signal(Signal::SIGINT);
     assert_eq!(
-        demo.child.wait().expect("end").code(),
+        demo.child.wait().expect("wait for exit").code(),
         Some(0),
         "{}",
         demo.output()
     );
-    wait_gone(&pids);
+    wait_for_exit(&pids);
     assert_eq!(demo.files_left(), Vec::<PathBuf>::new());
-    assert_eq!(demo.ask(&["demo", "ls"]).0, Some(3));
+    assert_eq!(demo.run(&["demo", "ls"]).0, Some(3));
 }
 
 #[test]
-fn a_partition_leaves_the_majority_at_work_and_the_minority_without_a_quorum() {
+fn partition_leaves_only_the_majority_available() {
     let demo = Demo::start("22181", &["--nodes", "3"]);
     let http = |at: usize| demo.nodes()[at]["http"].as_str().map(str::to_owned);
     let (one, three) = (http(0).expect("an address"), http(2).expect("an address"));
-    assert_eq!(demo.ask(&["demo", "partition", "1,2"]).0, Some(2));
-    assert_eq!(demo.ask(&["demo", "partition", "1,2|4"]).0, Some(1));
-    let (code, text) = demo.ask(&["demo", "partition", "1,2|3"]);
+    assert_eq!(demo.run(&["demo", "partition", "1,2"]).0, Some(2));
+    assert_eq!(demo.run(&["demo", "partition", "1,2|4"]).0, Some(1));
+    let (code, text) = demo.run(&["demo", "partition", "1,2|3"]);
     assert_eq!(code, Some(0), "{text}");
 
-    // Whoever is cut off has no quorum (3); the others go on.
-    let put = |node: &str| demo.ask(&["put", "cut", "off", "--node", node]).0;
-    let end = Instant::now() + WAIT_MAX;
+    // The isolated node has no quorum (exit code 3); the others keep serving.
+    let put = |node: &str| demo.run(&["put", "cut", "off", "--node", node]).0;
+    let end = Instant::now() + WAIT_TIMEOUT;
     while put(&three) != Some(3) || put(&one) != Some(0) {
-        assert!(Instant::now() < end, "the partition does not show");
+        assert!(Instant::now() < end, "the partition did not take effect");
     }
-    assert_eq!(demo.ask(&["demo", "heal"]).0, Some(0));
+    assert_eq!(demo.run(&["demo", "heal"]).0, Some(0));
     while put(&three) != Some(0) {
-        assert!(Instant::now() < end, "the links are not mended");
+        assert!(Instant::now() < end, "the partition did not heal");
     }
     assert_eq!(
-        demo.ask(&["get", "cut", "-r", "all", "--node", &three]).1,
+        demo.run(&["get", "cut", "-r", "all", "--node", &three]).1,
         "off"
     );
 }
 
 #[test]
-fn a_node_that_joined_can_leave_at_once_and_is_not_waited_for_afterwards() {
+fn joined_node_can_leave_and_its_restart_fails_fast() {
     let demo = Demo::start("22281", &["--nodes", "1"]);
-    let (code, text) = demo.ask(&["demo", "add"]);
+    let (code, text) = demo.run(&["demo", "add"]);
     assert_eq!(code, Some(0), "{text}");
-    let (code, text) = demo.ask(&["demo", "leave", "node-2"]);
+    let (code, text) = demo.run(&["demo", "leave", "node-2"]);
     assert_eq!(code, Some(0), "{text}");
-    let end = Instant::now() + WAIT_MAX;
+    let end = Instant::now() + WAIT_TIMEOUT;
     while demo.nodes()[1]["state"] != "ended" {
-        assert!(Instant::now() < end, "it has left and does not stop");
+        assert!(Instant::now() < end, "the node left but did not exit");
     }
     assert!(
         demo.output().contains("node-2 exited cleanly"),
         "{}",
         demo.output()
     );
-    let (code, text) = demo.ask(&["demo", "restart", "2"]);
+    let (code, text) = demo.run(&["demo", "restart", "2"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(
         text.contains("start a new one with `torc demo add`"),
         "{text}"
     );
-    let (code, text) = demo.ask(&["demo", "ls", "--demo", "1"]);
+    let (code, text) = demo.run(&["demo", "ls", "--demo", "1"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("no demo has this process id"), "{text}");
 }
 
 #[test]
-fn nodes_do_not_outlive_a_demo_that_was_killed_and_the_next_one_tidies_up() {
+fn killed_demo_stops_nodes_and_next_demo_cleans_up() {
     let mut demo = Demo::start("22381", &["--nodes", "2"]);
-    assert_eq!(demo.ask(&["demo", "pause", "2"]).0, Some(0));
+    assert_eq!(demo.run(&["demo", "pause", "2"]).0, Some(0));
     let pids = demo.pids();
     demo.signal(Signal::SIGKILL);
-    demo.child.wait().expect("end");
-    wait_gone(&pids);
+    demo.child.wait().expect("wait for exit");
+    wait_for_exit(&pids);
     assert!(!demo.files_left().is_empty());
 
     demo.child = launch(
         demo.home.path(),
         &["demo", "--nodes", "1", "--base-port", "22381"],
     );
-    demo.until("demo that is ready", |demo| {
-        demo.output().contains("Ctrl-C stops")
-    });
+    demo.wait_for("ready demo", |demo| demo.output().contains("Ctrl-C stops"));
     assert_eq!(demo.nodes().len(), 1);
     demo.signal(Signal::SIGTERM);
-    assert_eq!(demo.child.wait().expect("end").code(), Some(0));
+    assert_eq!(demo.child.wait().expect("wait for exit").code(), Some(0));
     assert_eq!(demo.files_left(), Vec::<PathBuf>::new());
 }
 
 #[test]
-fn kept_data_is_there_the_next_time() {
+fn kept_data_survives_a_restart() {
     let mut demo = Demo::start("22481", &["--nodes", "2", "--keep", "mine"]);
     let http = demo.nodes()[0]["http"]
         .as_str()
         .expect("an address")
         .to_owned();
     assert_eq!(
-        demo.ask(&["put", "own", "value", "--node", &http]).0,
+        demo.run(&["put", "own", "value", "--node", &http]).0,
         Some(0)
     );
-    let (code, text) = demo.ask(&["demo", "--keep", "mine"]);
+    let (code, text) = demo.run(&["demo", "--keep", "mine"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("another demo is running"), "{text}");
     demo.signal(Signal::SIGINT);
-    assert_eq!(demo.child.wait().expect("end").code(), Some(0));
+    assert_eq!(demo.child.wait().expect("wait for exit").code(), Some(0));
 
     demo.child = launch(demo.home.path(), &["demo", "--keep", "mine"]);
-    demo.until("demo that is ready", |demo| {
-        demo.output().contains("Ctrl-C stops")
-    });
+    demo.wait_for("ready demo", |demo| demo.output().contains("Ctrl-C stops"));
     assert_eq!(demo.nodes().len(), 2);
     let output = demo.output();
     assert!(output.contains("redis-cli -p 244"), "{output}");
-    assert_eq!(demo.ask(&["get", "own", "--node", &http]).1, "value");
+    assert_eq!(demo.run(&["get", "own", "--node", &http]).1, "value");
 }
 
 #[test]
-fn a_kept_cluster_starts_again_without_the_node_that_has_left() {
+fn kept_cluster_restarts_without_departed_node() {
     let mut demo = Demo::start("22581", &["--nodes", "2", "--keep", "mine"]);
     for change in [&["demo", "leave", "2"][..], &["demo", "add"]] {
-        let (code, text) = demo.ask(change);
+        let (code, text) = demo.run(change);
         assert_eq!(code, Some(0), "{text}");
     }
-    // The first start finds out, the second one knows.
+    // The first start discovers that the node has left; the second reads it from the saved state.
     for _ in 0..2 {
         demo.signal(Signal::SIGINT);
-        assert_eq!(demo.child.wait().expect("end").code(), Some(0));
+        assert_eq!(demo.child.wait().expect("wait for exit").code(), Some(0));
         demo.child = launch(demo.home.path(), &["demo", "--keep", "mine"]);
-        demo.until("demo that is ready", |demo| {
-            demo.output().contains("Ctrl-C stops")
-        });
+        demo.wait_for("ready demo", |demo| demo.output().contains("Ctrl-C stops"));
         let nodes = demo.nodes();
         let states: Vec<_> = nodes.iter().map(|node| node["state"].as_str()).collect();
         assert_eq!(states, ["running", "left", "running"].map(Some));
         let http = nodes[2]["http"].as_str().expect("an address");
         assert_eq!(
-            demo.ask(&["get", "hello", "--node", http]).1,
+            demo.run(&["get", "hello", "--node", http]).1,
             "good morning"
         );
     }
@@ -305,8 +297,8 @@ fn a_kept_cluster_starts_again_without_the_node_that_has_left() {
 
 #[test]
 fn a_region_outage_under_load_loses_nothing() {
-    let home = TempDir::new().expect("a folder");
-    fs::create_dir(home.path().join("tmp")).expect("a folder");
+    let home = TempDir::new().expect("a directory");
+    fs::create_dir(home.path().join("tmp")).expect("a directory");
     let run = |more: &str| {
         let words = format!("demo region-outage --base-port 22981 --output json {more}");
         let words: Vec<&str> = words.split(' ').collect();
@@ -324,9 +316,9 @@ fn a_region_outage_under_load_loses_nothing() {
 }
 
 #[test]
-fn a_node_joins_one_dies_and_one_leaves_under_load_and_nothing_is_lost() {
-    let home = TempDir::new().expect("a folder");
-    fs::create_dir(home.path().join("tmp")).expect("a folder");
+fn join_kill_and_leave_under_load_lose_nothing() {
+    let home = TempDir::new().expect("a directory");
+    fs::create_dir(home.path().join("tmp")).expect("a directory");
     let arguments = [
         "demo",
         "join-leave",
@@ -343,19 +335,19 @@ fn a_node_joins_one_dies_and_one_leaves_under_load_and_nothing_is_lost() {
     ];
     let output = torc(home.path(), &arguments).output().expect("run torc");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    let verdict: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}{said}"));
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    let verdict: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}{stderr}"));
     assert_eq!(output.status.code(), Some(0), "{text}");
     assert_eq!(verdict["kept"], true, "{text}");
     assert_eq!(verdict["lost_writes"], 0, "{text}");
     assert!(verdict["checks"].as_u64() > Some(100), "{text}");
     let steps = verdict["steps"].as_array().expect("steps");
     assert_eq!(steps.len(), 6, "{text}");
-    // The orders between the steps take time too, and belong to the steps that they begin.
-    let of_steps: u64 = steps
+    // The actions between steps take time too, and their requests count towards the following step.
+    let step_total: u64 = steps
         .iter()
         .filter_map(|one| one["requests"].as_u64())
         .sum();
     let all = verdict["requests"].as_u64().expect("requests");
-    assert!(of_steps <= all && of_steps * 100 > all * 99, "{text}");
+    assert!(step_total <= all && step_total * 100 > all * 99, "{text}");
 }

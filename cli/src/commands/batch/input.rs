@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use rustix::io::ioctl_fionread;
 use torc_client::BATCH_OPERATIONS_MAX;
 
-/// The longest line: a value in base64, and room for the rest.
+/// Maximum line length: the largest value in base64, plus the other fields.
 const LINE_BYTES_MAX: usize = 90 << 20;
 /// A group ends with the line at which it reaches this many bytes.
 const BATCH_BYTES: usize = 512 << 10;
@@ -21,7 +21,7 @@ const LINGER: Duration = Duration::from_millis(5);
 
 pub(super) struct Input {
     reader: BufReader<File>,
-    /// The start of the next line, or all of it.
+    /// The next line, which may be incomplete.
     line: Vec<u8>,
 }
 
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_cut_where_a_request_is_full() {
+    fn input_is_split_at_request_limits() {
         let many = "{}\n".repeat(BATCH_OPERATIONS_MAX + 1);
         assert_eq!(group_sizes(&many), [BATCH_OPERATIONS_MAX, 1]);
         assert_eq!(group_sizes(&("x".repeat(BATCH_BYTES) + "\ny\n")), [1, 1]);

@@ -16,7 +16,7 @@ use crate::support::local::cluster::DURABILITIES;
 use crate::support::output::Output;
 
 pub(super) const CONFLICT_MODES: [&str; 3] = ["lww", "siblings", "linearizable"];
-/// Most threads of a load unless more are asked for.
+/// Maximum default number of load generator threads.
 const WORKERS_DEFAULT_MAX: usize = 8;
 
 #[derive(Debug, Args)]
@@ -123,7 +123,7 @@ pub(crate) enum ArrivalsArg {
 /// Which nodes are driven, and what is done to them meanwhile.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct NodesArgs {
-    // No conflicts with `node`: clap counts what the environment says as given.
+    // Does not conflict with `node`, because clap treats a value from the environment as given.
     /// Start a temporary cluster with this many nodes, and remove it afterwards
     #[arg(long, value_name = "NODES", conflicts_with = "demo", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub(crate) start: Option<u16>,
@@ -142,7 +142,7 @@ pub(crate) struct NodesArgs {
 
 /// How torc is asked.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct AskArgs {
+pub(crate) struct RequestArgs {
     /// Bucket; the keys stay in it [default: default; with --demo, a temporary bucket]
     #[arg(long, short, value_name = "NAME")]
     pub(crate) bucket: Option<String>,
@@ -181,7 +181,7 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) drive: DriveArgs,
     #[command(flatten)]
-    pub(crate) ask: AskArgs,
+    pub(crate) ask: RequestArgs,
     #[command(flatten)]
     pub(crate) nodes: NodesArgs,
     /// Run on a temporary bucket of this conflict mode; needs --start or --demo [default: linearizable for
@@ -260,7 +260,7 @@ pub(crate) struct CompareArgs {
     #[command(flatten)]
     pub(crate) drive: DriveArgs,
     #[command(flatten)]
-    pub(crate) ask: AskArgs,
+    pub(crate) ask: RequestArgs,
     #[command(flatten)]
     pub(crate) report: ReportArgs,
 }

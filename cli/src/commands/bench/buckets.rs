@@ -1,4 +1,4 @@
-//! The buckets of a sweep: one for each number of replicas, made where the nodes are ours.
+//! The buckets of a sweep: one per replication factor, created on demand in a temporary cluster or a demo.
 
 use anyhow::{Context as _, bail};
 use torc_client::{BucketWish, RingBucket, RingView};
@@ -6,20 +6,20 @@ use torc_client::{BucketWish, RingBucket, RingView};
 use super::nodes::Nodes;
 use crate::support::connect;
 use crate::support::errors::Usage;
-use crate::support::local::buckets::{DECIDE_MAX, create, create_of_mode, find, ring};
+use crate::support::local::buckets::{COMMIT_TIMEOUT, create, create_of_mode, find, ring};
 
 pub(crate) const DEFAULT_BUCKET: &str = "default";
 
-/// A bucket for each n, and which of them were made for the sweep.
+/// One bucket per n, and the names of those that the sweep created.
 #[derive(Debug)]
 pub(crate) struct Buckets {
     pub(crate) all: Vec<RingBucket>,
-    made: Vec<String>,
+    created_names: Vec<String>,
 }
 
 impl Buckets {
-    /// Finds a bucket for each n: `given` if it has that n, else `bench-nN`, which is made if it is missing
-    /// and the nodes are a cluster started here or a demo. Without `given` it tries `default`, except on a demo.
+    /// Finds a bucket for each n: `given` if it has that n, otherwise `bench-nN`, which is created if it is missing
+    /// from a temporary cluster or a demo. Without `given` it tries `default`, except on a demo.
     pub(crate) async fn open(
         nodes: &Nodes,
         given: Option<&str>,
@@ -38,14 +38,14 @@ impl Buckets {
         }
         let mut buckets = Self {
             all: Vec::new(),
-            made: Vec::new(),
+            created_names: Vec::new(),
         };
         for &n in wanted {
             let found = find(&ring, given, n).filter(|_| may_use_given);
-            let found = match found.or_else(|| find(&ring, &own_name(n), n)) {
+            let found = match found.or_else(|| find(&ring, &sweep_bucket_name(n), n)) {
                 Some(found) => found,
-                None => match buckets.make(nodes, &ring, given, n).await {
-                    Ok(made) => made,
+                None => match buckets.create_missing(nodes, &ring, given, n).await {
+                    Ok(created) => created,
                     Err(error) => {
                         buckets.close(nodes).await?;
                         return Err(error);
@@ -57,14 +57,14 @@ impl Buckets {
         Ok(buckets)
     }
 
-    async fn make(
+    async fn create_missing(
         &mut self,
         nodes: &Nodes,
         ring: &RingView,
         given: &str,
         n: u16,
     ) -> anyhow::Result<RingBucket> {
-        let name = own_name(n);
+        let name = sweep_bucket_name(n);
         if let Some(other) = ring.buckets.iter().find(|bucket| bucket.name == name) {
             let reason = format!(
                 "bucket `{name}` has n = {}; change it with `torc bucket update {name} -n {n}`",
@@ -79,13 +79,13 @@ impl Buckets {
             );
             bail!(Usage(reason));
         };
-        let wish = BucketWish {
+        let settings = BucketWish {
             n: u8::try_from(n).ok(),
             ..BucketWish::default()
         };
-        // Before it is sent: a request whose answer is lost may have made it.
-        self.made.push(name.clone());
-        create(admins, nodes.running_addresses(), &name, &wish).await
+        // Record the name first: the request may create the bucket even if its response is lost.
+        self.created_names.push(name.clone());
+        create(admins, nodes.running_addresses(), &name, &settings).await
     }
 
     /// Creates a temporary bucket of this conflict mode.
@@ -100,12 +100,12 @@ impl Buckets {
         let created = create_of_mode(admins, nodes.running_addresses(), &name, mode).await;
         let mut buckets = Self {
             all: Vec::new(),
-            made: vec![name],
+            created_names: vec![name],
         };
         match created {
             Ok(bucket) => buckets.all.push(bucket),
             Err(error) => {
-                // The bucket may exist all the same. If it does not, deleting it fails, which is of no interest.
+                // The bucket may exist despite the error. If it does not, the deletion fails, which is harmless.
                 let _ = buckets.close(nodes).await;
                 return Err(error);
             }
@@ -113,18 +113,19 @@ impl Buckets {
         Ok(buckets)
     }
 
-    /// Deletes those that were made.
+    /// Deletes the buckets that were created.
     ///
     /// # Errors
-    /// When one could not be deleted; says how to do it.
+    /// If one cannot be deleted. The message says how to delete it manually.
     pub(crate) async fn close(self, nodes: &Nodes) -> anyhow::Result<()> {
-        // A cluster of the sweep's own is gone in a moment.
-        let stays = !self.made.is_empty() && !matches!(nodes, Nodes::Own(..));
-        let Some(admins) = nodes.admins().filter(|_| stays) else {
+        // A temporary cluster is about to be removed anyway.
+        let needs_cleanup =
+            !self.created_names.is_empty() && !matches!(nodes, Nodes::Temporary(..));
+        let Some(admins) = nodes.admins().filter(|_| needs_cleanup) else {
             return Ok(());
         };
-        let admin = connect::admin(admins, DECIDE_MAX)?;
-        for name in self.made {
+        let admin = connect::admin(admins, COMMIT_TIMEOUT)?;
+        for name in self.created_names {
             admin.delete_bucket(&name).await.with_context(|| {
                 format!("cannot delete the temporary bucket `{name}`; run `torc bucket delete {name} --yes`")
             })?;
@@ -133,6 +134,6 @@ impl Buckets {
     }
 }
 
-fn own_name(n: u16) -> String {
+fn sweep_bucket_name(n: u16) -> String {
     format!("bench-n{n}")
 }

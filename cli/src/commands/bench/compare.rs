@@ -13,9 +13,9 @@ use super::run::{load, measure, probe, target};
 use crate::support::args::DATA_DEFAULT;
 use crate::support::errors::Usage;
 use crate::support::output;
-use crate::support::signals::Stops;
+use crate::support::signals::StopSignals;
 
-/// Targets of one comparison.
+/// Maximum number of targets in a comparison.
 const TARGETS_MAX: usize = 16;
 
 /// Its JSON is an interface.
@@ -41,12 +41,12 @@ pub(crate) async fn run(args: &CompareArgs, environment: &Environment) -> anyhow
             })
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
-    // Nobody's load begins before all are known to be there.
+    // Check that all targets respond before loading any.
     for target in &mut targets {
         target.server.durability.clone_from(&args.durability);
         probe(target, &workload, &args.drive).await?;
     }
-    let mut stops = Stops::new()?;
+    let mut signals = StopSignals::new()?;
     let mut compared = Compared {
         targets: Vec::new(),
     };
@@ -54,9 +54,9 @@ pub(crate) async fn run(args: &CompareArgs, environment: &Environment) -> anyhow
         let loaded = if args.workload.no_load {
             None
         } else {
-            Some(load(&plan, target, &workload, &mut stops).await?)
+            Some(load(&plan, target, &workload, &mut signals).await?)
         };
-        let measured = measure(target.kind.name(), &plan, target, &workload, &mut stops).await?;
+        let measured = measure(target.kind.name(), &plan, target, &workload, &mut signals).await?;
         let result = RunResult::of((target, &workload, &plan), loaded.as_ref(), &measured);
         let stopped = result.stopped;
         compared.targets.push(result);

@@ -10,7 +10,7 @@ use torc_loadtest::report::{Environment, Page, RUN_COLUMNS, RunResult, Totals, n
 use torc_loadtest::target::{Asking, Failure, Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Kind, Workload};
 
-use super::args::{AskArgs, DriveArgs, RunArgs, plan, workload};
+use super::args::{DriveArgs, RequestArgs, RunArgs, plan, workload};
 use super::buckets::{Buckets, DEFAULT_BUCKET};
 use super::nodes::{Nodes, wait_ready};
 use super::report::report;
@@ -19,7 +19,7 @@ use crate::support::connect;
 use crate::support::errors::{REFUSED, Unreachable, Usage, refusal_code};
 use crate::support::local::control::Action;
 use crate::support::output;
-use crate::support::signals::Stops;
+use crate::support::signals::StopSignals;
 
 pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
     let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
@@ -39,10 +39,10 @@ pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Re
             "--kill-after ({after:?}) must be less than --duration ({duration:?})"
         )));
     }
-    let mut stops = Stops::new()?;
-    let mut nodes = Nodes::open(&args.nodes, &mut stops).await?;
-    let result = with_bucket(args, &plan, &workload, &mut nodes, &mut stops).await;
-    let closed = nodes.close(&mut stops).await;
+    let mut signals = StopSignals::new()?;
+    let mut nodes = Nodes::open(&args.nodes, &mut signals).await?;
+    let result = with_bucket(args, &plan, &workload, &mut nodes, &mut signals).await;
+    let closed = nodes.close(&mut signals).await;
     let result = result?;
     closed?;
     let title = format!("torc bench: {}", workload.name);
@@ -52,10 +52,10 @@ pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Re
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if there were operations and all of them failed. The commonest failure decides the exit code.
+/// Fails if there were operations and all of them failed. The most common failure decides the exit code.
 fn require_a_success(totals: &Totals) -> anyhow::Result<()> {
-    let commonest = totals.failures.iter().max_by_key(|(_, count)| **count);
-    let Some((&failure, count)) = commonest.filter(|_| totals.errors == totals.operations) else {
+    let most_common = totals.failures.iter().max_by_key(|(_, count)| **count);
+    let Some((&failure, count)) = most_common.filter(|_| totals.errors == totals.operations) else {
         return Ok(());
     };
     let total = totals.operations;
@@ -94,27 +94,27 @@ async fn with_bucket(
     plan: &Plan,
     workload: &Arc<Workload>,
     nodes: &mut Nodes,
-    stops: &mut Stops,
+    signals: &mut StopSignals,
 ) -> anyhow::Result<RunResult> {
     let Some(mode) = temporary_mode(args, workload, nodes) else {
-        return with_nodes(args, &args.ask, plan, workload, nodes, stops).await;
+        return with_nodes(args, &args.ask, plan, workload, nodes, signals).await;
     };
     let buckets = Buckets::of_mode(nodes, mode).await?;
-    let ask = AskArgs {
+    let ask = RequestArgs {
         bucket: Some(buckets.all[0].name.clone()),
         ..args.ask.clone()
     };
-    let result = with_nodes(args, &ask, plan, workload, nodes, stops).await;
+    let result = with_nodes(args, &ask, plan, workload, nodes, signals).await;
     buckets.close(nodes).await.and(result)
 }
 
 async fn with_nodes(
     args: &RunArgs,
-    ask: &AskArgs,
+    ask: &RequestArgs,
     plan: &Plan,
     workload: &Arc<Workload>,
     nodes: &mut Nodes,
-    stops: &mut Stops,
+    signals: &mut StopSignals,
 ) -> anyhow::Result<RunResult> {
     let victim = args.kill_after.and_then(|_| nodes.killable());
     if args.kill_after.is_some() && victim.is_none() {
@@ -132,14 +132,14 @@ async fn with_nodes(
     let loaded = if args.workload.no_load {
         None
     } else {
-        Some(load(plan, &target, workload, stops).await?)
+        Some(load(plan, &target, workload, signals).await?)
     };
     let after = plan.warm_up + args.kill_after.unwrap_or_default();
 
-    let measure = measure("run", plan, &target, workload, stops);
+    let measure = measure("run", plan, &target, workload, signals);
     let measured = match victim {
         None => measure.await?,
-        Some(node) => with_trouble(nodes, node, after, args.return_after, measure).await?,
+        Some(node) => with_outage(nodes, node, after, args.return_after, measure).await?,
     };
     Ok(RunResult::of(
         (&target, workload, plan),
@@ -148,10 +148,10 @@ async fn with_nodes(
     ))
 }
 
-/// The target, with the nodes' addresses unless it has its own.
+/// Builds the target. It uses the nodes' addresses unless `spec` has its own.
 pub(crate) fn target(
     spec: &TargetSpec,
-    ask: &AskArgs,
+    ask: &RequestArgs,
     drive: &DriveArgs,
     addresses: impl FnOnce() -> Vec<String>,
 ) -> anyhow::Result<Target> {
@@ -185,12 +185,12 @@ pub(crate) async fn probe(
     Ok(())
 }
 
-/// The load phase.
+/// Runs the load phase.
 pub(crate) async fn load(
     plan: &Plan,
     target: &Target,
     workload: &Arc<Workload>,
-    stops: &mut Stops,
+    signals: &mut StopSignals,
 ) -> anyhow::Result<Measured> {
     let end = End::Operations(workload.records);
     let (plan, target, workload) = (plan.clone(), target.clone(), Arc::clone(workload));
@@ -198,7 +198,7 @@ pub(crate) async fn load(
         let loaded = drive::load(&plan, &target, &workload, progress);
         (loaded, progress.is_stopped())
     };
-    let (loaded, stopped) = watch("load", end, stops, work).await?;
+    let (loaded, stopped) = watch("load", end, signals, work).await?;
     let loaded = loaded?;
     if stopped {
         bail!("interrupted during the load phase");
@@ -206,23 +206,22 @@ pub(crate) async fn load(
     Ok(loaded)
 }
 
-/// The measured phase.
+/// Runs the measured phase.
 pub(crate) async fn measure(
     name: &str,
     plan: &Plan,
     target: &Target,
     workload: &Arc<Workload>,
-    stops: &mut Stops,
+    signals: &mut StopSignals,
 ) -> anyhow::Result<Measured> {
     let end = End::Time(plan.warm_up + plan.duration);
     let (plan, target, workload) = (plan.clone(), target.clone(), Arc::clone(workload));
     let work = move |progress: &drive::Progress| drive::run(&plan, &target, &workload, progress);
-    Ok(watch(name, end, stops, work).await??)
+    Ok(watch(name, end, signals, work).await??)
 }
 
-/// Does `work` while a node is killed and, after a while, returns. A node that is still dead when the work
-/// ends is started again all the same.
-pub(crate) async fn with_trouble<T>(
+/// Runs `work` while a node is killed and later restarted. If the work ends first, the node is still restarted.
+pub(crate) async fn with_outage<T>(
     nodes: &mut Nodes,
     node: u16,
     kill_after: Duration,
@@ -238,7 +237,7 @@ pub(crate) async fn with_trouble<T>(
         () = tokio::time::sleep(kill_after) => {}
     }
     nodes.act(Action::Kill, node).await?;
-    let rest = async {
+    let downtime = async {
         match return_after {
             Some(time) => tokio::time::sleep(time).await,
             None => std::future::pending().await,
@@ -246,7 +245,7 @@ pub(crate) async fn with_trouble<T>(
     };
     let early = tokio::select! {
         done = &mut work => Some(done),
-        () = rest => None,
+        () = downtime => None,
     };
     let admin = nodes.act(Action::Restart, node).await?;
     let ready = wait_ready(&admin);

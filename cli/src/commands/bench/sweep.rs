@@ -16,45 +16,45 @@ use torc_loadtest::staleness::{self, Staleness, StalenessPlan};
 use torc_loadtest::target::{Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Choice, Workload};
 
-use super::args::{AskArgs, CONFLICT_MODES, SweepArgs, plan, workload};
+use super::args::{CONFLICT_MODES, RequestArgs, SweepArgs, plan, workload};
 use super::buckets::{Buckets, DEFAULT_BUCKET};
 use super::nodes::Nodes;
 use super::report::report;
-use super::run::{load, measure, probe, target, with_trouble};
+use super::run::{load, measure, probe, target, with_outage};
 use super::watch::{End, watch};
 use crate::support::errors::success_if;
 use crate::support::output;
-use crate::support::signals::Stops;
+use crate::support::signals::StopSignals;
 
-/// Time that probes may take for each thousand of them, besides half a minute.
+/// Time allowed per 1,000 staleness probes, in addition to a fixed 30 s.
 const PROBE_TIME: Duration = Duration::from_secs(1);
 
-/// What a combination is measured with.
-struct Bed<'a> {
+/// The state of a running sweep.
+struct Sweep<'a> {
     args: &'a SweepArgs,
     plan: Plan,
     workload: Arc<Workload>,
     nodes: Nodes,
-    stops: Stops,
-    /// What staleness is measured through; nothing where it is left out.
-    probed: Option<Arc<[Address]>>,
+    signals: StopSignals,
+    /// The addresses for staleness probes; `None` if they are skipped.
+    probe_addresses: Option<Arc<[Address]>>,
 }
 
 pub(crate) async fn run(args: &SweepArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
     let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
     plan.check()?;
-    let mut stops = Stops::new()?;
-    let nodes = Nodes::open(&args.nodes, &mut stops).await?;
-    let mut bed = Bed {
+    let mut signals = StopSignals::new()?;
+    let nodes = Nodes::open(&args.nodes, &mut signals).await?;
+    let mut sweep = Sweep {
         args,
         plan,
         workload,
         nodes,
-        stops,
-        probed: None,
+        signals,
+        probe_addresses: None,
     };
-    let result = bed.sweep().await;
-    let closed = bed.nodes.close(&mut bed.stops).await;
+    let result = sweep.run().await;
+    let closed = sweep.nodes.close(&mut sweep.signals).await;
     let result = result?;
     closed?;
     let page = || result.page(environment);
@@ -82,13 +82,13 @@ fn print(result: &SweepResult) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Bed<'_> {
-    async fn sweep(&mut self) -> anyhow::Result<SweepResult> {
+impl Sweep<'_> {
+    async fn run(&mut self) -> anyhow::Result<SweepResult> {
         // Checks the addresses before anything is sent to them.
         let given = self.args.bucket.as_deref();
         self.target(given.unwrap_or(DEFAULT_BUCKET), None)?;
         let buckets = Buckets::open(&self.nodes, given, &self.args.n).await?;
-        let result = self.all(&buckets.all).await;
+        let result = self.all_combinations(&buckets.all).await;
         let closed = buckets.close(&self.nodes).await;
         let mut result = result?;
         closed?;
@@ -131,13 +131,13 @@ impl Bed<'_> {
             ..(*self.workload).clone()
         });
         let target = self.target(bucket, None)?;
-        load(&self.plan, &target, &workload, &mut self.stops).await?;
-        let measured = measure(conflict, &self.plan, &target, &workload, &mut self.stops).await?;
+        load(&self.plan, &target, &workload, &mut self.signals).await?;
+        let measured = measure(conflict, &self.plan, &target, &workload, &mut self.signals).await?;
         let stopped = RunResult::of((&target, &workload, &self.plan), None, &measured).stopped;
         Ok((!stopped).then(|| PhaseResult::of(&measured)))
     }
 
-    async fn all(&mut self, buckets: &[RingBucket]) -> anyhow::Result<SweepResult> {
+    async fn all_combinations(&mut self, buckets: &[RingBucket]) -> anyhow::Result<SweepResult> {
         let mut result = SweepResult {
             addresses: self.nodes.addresses(),
             server: self.nodes.server(&self.args.nodes),
@@ -160,9 +160,9 @@ impl Bed<'_> {
             let (reads, writes) = (quorums(&self.args.r), quorums(&self.args.w));
             let mut all = self.target(&bucket.name, None)?;
             probe(&mut all, &self.workload, &self.args.drive).await?;
-            self.probed = self.probed_through(&all).await;
+            self.probe_addresses = self.find_probe_addresses(&all).await;
             if !self.args.workload.no_load {
-                load(&self.plan, &all, &self.workload, &mut self.stops).await?;
+                load(&self.plan, &all, &self.workload, &mut self.signals).await?;
             }
             for r in &reads {
                 for w in &writes {
@@ -182,8 +182,8 @@ impl Bed<'_> {
         Ok(result)
     }
 
-    /// Whoever reads its own writes sees no staleness: it takes several nodes.
-    async fn probed_through(&self, target: &Target) -> Option<Arc<[Address]>> {
+    /// Returns the addresses for staleness probes. A node always sees its own writes, so this needs several nodes.
+    async fn find_probe_addresses(&self, target: &Target) -> Option<Arc<[Address]>> {
         if self.args.probes == 0 {
             return None;
         }
@@ -201,7 +201,7 @@ impl Bed<'_> {
 
     fn target(&self, bucket: &str, quorums: Option<(u16, u16)>) -> anyhow::Result<Target> {
         let count = |count: u16| u8::try_from(count).map_or(Quorum::All, Quorum::Count);
-        let ask = AskArgs {
+        let ask = RequestArgs {
             bucket: Some(bucket.to_owned()),
             r: quorums.map(|(r, _)| count(r)),
             w: quorums.map(|(_, w)| count(w)),
@@ -213,7 +213,7 @@ impl Bed<'_> {
         target(&spec, &ask, &self.args.drive, || self.nodes.addresses())
     }
 
-    /// Measures one combination; nothing when it was stopped in the middle.
+    /// Measures one combination; `None` if it was interrupted.
     async fn combination(
         &mut self,
         target: &Target,
@@ -222,7 +222,8 @@ impl Bed<'_> {
         w: u16,
     ) -> anyhow::Result<Option<Combination>> {
         let name = format!("n={n} r={r} w={w}");
-        let measured = measure(&name, &self.plan, target, &self.workload, &mut self.stops).await?;
+        let measured =
+            measure(&name, &self.plan, target, &self.workload, &mut self.signals).await?;
         let run = RunResult::of((target, &self.workload, &self.plan), None, &measured);
         if run.stopped {
             return Ok(None);
@@ -248,13 +249,13 @@ impl Bed<'_> {
         }))
     }
 
-    /// `Some(None)` where it is not wanted.
+    /// Measures staleness; `Some(None)` if it is skipped, and `None` if it was interrupted.
     async fn staleness(
         &mut self,
         target: &Target,
         name: &str,
     ) -> anyhow::Result<Option<Option<Staleness>>> {
-        let Some(addresses) = self.probed.clone() else {
+        let Some(addresses) = self.probe_addresses.clone() else {
             return Ok(Some(None));
         };
         let probes = self.args.probes;
@@ -275,7 +276,8 @@ impl Bed<'_> {
             let found = staleness::measure(&plan, &target, progress);
             (found, progress.is_stopped())
         };
-        let (found, stopped) = watch(name, End::Operations(probes), &mut self.stops, work).await?;
+        let (found, stopped) =
+            watch(name, End::Operations(probes), &mut self.signals, work).await?;
         Ok((!stopped).then_some(Some(found?)))
     }
 
@@ -296,18 +298,18 @@ impl Bed<'_> {
                 return Ok(Some(None));
             }
         };
-        let (kill, back) = (self.args.kill_after, self.args.return_after);
+        let (kill, downtime) = (self.args.kill_after, self.args.return_after);
         let mut plan = self.plan.clone();
         plan.pace = pace;
-        plan.duration = kill + back + self.args.after_return;
+        plan.duration = kill + downtime + self.args.after_return;
         let after = plan.warm_up + kill;
-        let measure = measure(name, &plan, target, &self.workload, &mut self.stops);
-        let measured = with_trouble(&mut self.nodes, victim, after, Some(back), measure).await?;
+        let measure = measure(name, &plan, target, &self.workload, &mut self.signals);
+        let measured = with_outage(&mut self.nodes, victim, after, Some(downtime), measure).await?;
         let result = RunResult::of((target, &self.workload, &plan), None, &measured);
         if result.stopped {
             return Ok(None);
         }
-        let (killed, returned) = (kill.as_secs_f64(), (kill + back).as_secs_f64());
+        let (killed, returned) = (kill.as_secs_f64(), (kill + downtime).as_secs_f64());
         Ok(Some(Some(Outage::of(result, (killed, returned)))))
     }
 }

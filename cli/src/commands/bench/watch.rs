@@ -1,4 +1,4 @@
-//! Runs a load on threads of its own and shows how far it is.
+//! Runs a load on separate threads and shows its progress.
 
 use std::io::{self, IsTerminal as _};
 use std::sync::Arc;
@@ -9,49 +9,49 @@ use indicatif::{ProgressBar, ProgressStyle};
 use torc_loadtest::drive::Progress;
 
 use crate::support::output;
-use crate::support::signals::Stops;
+use crate::support::signals::StopSignals;
 
-/// How often the bar moves.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Refresh interval of the progress bar.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What is waited for, and its end: so many operations, or a time.
+/// The end of a phase: a number of operations, or a duration.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum End {
     Operations(u64),
     Time(Duration),
 }
 
-/// Ends a load that nobody waits for any more: its threads would go on, and keep the process from ending.
-struct Awaited(Arc<Progress>);
+/// Stops the load when dropped. Its threads would otherwise keep running, and prevent the process from exiting.
+struct StopOnDrop(Arc<Progress>);
 
-impl Drop for Awaited {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.stop();
     }
 }
 
-/// Does `work`, which blocks, and shows its progress under a name. A signal ends it early.
+/// Runs the blocking `work`, and shows its progress under `name`. A signal stops it early.
 pub(crate) async fn watch<T: Send + 'static>(
     name: &str,
     end: End,
-    stops: &mut Stops,
+    signals: &mut StopSignals,
     work: impl FnOnce(&Progress) -> T + Send + 'static,
 ) -> anyhow::Result<T> {
-    let awaited = Awaited(Arc::default());
-    let progress = &awaited.0;
+    let guard = StopOnDrop(Arc::default());
+    let progress = &guard.0;
     let shared = Arc::clone(progress);
     let mut work = tokio::task::spawn_blocking(move || work(&shared));
     let bar = bar(name, end);
     let begin = std::time::Instant::now();
-    let mut look = tokio::time::interval(LOOK_EVERY);
+    let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
     loop {
         tokio::select! {
             done = &mut work => {
                 bar.finish_and_clear();
                 return done.context("the load generator panicked");
             }
-            () = stops.wait(), if !progress.is_stopped() => progress.stop(),
-            _ = look.tick() => {
+            () = signals.wait(), if !progress.is_stopped() => progress.stop(),
+            _ = refresh.tick() => {
                 let at = match end {
                     End::Operations(_) => progress.done(),
                     End::Time(_) => begin.elapsed().as_millis() as u64,
@@ -95,22 +95,24 @@ mod tests {
     const WAIT_MAX: Duration = Duration::from_secs(20);
 
     #[tokio::test]
-    async fn a_load_that_nobody_waits_for_any_more_ends() {
-        let mut stops = Stops::new().expect("signals");
+    async fn dropping_the_watch_stops_the_load() {
+        let mut signals = StopSignals::new().expect("signals");
         let (begun, has_begun) = tokio::sync::oneshot::channel();
-        let (ended, how) = mpsc::channel();
+        let (ended, was_stopped) = mpsc::channel();
         let work = move |progress: &Progress| {
             let end = Instant::now() + WAIT_MAX;
-            begun.send(()).expect("somebody waits");
+            begun.send(()).expect("the receiver is alive");
             while !progress.is_stopped() && Instant::now() < end {
                 std::thread::yield_now();
             }
-            ended.send(progress.is_stopped()).expect("somebody waits");
+            ended
+                .send(progress.is_stopped())
+                .expect("the receiver is alive");
         };
         tokio::select! {
-            _ = watch("load", End::Time(WAIT_MAX), &mut stops, work) => panic!("it ended by itself"),
+            _ = watch("load", End::Time(WAIT_MAX), &mut signals, work) => panic!("the load ended before it was dropped"),
             begun = has_begun => begun.expect("begun"),
         }
-        assert_eq!(how.recv_timeout(WAIT_MAX * 2), Ok(true));
+        assert_eq!(was_stopped.recv_timeout(WAIT_MAX * 2), Ok(true));
     }
 }

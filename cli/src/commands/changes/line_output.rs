@@ -84,7 +84,7 @@ fn append(file: &mut File, lines: &[u8]) -> io::Result<()> {
     };
     let tail = lines[..written].iter().rev();
     let incomplete = tail.take_while(|&&byte| byte != b'\n').count() as u64;
-    // The write's error is the one to report.
+    // Report the write error rather than this one.
     let _ = remove_tail(file, incomplete);
     Err(error)
 }

@@ -114,7 +114,7 @@ pub(crate) enum DemoCommand {
     Leave(DemoNode),
     /// Run a scenario on a separate cluster: under load, join, kill, restart and decommission nodes, then check for
     /// lost writes
-    JoinLeave(ShowArgs),
+    JoinLeave(ScenarioArgs),
     /// Run a scenario on a separate cluster: under load, cut off a region and reconnect it, then check every region
     /// for lost writes
     RegionOutage(OutageArgs),
@@ -131,7 +131,7 @@ pub(crate) enum DemoCommand {
 
 /// The show.
 #[derive(Debug, Args)]
-pub(crate) struct ShowArgs {
+pub(crate) struct ScenarioArgs {
     /// Initial number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=15))]
     pub(crate) nodes: u16,
@@ -166,7 +166,7 @@ pub(crate) struct OutageArgs {
     #[arg(long, value_name = "REGION")]
     pub(crate) cut: Option<String>,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) show: ScenarioArgs,
 }
 
 /// Which demo is meant.
@@ -190,7 +190,7 @@ pub(crate) struct DemoNode {
     pub(crate) target: DemoTarget,
 }
 
-/// The number of a demo's node, which may be given as its name.
+/// Parses a demo node's number or name.
 fn demo_node(text: &str) -> Result<u16, &'static str> {
     let number = text.strip_prefix("node-").unwrap_or(text);
     number
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_demos_node_is_named_by_number_or_name() {
+    fn demo_node_accepts_number_or_name() {
         assert_eq!((demo_node("3"), demo_node("node-3")), (Ok(3), Ok(3)));
         assert!(demo_node("nod3").is_err() && demo_node("").is_err());
     }

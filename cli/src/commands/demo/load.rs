@@ -1,4 +1,4 @@
-//! A gentle load, so that there is something to see while nodes are killed.
+//! A light background load, which makes the effect of killing nodes visible.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use torc_client::{Client, ClientConfig, ReadOptions, WriteOptions, plural};
 
 use crate::support::output;
 
-/// Time between requests: fifty a second.
-const PACE: Duration = Duration::from_millis(20);
-/// Time between lines about it.
-const REPORT: Duration = Duration::from_secs(10);
-/// Keys that are written and read.
+/// Interval between requests: 50 per second.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval between status lines.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of keys that are written and read.
 const KEYS: u32 = 1_000;
 
-/// A load under way.
+/// A running load.
 #[derive(Debug)]
 pub(crate) struct Load {
     task: JoinHandle<()>,
@@ -32,16 +32,16 @@ pub(crate) fn start(addresses: &[String]) -> anyhow::Result<Load> {
 impl Load {
     pub(crate) async fn stop(self) {
         self.task.abort();
-        // It was told to end, which is what this error says.
+        // The error only reports the cancellation.
         let _ = self.task.await;
     }
 }
 
 async fn run(client: Client) {
     let (mut done, mut failed) = (0_u64, 0_u64);
-    let mut pace = tokio::time::interval(PACE);
+    let mut pace = tokio::time::interval(REQUEST_INTERVAL);
     pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut report = tokio::time::interval(REPORT);
+    let mut report = tokio::time::interval(REPORT_INTERVAL);
     report.tick().await;
     loop {
         tokio::select! {
@@ -50,14 +50,14 @@ async fn run(client: Client) {
                 done += 1;
             }
             _ = report.tick() => {
-                // A closed standard output ends the demo elsewhere.
+                // The demo detects a closed standard output elsewhere.
                 let _ = output::line(format!("load: {}, {failed} failed", plural(done, "request")));
             }
         }
     }
 }
 
-/// Half writes, half reads, one after the other: a slow cluster gets less of it.
+/// Sends a write or a read, with equal probability. Requests are sequential, so a slow cluster gets fewer.
 async fn request(client: &Client) -> Result<(), torc_client::Error> {
     let key = format!("load/{}", rand::random_range(0..KEYS));
     if rand::random() {

@@ -15,8 +15,8 @@ use tokio::time::MissedTickBehavior;
 
 use self::args::{DemoArgs, DemoCommand};
 use crate::support::local::cluster::Cluster;
-use crate::support::local::control::{Action, Control, Order, Request};
-use crate::support::signals::Stops;
+use crate::support::local::control::{Action, ControlRequest, ControlSocket, PendingRequest};
+use crate::support::signals::StopSignals;
 use crate::support::{output, runtime};
 
 /// Name and conflict mode of the buckets of a new demo. `default` exists already, so it comes first: a node that
@@ -28,8 +28,8 @@ const BUCKETS: &[(&str, &str)] = &[
 ];
 /// The buckets of the Redis databases 0 and 1.
 const RESP_BUCKETS: &str = "atomic,default";
-/// How often nodes that ended by themselves are looked for.
-const LOOK: Duration = Duration::from_millis(250);
+/// Interval between checks for nodes that have exited.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let runtime = runtime::build(&mut Builder::new_current_thread())?;
@@ -56,7 +56,7 @@ pub(crate) fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn demo(args: &DemoArgs) -> anyhow::Result<ExitCode> {
-    let mut stops = Stops::new().context("cannot listen for signals")?;
+    let mut signals = StopSignals::new().context("cannot listen for signals")?;
     let keep = args.keep.as_deref();
     let regions = args.wan.region_of_each_node(args.nodes)?;
     let nodes = if regions.is_empty() {
@@ -67,48 +67,48 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let mut cluster = Cluster::plan(nodes, args.base_port, &args.durability, keep)?;
     cluster.plan_regions(&regions, args.wan.link())?;
     cluster.plan_resp(RESP_BUCKETS)?;
-    let mut control = Control::open()?;
-    cluster.start(BUCKETS, &mut stops).await?;
-    cluster.remember()?;
+    let mut control = ControlSocket::open()?;
+    cluster.start(BUCKETS, &mut signals).await?;
+    cluster.save()?;
     output::raw(text::welcome(&cluster).as_bytes())?;
     let load = args
         .load
         .then(|| load::start(&cluster.data_addresses()))
         .transpose()?;
-    let result = serve(&mut cluster, &mut control, &mut stops).await;
+    let result = serve(&mut cluster, &mut control, &mut signals).await;
     if let Some(load) = load {
         load.stop().await;
     }
     output::line("stopping ...").ok();
-    cluster.stop(&mut stops).await;
+    cluster.stop(&mut signals).await;
     drop(control);
     cluster.home.close()?;
     output::line(text::farewell(&cluster.home)).ok();
     result.map(|()| ExitCode::SUCCESS)
 }
 
-/// Until a signal: carries out what second terminals ask for, and says when a node has ended by itself.
+/// Executes requests from other terminals, and reports nodes that exit, until a stop signal arrives.
 async fn serve(
     cluster: &mut Cluster,
-    control: &mut Control,
-    stops: &mut Stops,
+    control: &mut ControlSocket,
+    signals: &mut StopSignals,
 ) -> anyhow::Result<()> {
-    let mut look = tokio::time::interval(LOOK);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut exit_poll = tokio::time::interval(EXIT_POLL_INTERVAL);
+    exit_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            () = stops.wait() => return Ok(()),
-            order = control.next() => {
-                let Order { request, reply } = order;
-                // Whoever asked may have gone meanwhile.
-                let _ = reply.send(cluster.carry_out(&request).await);
-                if matches!(request, Request::Add { .. }) {
-                    cluster.remember()?;
+            () = signals.wait() => return Ok(()),
+            pending = control.next() => {
+                let PendingRequest { request, reply } = pending;
+                // The requester may have disconnected.
+                let _ = reply.send(cluster.execute(&request).await);
+                if matches!(request, ControlRequest::Add { .. }) {
+                    cluster.save()?;
                 }
             }
-            _ = look.tick() => {
-                for ended in cluster.look() {
-                    output::line(ended)?;
+            _ = exit_poll.tick() => {
+                for message in cluster.poll_exits() {
+                    output::line(message)?;
                 }
             }
         }

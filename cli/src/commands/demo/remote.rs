@@ -8,23 +8,25 @@ use torc_client::{Admin, Change};
 
 use super::args::{DemoNode, DemoTarget};
 use crate::support::errors::Unreachable;
-use crate::support::local::control::{Action, NodeView, Reply, Request, ask};
+use crate::support::local::control::{
+    Action, ControlReply, ControlRequest, NodeView, send_request,
+};
 use crate::support::local::cut;
 use crate::support::local::node::ENDED;
 use crate::support::output::{self, Output};
 use crate::support::progress::Progress;
 use crate::support::ring_change::{self, describe};
 
-/// Time for a node that was started again to be ready.
-const READY_MAX: Duration = Duration::from_secs(60);
-/// Time for the share of a node that joins to move.
-const JOIN_MAX: Duration = Duration::from_secs(600);
-/// Time for one answer while a node leaves.
-const LEAVE_ASK_MAX: Duration = Duration::from_secs(15);
+/// Timeout for a restarted node to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a joining node to receive its data.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout of one admin request while a node joins or leaves.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 async fn nodes(target: &DemoTarget) -> anyhow::Result<Vec<NodeView>> {
-    match ask(target.demo, &Request::List).await? {
-        Reply::Nodes { nodes } => Ok(nodes),
+    match send_request(target.demo, &ControlRequest::List).await? {
+        ControlReply::Nodes { nodes } => Ok(nodes),
         _ => bail!(
             "unexpected response from the demo: expected its node list; is it the same torc version?"
         ),
@@ -56,21 +58,22 @@ pub(crate) async fn list(target: &DemoTarget) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// `torc demo kill` and the like. A restart waits until the node is ready.
+/// `torc demo kill`, `pause`, `resume` and `restart`. A restart waits until the node is ready.
 pub(crate) async fn act(action: Action, args: &DemoNode) -> anyhow::Result<ExitCode> {
-    let request = Request::Act {
+    let request = ControlRequest::Act {
         action,
         node: args.node,
     };
-    order(&args.target, &request, action == Action::Restart).await
+    execute(&args.target, &request, action == Action::Restart).await
 }
 
-/// `torc demo add`. Waits until the node has joined and has its share, so that the next change can begin.
+/// `torc demo add`. Waits until the node has joined and received its data, so that the next change can begin.
 pub(crate) async fn add(region: Option<String>, target: &DemoTarget) -> anyhow::Result<ExitCode> {
-    let (message, admin) = done(ask(target.demo, &Request::Add { region }).await?)?;
+    let (message, admin) =
+        expect_done(send_request(target.demo, &ControlRequest::Add { region }).await?)?;
     wait_ready(target, &message, &admin).await?;
     wait_joined(&message, admin).await?;
-    say(
+    print_done(
         target,
         &format!("{message}; it has received its share of the ring"),
     )
@@ -80,20 +83,20 @@ pub(crate) async fn add(region: Option<String>, target: &DemoTarget) -> anyhow::
 pub(crate) async fn leave(args: &DemoNode) -> anyhow::Result<ExitCode> {
     let nodes = nodes(&args.target).await?;
     let count = nodes.len();
-    let is_meant = |node: &&NodeView| node.node == usize::from(args.node);
-    let leaver = nodes.iter().find(is_meant).with_context(|| {
+    let is_leaver = |node: &&NodeView| node.node == usize::from(args.node);
+    let leaver = nodes.iter().find(is_leaver).with_context(|| {
         format!(
             "node {} does not exist; this demo has nodes 1 to {count}",
             args.node
         )
     })?;
-    // Not the leaver: it stops when it has left, and could not say so any more.
+    // Exclude the leaving node: it exits once it has left, so it cannot report completion.
     let others = nodes
         .iter()
-        .filter(|node| !is_meant(node) && node.pid.is_some())
+        .filter(|node| !is_leaver(node) && node.pid.is_some())
         .map(|node| node.admin.clone())
         .collect();
-    let admin = Admin::new(others, LEAVE_ASK_MAX)
+    let admin = Admin::new(others, ADMIN_TIMEOUT)
         .context("no other node is running to take over the data")?;
     let change = Change::Leave {
         node: leaver.name.clone(),
@@ -116,68 +119,72 @@ pub(crate) async fn partition(groups: &str, target: &DemoTarget) -> anyhow::Resu
             .filter(|node| node.region.as_deref() == Some(region));
         members.map(|node| node.node as u16).collect()
     })?;
-    order(target, &Request::Partition { groups }, false).await
+    execute(target, &ControlRequest::Partition { groups }, false).await
 }
 
 /// `torc demo heal`.
 pub(crate) async fn heal(target: &DemoTarget) -> anyhow::Result<ExitCode> {
     let groups = Vec::new();
-    order(target, &Request::Partition { groups }, false).await
+    execute(target, &ControlRequest::Partition { groups }, false).await
 }
 
-/// Has it done, and waits until the node that it was done to is ready, if that is wanted.
-async fn order(target: &DemoTarget, request: &Request, wait: bool) -> anyhow::Result<ExitCode> {
-    let (message, admin) = done(ask(target.demo, request).await?)?;
+/// Sends a request to the demo. With `wait`, also waits until the affected node is ready.
+async fn execute(
+    target: &DemoTarget,
+    request: &ControlRequest,
+    wait: bool,
+) -> anyhow::Result<ExitCode> {
+    let (message, admin) = expect_done(send_request(target.demo, request).await?)?;
     if !wait {
-        return say(target, &message);
+        return print_done(target, &message);
     }
     wait_ready(target, &message, &admin).await?;
-    say(target, &format!("{message}; it is ready"))
+    print_done(target, &format!("{message}; it is ready"))
 }
 
-/// What was done, and the admin address of the node that it was done to.
-fn done(reply: Reply) -> anyhow::Result<(String, String)> {
+/// Returns the message and the affected node's admin address from a successful reply.
+fn expect_done(reply: ControlReply) -> anyhow::Result<(String, String)> {
     match reply {
-        Reply::Done { message, admin } => Ok((message, admin)),
-        Reply::Refused { reason } => bail!(reason),
-        Reply::Nodes { .. } => {
+        ControlReply::Done { message, admin } => Ok((message, admin)),
+        ControlReply::Refused { reason } => bail!(reason),
+        ControlReply::Nodes { .. } => {
             bail!("unexpected response from the demo; is it the same torc version?")
         }
     }
 }
 
-fn say(target: &DemoTarget, message: &str) -> anyhow::Result<ExitCode> {
+fn print_done(target: &DemoTarget, message: &str) -> anyhow::Result<ExitCode> {
     target
         .output
         .print(&serde_json::json!({ "done": message }), message)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Until no change of the ring runs any more.
+/// Waits until no ring change is running.
 async fn wait_joined(message: &str, admin: String) -> anyhow::Result<()> {
-    let admin = Admin::new(vec![admin], LEAVE_ASK_MAX)?;
+    let admin = Admin::new(vec![admin], ADMIN_TIMEOUT)?;
     let began = Instant::now();
     let mut progress = Progress::new();
     loop {
         match admin.change().await {
-            Ok(seen) if seen.is_idle() => return Ok(()),
-            Ok(seen) => progress.say(&describe(&seen)),
-            // Busy, or gone: the end of the time tells.
+            Ok(change) if change.is_idle() => return Ok(()),
+            Ok(change) => progress.show(&describe(&change)),
+            // The node is busy or down; retry until the timeout.
             Err(_) => {}
         }
-        if began.elapsed() >= JOIN_MAX {
+        if began.elapsed() >= JOIN_TIMEOUT {
             bail!(Unreachable(format!(
                 "{message}, but its data is still being transferred after {} s; `torc ring \
                  follow` shows the progress",
-                JOIN_MAX.as_secs()
+                JOIN_TIMEOUT.as_secs()
             )));
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// Where the log is of the node of that admin address, if its process has ended by itself.
-async fn ended(target: &DemoTarget, address: &str) -> Option<String> {
+/// Returns the log path of the node with this admin address, if its process has exited by itself.
+async fn log_if_exited(target: &DemoTarget, address: &str) -> Option<String> {
     let nodes = nodes(target).await.ok()?;
     let node = nodes.into_iter().find(|node| node.admin == address)?;
     (node.state == ENDED).then_some(node.log)
@@ -185,14 +192,14 @@ async fn ended(target: &DemoTarget, address: &str) -> Option<String> {
 
 async fn wait_ready(target: &DemoTarget, message: &str, address: &str) -> anyhow::Result<()> {
     let admin = Admin::new(vec![address.to_owned()], Duration::from_secs(2))?;
-    let end = Instant::now() + READY_MAX;
+    let end = Instant::now() + READY_TIMEOUT;
     let mut progress = Progress::new();
     loop {
-        let lack = match admin.ready().await {
+        let reason = match admin.ready().await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(reason)) => reason,
             Err(error) => {
-                if let Some(log) = ended(target, address).await {
+                if let Some(log) = log_if_exited(target, address).await {
                     bail!(
                         "{message}, but it exited again; see its log, {log}. A node that has left \
                          the ring cannot be restarted: start a new one with `torc demo add`"
@@ -202,12 +209,12 @@ async fn wait_ready(target: &DemoTarget, message: &str, address: &str) -> anyhow
             }
         };
         if Instant::now() >= end {
-            let waited = READY_MAX.as_secs();
+            let waited = READY_TIMEOUT.as_secs();
             bail!(Unreachable(format!(
-                "{message}, but it is not ready after {waited} s: {lack}"
+                "{message}, but it is not ready after {waited} s: {reason}"
             )));
         }
-        progress.say(&format!("{message}, waiting until it is ready"));
+        progress.show(&format!("{message}, waiting until it is ready"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

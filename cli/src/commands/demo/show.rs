@@ -1,5 +1,5 @@
-//! `torc demo join-leave`: a cluster under load while a node joins, one is killed and comes back, and one
-//! leaves; a live picture of it, and at the end a verdict.
+//! `torc demo join-leave`: a cluster under load while one node joins, one is killed and restarted, and one leaves.
+//! Shows live progress, and then a verdict.
 
 mod load;
 pub(super) mod outage;
@@ -17,21 +17,21 @@ use tokio::time::{Interval, MissedTickBehavior};
 use torc_client::{Admin, Change, ChangeView};
 
 use self::load::{Counts, Load, quantile};
-use super::args::ShowArgs;
+use super::args::ScenarioArgs;
 use crate::support::errors::success_if;
 use crate::support::local::cluster::Cluster;
-use crate::support::local::control::{Action, Reply, Request};
+use crate::support::local::control::{Action, ControlReply, ControlRequest};
 use crate::support::local::ports::address;
 use crate::support::output::{self, Output};
 use crate::support::ring_change::describe;
-use crate::support::signals::Stops;
+use crate::support::signals::StopSignals;
 
-/// How often the picture is drawn anew.
-const BEAT: Duration = Duration::from_millis(500);
-/// Time for one step of the show.
-const STEP_MAX: Duration = Duration::from_secs(300);
-/// Time for one question to a node.
-const ASK_MAX: Duration = Duration::from_secs(2);
+/// Refresh interval of the display.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout of one step of the scenario.
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout of one request to a node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The verdict. Its JSON is an interface.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -65,96 +65,102 @@ struct Step {
     p99_us: u32,
 }
 
-pub(crate) async fn run(args: &ShowArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &ScenarioArgs) -> anyhow::Result<ExitCode> {
     let cluster = Cluster::plan(args.nodes, args.base_port, &args.durability, None)?;
     let scenario = async |cluster: &mut Cluster| play(cluster, args).await;
-    stage(cluster, &[], args.output, scenario).await
+    run_on_cluster(cluster, &[], args.output, scenario).await
 }
 
 /// Starts the cluster, runs a scenario on it, stops it, and prints the verdict.
-async fn stage(
+async fn run_on_cluster(
     mut cluster: Cluster,
     buckets: &[(&str, &str)],
     output: Output,
     scenario: impl AsyncFnOnce(&mut Cluster) -> anyhow::Result<Verdict>,
 ) -> anyhow::Result<ExitCode> {
-    let mut stops = Stops::new()?;
-    cluster.start(buckets, &mut stops).await?;
+    let mut signals = StopSignals::new()?;
+    cluster.start(buckets, &mut signals).await?;
     let result = tokio::select! {
         result = scenario(&mut cluster) => result,
-        () = stops.wait() => Err(anyhow::anyhow!("interrupted before the scenario finished")),
+        () = signals.wait() => Err(anyhow::anyhow!("interrupted before the scenario finished")),
     };
-    cluster.stop(&mut stops).await;
+    cluster.stop(&mut signals).await;
     cluster.home.close()?;
     let verdict = result?;
     output.print(&verdict, text(&verdict))?;
     Ok(success_if(verdict.kept))
 }
 
-async fn play(cluster: &mut Cluster, args: &ShowArgs) -> anyhow::Result<Verdict> {
+async fn play(cluster: &mut Cluster, args: &ScenarioArgs) -> anyhow::Result<Verdict> {
     let began = Instant::now();
     let load = Load::start(&[cluster.data_addresses()], args.keys, args.value_bytes)?;
-    let mut show = Show {
+    let mut scenario = Scenario {
         load,
-        picture: Picture::new(args.output),
+        display: ProgressDisplay::new(args.output),
         steps: Vec::new(),
     };
     let pause = Duration::from_secs(args.pause);
-    show.step("all nodes running", cluster, Until::Time(pause))
+    scenario
+        .step("all nodes running", cluster, Until::Time(pause))
         .await?;
 
-    order(cluster, &Request::Add { region: None }).await?;
+    execute(cluster, &ControlRequest::Add { region: None }).await?;
     let joined = cluster.nodes.len();
-    show.step(
-        &format!("node-{joined} joins"),
-        cluster,
-        Until::Joined(joined),
-    )
-    .await?;
+    scenario
+        .step(
+            &format!("node-{joined} joins"),
+            cluster,
+            Until::Joined(joined),
+        )
+        .await?;
 
     let victim = 2_u16.min(args.nodes);
     let http = address(cluster.nodes[usize::from(victim) - 1].ports.http);
-    show.load.on_kill(&http.to_string());
-    order(cluster, &act(Action::Kill, victim)).await?;
-    show.step(
-        &format!("node-{victim} is killed"),
-        cluster,
-        Until::Time(pause),
-    )
-    .await?;
-    order(cluster, &act(Action::Restart, victim)).await?;
-    show.step(
-        &format!("node-{victim} restarts"),
-        cluster,
-        Until::Ready(usize::from(victim)),
-    )
-    .await?;
+    scenario.load.on_kill(&http.to_string());
+    execute(cluster, &act(Action::Kill, victim)).await?;
+    scenario
+        .step(
+            &format!("node-{victim} is killed"),
+            cluster,
+            Until::Time(pause),
+        )
+        .await?;
+    execute(cluster, &act(Action::Restart, victim)).await?;
+    scenario
+        .step(
+            &format!("node-{victim} restarts"),
+            cluster,
+            Until::Ready(usize::from(victim)),
+        )
+        .await?;
 
-    // Not the first: the picture is drawn from there.
+    // Never the first node, which the display polls.
     let leaver = cluster.nodes.len() - usize::from(cluster.nodes.len() > 3);
     let name = cluster.nodes[leaver - 1].name();
     let admin = admin(cluster, 1)?;
     admin
         .commit(&[Change::Leave { node: name.clone() }], None)
         .await?;
-    show.step(&format!("{name} leaves"), cluster, Until::Gone(leaver))
+    scenario
+        .step(&format!("{name} leaves"), cluster, Until::Left(leaver))
         .await?;
-    show.step("remaining nodes running", cluster, Until::Time(pause))
+    scenario
+        .step("remaining nodes running", cluster, Until::Time(pause))
         .await?;
-    show.picture.finish();
-    let steps = show.steps;
-    let counts = show.load.finish(Duration::ZERO).await?;
-    Ok(judge(&counts, steps, began.elapsed()))
+    scenario.display.finish();
+    let steps = scenario.steps;
+    let counts = scenario.load.finish(Duration::ZERO).await?;
+    Ok(build_verdict(&counts, steps, began.elapsed()))
 }
 
-fn act(action: Action, node: u16) -> Request {
-    Request::Act { action, node }
+fn act(action: Action, node: u16) -> ControlRequest {
+    ControlRequest::Act { action, node }
 }
 
-async fn order(cluster: &mut Cluster, request: &Request) -> anyhow::Result<()> {
-    match cluster.carry_out(request).await {
-        Reply::Refused { reason } => bail!(reason),
-        Reply::Done { .. } | Reply::Nodes { .. } => Ok(()),
+async fn execute(cluster: &mut Cluster, request: &ControlRequest) -> anyhow::Result<()> {
+    match cluster.execute(request).await {
+        ControlReply::Refused { reason } => bail!(reason),
+        ControlReply::Done { .. } | ControlReply::Nodes { .. } => Ok(()),
     }
 }
 
@@ -163,29 +169,29 @@ fn admin(cluster: &Cluster, number: usize) -> anyhow::Result<Admin> {
     Ok(Admin::new(vec![at], Duration::from_secs(15))?)
 }
 
-/// When a step is over.
+/// The condition that ends a step.
 enum Until {
     Time(Duration),
-    /// That node, the last one, is a member and ready, and no change is running.
+    /// This node, the last one, is a member and ready, and no ring change is running.
     Joined(usize),
-    /// That node is ready.
+    /// This node is ready.
     Ready(usize),
-    /// That node has left the ring and its process has ended.
-    Gone(usize),
+    /// This node has left the ring and its process has exited.
+    Left(usize),
     /// Every node considers some member dead.
     Split,
     /// Every node considers all members alive.
     Connected,
 }
 
-struct Show {
+struct Scenario {
     load: Load,
-    picture: Picture,
+    display: ProgressDisplay,
     steps: Vec<Step>,
 }
 
-impl Show {
-    /// Draws the picture until the step is over.
+impl Scenario {
+    /// Refreshes the display until the step ends.
     async fn step(
         &mut self,
         what: &str,
@@ -194,21 +200,21 @@ impl Show {
     ) -> anyhow::Result<()> {
         let began = Instant::now();
         let admin = admin(cluster, 1)?;
-        // What was asked while the order for this step was carried out belongs to it.
+        // Requests sent while this step's action was executing count towards this step.
         let requests: u64 = self.steps.iter().map(|step| step.requests).sum();
         let mut latencies = self.load.counts.take_latencies();
-        let mut looked = Instant::now();
-        let mut beat = beats();
-        self.picture.begin(what);
+        let mut last_refresh = Instant::now();
+        let mut refresh = refresh_timer();
+        self.display.begin(what);
         loop {
-            beat.tick().await;
-            let ended: Vec<String> = cluster.look();
+            refresh.tick().await;
+            let ended: Vec<String> = cluster.poll_exits();
             let fresh = self.load.counts.take_latencies();
-            let seconds = looked.elapsed().as_secs_f64();
-            looked = Instant::now();
-            let change = tokio::time::timeout(ASK_MAX, admin.change()).await;
+            let seconds = last_refresh.elapsed().as_secs_f64();
+            last_refresh = Instant::now();
+            let change = tokio::time::timeout(REQUEST_TIMEOUT, admin.change()).await;
             let change = change.ok().and_then(Result::ok);
-            self.picture.draw(&View {
+            self.display.draw(&Snapshot {
                 what,
                 took: began.elapsed(),
                 change: change.as_ref(),
@@ -220,14 +226,14 @@ impl Show {
             if is_over(&until, cluster, change.as_ref(), began).await {
                 break;
             }
-            let is_leaving = matches!(until, Until::Gone(_));
+            let is_leaving = matches!(until, Until::Left(_));
             if let (Some(ended), false) = (ended.first(), is_leaving) {
                 bail!("{what}: {ended}");
             }
             anyhow::ensure!(
-                began.elapsed() < STEP_MAX,
+                began.elapsed() < STEP_TIMEOUT,
                 "{what}: timed out after {} s; {}",
-                STEP_MAX.as_secs(),
+                STEP_TIMEOUT.as_secs(),
                 change.map_or_else(
                     || "node-1 is not responding".to_owned(),
                     |seen| describe(&seen)
@@ -245,11 +251,14 @@ impl Show {
     }
 }
 
-/// The first is a whole one away: before it there is nothing to be seen.
-fn beats() -> Interval {
-    let mut beats = tokio::time::interval_at(tokio::time::Instant::now() + BEAT, BEAT);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    beats
+/// Returns the refresh timer. Its first tick comes after a full interval, because there is nothing to show earlier.
+fn refresh_timer() -> Interval {
+    let mut timer = tokio::time::interval_at(
+        tokio::time::Instant::now() + REFRESH_INTERVAL,
+        REFRESH_INTERVAL,
+    );
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    timer
 }
 
 async fn is_over(
@@ -265,7 +274,7 @@ async fn is_over(
             is_member && is_ready(cluster, *node).await
         }
         Until::Ready(node) => is_ready(cluster, *node).await,
-        Until::Gone(node) => {
+        Until::Left(node) => {
             let has_ended = cluster.nodes[*node - 1].pid().is_none();
             has_ended && change.is_some_and(ChangeView::is_idle)
         }
@@ -274,11 +283,14 @@ async fn is_over(
     }
 }
 
-/// Returns whether, on every node, `expected` says if it sees all members alive.
+/// Returns whether every node sees all members alive or, if `expected` is false, whether none does.
 async fn all_agree_on_connectivity(cluster: &Cluster, expected: bool) -> bool {
     for node in cluster.members() {
         let ask = async { admin(cluster, node.number).ok()?.ring().await.ok() };
-        let ring = tokio::time::timeout(ASK_MAX, ask).await.ok().flatten();
+        let ring = tokio::time::timeout(REQUEST_TIMEOUT, ask)
+            .await
+            .ok()
+            .flatten();
         if ring.map(|ring| ring.members.iter().all(|member| member.alive)) != Some(expected) {
             return false;
         }
@@ -290,24 +302,24 @@ async fn is_ready(cluster: &Cluster, node: usize) -> bool {
     let Ok(admin) = admin(cluster, node) else {
         return false;
     };
-    let asked = tokio::time::timeout(ASK_MAX, admin.ready()).await;
-    matches!(asked, Ok(Ok(Ok(()))))
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, admin.ready()).await;
+    matches!(response, Ok(Ok(Ok(()))))
 }
 
-/// What is to be seen.
-struct View<'a> {
+/// The data for one refresh of the display.
+struct Snapshot<'a> {
     what: &'a str,
     took: Duration,
     change: Option<&'a ChangeView>,
-    /// Requests a second since the last picture.
+    /// Requests per second since the last refresh.
     rate: f64,
-    /// Theirs, in order.
+    /// The sorted latencies of those requests.
     latencies: &'a [u32],
     counts: &'a Counts,
 }
 
-/// The picture: in place on a terminal, a line now and then in a pipe.
-struct Picture {
+/// The progress display: updated in place on a terminal, or printed as periodic lines to a pipe.
+struct ProgressDisplay {
     bars: Option<Bars>,
     quiet: bool,
     lines: u32,
@@ -320,10 +332,10 @@ struct Bars {
     load: ProgressBar,
 }
 
-/// In a pipe, a line for each so many beats.
-const BEATS_PER_LINE: u32 = 4;
+/// Refreshes per printed line when the output is a pipe.
+const REFRESHES_PER_LINE: u32 = 4;
 
-impl Picture {
+impl ProgressDisplay {
     fn new(output: Output) -> Self {
         let bars = io::stderr().is_terminal().then(|| {
             let all = MultiProgress::new();
@@ -357,12 +369,12 @@ impl Picture {
         match &self.bars {
             Some(bars) => bars.step.set_message(what.to_owned()),
             None if self.quiet => {}
-            // A closed standard output is met again at the verdict.
+            // Printing the verdict detects a closed standard output.
             None => drop(output::line(what)),
         }
     }
 
-    fn draw(&mut self, view: &View<'_>) {
+    fn draw(&mut self, view: &Snapshot<'_>) {
         let load = format!(
             "{:.0} requests/s, p50 {:.1} ms, p99 {:.1} ms; {} failed, {} lost",
             view.rate,
@@ -377,7 +389,7 @@ impl Picture {
         let moving = view.change.filter(|seen| !seen.is_idle());
         let Some(bars) = &self.bars else {
             self.lines += 1;
-            if !self.quiet && self.lines % BEATS_PER_LINE == 1 {
+            if !self.quiet && self.lines % REFRESHES_PER_LINE == 1 {
                 let change =
                     moving.map_or_else(String::new, |seen| format!("; {}", describe(seen)));
                 drop(output::line(format!("  {load}{change}")));
@@ -405,7 +417,7 @@ impl Picture {
     }
 }
 
-fn judge(counts: &Counts, steps: Vec<Step>, took: Duration) -> Verdict {
+fn build_verdict(counts: &Counts, steps: Vec<Step>, took: Duration) -> Verdict {
     let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
     let (failed, lost) = (read(&counts.failed), read(&counts.lost));
     Verdict {
@@ -425,7 +437,7 @@ fn judge(counts: &Counts, steps: Vec<Step>, took: Duration) -> Verdict {
             .max()
             .unwrap_or(0),
         steps,
-        failures: counts.words(),
+        failures: counts.failure_messages(),
     }
 }
 
@@ -471,22 +483,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_picture_of_a_step_has_a_whole_beat_to_show() {
-        let (began, mut beats) = (Instant::now(), beats());
-        beats.tick().await;
-        assert!(began.elapsed() >= BEAT, "{:?}", began.elapsed());
+    async fn first_refresh_waits_a_full_interval() {
+        let (began, mut timer) = (Instant::now(), refresh_timer());
+        timer.tick().await;
+        assert!(began.elapsed() >= REFRESH_INTERVAL, "{:?}", began.elapsed());
     }
 
     #[test]
-    fn a_lost_write_or_a_failed_request_breaks_the_promise() {
+    fn lost_write_fails_the_verdict() {
         let counts = Counts::default();
         counts.done.store(10, Ordering::Relaxed);
         counts.killed.store(2, Ordering::Relaxed);
-        let verdict = judge(&counts, Vec::new(), Duration::from_secs(1));
+        let verdict = build_verdict(&counts, Vec::new(), Duration::from_secs(1));
         assert!(verdict.kept);
         assert!(text(&verdict).contains("all guarantees held: 10 requests, 0 failed (2 more"));
         counts.lost.store(1, Ordering::Relaxed);
-        let verdict = judge(&counts, Vec::new(), Duration::from_secs(1));
+        let verdict = build_verdict(&counts, Vec::new(), Duration::from_secs(1));
         assert!(!verdict.kept);
         assert!(text(&verdict).contains("GUARANTEE VIOLATED"));
     }

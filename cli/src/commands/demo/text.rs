@@ -1,4 +1,4 @@
-//! What the demo prints: addresses, and commands to copy.
+//! The demo's output: addresses, and commands to copy.
 
 use std::env;
 use std::fmt::Write as _;
@@ -9,14 +9,14 @@ use crate::support::local::home::Home;
 use crate::support::local::node::Node;
 use crate::support::local::ports::address;
 
-/// Printed once the cluster is ready. Each command works as it stands, in this order.
+/// Returns the text printed once the cluster is ready. Each command works unmodified, in this order.
 pub(crate) fn welcome(cluster: &Cluster) -> String {
     let nodes: Vec<&Node> = cluster.members().collect();
     let urls: Vec<String> = nodes
         .iter()
         .map(|node| format!("http://{}", address(node.ports.http)))
         .collect();
-    // With fewer than three nodes the first stands in for the others.
+    // With fewer than three nodes, the first replaces the missing ones.
     let url = |at: usize| urls.get(at).unwrap_or(&urls[0]);
     let (one, two, three) = (url(0), url(1), url(2));
     let torc = program();
@@ -131,7 +131,7 @@ Try these in a second terminal:
     text
 }
 
-/// Returns the commands that show regions at work, if the cluster has several.
+/// Returns the commands that demonstrate regions, if the cluster has several.
 fn region_tour(cluster: &Cluster, torc: &str, admin_flag: &str) -> Option<String> {
     let rtt = cluster.wan.as_ref()?.settings().rtt.as_millis();
     let near = cluster.members().next()?;
@@ -166,7 +166,7 @@ fn address_flag(name: &str, port: u16, default: u16) -> String {
     format!(" --{name} {}", address(port))
 }
 
-/// Printed at the end.
+/// Returns the text printed at exit.
 pub(crate) fn farewell(home: &Home) -> String {
     match home.name {
         None => "stopped; all data deleted".to_owned(),
@@ -174,14 +174,14 @@ pub(crate) fn farewell(home: &Home) -> String {
     }
 }
 
-/// How this binary is called from where the user is: by its name where that finds it.
+/// Returns the command that runs this binary: `torc` if `PATH` resolves to it, otherwise its path.
 fn program() -> String {
     let Ok(own) = env::current_exe() else {
         return "torc".to_owned();
     };
     let in_path = env::var_os("PATH").is_some_and(|path| {
         env::split_paths(&path)
-            .map(|folder| folder.join("torc"))
+            .map(|directory| directory.join("torc"))
             .find(|path| path.is_file())
             .is_some_and(|path| path.canonicalize().ok() == own.canonicalize().ok())
     });

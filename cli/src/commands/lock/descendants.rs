@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::process::{WaitOptions, wait};
 
 /// How long killed processes may take to exit.
-const KILL_MAX: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const KILL_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ impl Descendants {
 
     /// Sends SIGKILL until no descendant is left.
     pub(super) fn kill(&mut self) -> anyhow::Result<()> {
-        let end = Instant::now() + KILL_MAX;
+        let end = Instant::now() + KILL_TIMEOUT;
         // A child stays listed until it is reaped, so a process cannot hide by forking during the scan.
         while self.reap(|_, _| {}) {
             let left = self.list();

@@ -86,7 +86,7 @@ fn exit_code(status: ExitStatus) -> u8 {
     code.unwrap_or(1) as u8
 }
 
-/// The handle that `torc lock` has of its guard.
+/// The handle through which `torc lock` controls its guard.
 pub(super) struct Guard {
     child: Child,
     pipe: Option<PipeWriter>,

@@ -24,7 +24,7 @@ use self::guard::Guard;
 use crate::support::args::{DataArgs, time, time_to_live};
 use crate::support::connect;
 use crate::support::errors::Usage;
-use crate::support::signals::Stops;
+use crate::support::signals::StopSignals;
 
 #[derive(Debug, Args)]
 #[command(
@@ -55,8 +55,8 @@ pub(crate) struct LockArgs {
     command: Vec<OsString>,
 }
 
-/// How the command ended.
-enum End {
+/// The command's outcome.
+enum Outcome {
     Exited(u8),
     Lost(LeaseLost),
     Failed(anyhow::Error),
@@ -82,8 +82,8 @@ pub(crate) async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
 
     let end = supervise(&args, &mut lease)
         .await
-        .unwrap_or_else(End::Failed);
-    if !(args.allow_background && matches!(end, End::Exited(_))) {
+        .unwrap_or_else(Outcome::Failed);
+    if !(args.allow_background && matches!(end, Outcome::Exited(_))) {
         // The guard leaves descendants only if it was killed, or may not signal them.
         descendants
             .kill()
@@ -91,9 +91,9 @@ pub(crate) async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     }
     let released = lease.release().await;
     let code = match end {
-        End::Exited(code) => code,
-        End::Lost(lost) => bail!("lost the lock `{name}` and stopped the command: {lost}"),
-        End::Failed(error) => return Err(error),
+        Outcome::Exited(code) => code,
+        Outcome::Lost(lost) => bail!("lost the lock `{name}` and stopped the command: {lost}"),
+        Outcome::Failed(error) => return Err(error),
     };
     match released {
         Ok(true) => {}
@@ -107,12 +107,12 @@ pub(crate) async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Renews the lease until the guard exits.
-async fn supervise(args: &LockArgs, lease: &mut Lease) -> anyhow::Result<End> {
-    let mut stops = Stops::respecting_nohup().context("cannot listen for signals")?;
+async fn supervise(args: &LockArgs, lease: &mut Lease) -> anyhow::Result<Outcome> {
+    let mut signals = StopSignals::respecting_nohup().context("cannot listen for signals")?;
     // Ctrl-Z would suspend the renewals, and so end the command. Handling the signal prevents that.
     let _suspensions = unix::signal(SignalKind::from_raw(Signal::SIGTSTP as i32))
         .context("cannot listen for signals")?;
-    // Half of what a lease that timed out has left.
+    // Half of the time that remains on a lease after it times out locally.
     let grace = args.ttl / 10;
     let mut guard = Guard::start(&args.command, lease, grace, args.allow_background)?;
     let mut is_stopping = false;
@@ -120,11 +120,11 @@ async fn supervise(args: &LockArgs, lease: &mut Lease) -> anyhow::Result<End> {
         let deadline = lease.held_until();
         tokio::select! {
             code = guard.wait() => {
-                // After the deadline, the exit may be the guard's doing.
+                // After the deadline, the guard may have caused the exit.
                 let is_late = Instant::now() >= deadline;
-                return Ok(if is_late { End::Lost(LeaseLost::TimedOut) } else { End::Exited(code?) });
+                return Ok(if is_late { Outcome::Lost(LeaseLost::TimedOut) } else { Outcome::Exited(code?) });
             }
-            () = stops.wait() => {
+            () = signals.wait() => {
                 if std::mem::replace(&mut is_stopping, true) {
                     guard.kill();
                 } else {
@@ -148,5 +148,5 @@ async fn supervise(args: &LockArgs, lease: &mut Lease) -> anyhow::Result<End> {
         // The caller kills whatever is left.
         let _ = timeout(grace, guard.wait()).await;
     }
-    Ok(End::Lost(lost))
+    Ok(Outcome::Lost(lost))
 }

@@ -17,7 +17,7 @@ use crate::support::confirm::confirm;
 use crate::support::connect;
 use crate::support::errors::Usage;
 use crate::support::output::{self, Output};
-use crate::support::ring_change::{CHANGES_RING, agree, follow, show_report};
+use crate::support::ring_change::{CHANGES_RING, confirm_plan, follow, show_report};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RingCommand {
@@ -122,8 +122,8 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
             admin.output.print(&plan, show_report(&plan))?;
             Ok(ExitCode::SUCCESS)
         }
-        RingCommand::Commit { changes, how } => make(parse(&changes)?, &how).await,
-        RingCommand::Leave { node, how } => make(vec![Change::Leave { node }], &how).await,
+        RingCommand::Commit { changes, how } => apply(parse(&changes)?, &how).await,
+        RingCommand::Leave { node, how } => apply(vec![Change::Leave { node }], &how).await,
         RingCommand::Remove { node, force, how } => {
             if !force {
                 bail!(Usage(format!(
@@ -132,23 +132,23 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
                      permanently down, add --force"
                 )));
             }
-            make(vec![Change::Remove { node }], &how).await
+            apply(vec![Change::Remove { node }], &how).await
         }
         RingCommand::Replace { dead, by, how } => {
-            make(vec![Change::Replace { dead, by }], &how).await
+            apply(vec![Change::Replace { dead, by }], &how).await
         }
         RingCommand::Reweigh { node, weight, how } => {
-            make(vec![Change::Reweigh { node, weight }], &how).await
+            apply(vec![Change::Reweigh { node, weight }], &how).await
         }
         RingCommand::Rezone { node, zone, how } => {
-            make(vec![Change::Rezone { node, zone }], &how).await
+            apply(vec![Change::Rezone { node, zone }], &how).await
         }
         RingCommand::Recover(args) => recover::run(args).await,
         RingCommand::Abort { how } => abort(&how).await,
         RingCommand::Follow(admin) => {
             let connection = connect::cluster(&admin)?;
-            let seen = connection.change().await?;
-            follow(&connection, seen.ring_version, admin.output).await
+            let change = connection.change().await?;
+            follow(&connection, change.ring_version, admin.output).await
         }
         RingCommand::Show(admin) => show::ring(&admin).await,
         RingCommand::Owners { key, bucket, admin } => {
@@ -157,11 +157,11 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Shows what would move, asks, commits, and follows.
-async fn make(changes: Vec<impl Into<RingEdit>>, how: &ChangeArgs) -> anyhow::Result<ExitCode> {
+/// Previews the data movement, asks for confirmation, commits the changes and follows them.
+async fn apply(changes: Vec<impl Into<RingEdit>>, how: &ChangeArgs) -> anyhow::Result<ExitCode> {
     let changes: Vec<RingEdit> = changes.into_iter().map(Into::into).collect();
     let admin = connect::cluster(&how.admin)?;
-    let plan = agree(&admin, &changes, how.yes, how.admin.output).await?;
+    let plan = confirm_plan(&admin, &changes, how.yes, how.admin.output).await?;
     let decided = admin
         .commit_edits(&changes, Some(plan.config_version))
         .await?;
@@ -178,9 +178,9 @@ async fn make(changes: Vec<impl Into<RingEdit>>, how: &ChangeArgs) -> anyhow::Re
 
 async fn abort(how: &ChangeArgs) -> anyhow::Result<ExitCode> {
     let admin = connect::cluster(&how.admin)?;
-    let seen = admin.change().await?;
+    let change = admin.change().await?;
     if how.admin.output == Output::Text {
-        output::line(show_change(&seen))?;
+        output::line(show_change(&change))?;
     }
     confirm(how.yes, CHANGES_RING, "Abort this change?")?;
     let decided = admin.abort().await?;
@@ -194,8 +194,8 @@ async fn abort(how: &ChangeArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn show_change(seen: &ChangeView) -> String {
-    let rows = seen.nodes.iter().map(|node| {
+fn show_change(change: &ChangeView) -> String {
+    let rows = change.nodes.iter().map(|node| {
         let progress = node.progress.unwrap_or_default();
         vec![
             node.name.clone(),
@@ -207,8 +207,8 @@ fn show_change(seen: &ChangeView) -> String {
     });
     format!(
         "ring version {}: {}\n\n{}",
-        seen.ring_version,
-        seen.phase,
+        change.ring_version,
+        change.phase,
         output::table(
             &["NODE", "ROLE", "BUCKET PARTITIONS", "RECEIVED", "STATE"],
             rows
@@ -216,14 +216,14 @@ fn show_change(seen: &ChangeView) -> String {
     )
 }
 
-/// Reads changes: `leave:NODE`, `remove:NODE`, `replace:DEAD=NEW`, `reweigh:NODE=WEIGHT`, `rezone:NODE=ZONE`,
+/// Parses changes: `leave:NODE`, `remove:NODE`, `replace:DEAD=NEW`, `reweigh:NODE=WEIGHT`, `rezone:NODE=ZONE`,
 /// `replicas:BUCKET=N`, `replicas:BUCKET=REGION=N,...`, `join:NODE`.
 fn parse(words: &[String]) -> Result<Vec<RingEdit>, Usage> {
     words.iter().map(|word| parse_one(word)).collect()
 }
 
 fn parse_one(word: &str) -> Result<RingEdit, Usage> {
-    let refused = || {
+    let invalid = || {
         Usage(format!(
             "invalid change `{word}`: expected leave:NODE, remove:NODE, replace:DEAD=NEW, \
              reweigh:NODE=WEIGHT, rezone:NODE=ZONE, replicas:BUCKET=N, \
@@ -231,7 +231,7 @@ fn parse_one(word: &str) -> Result<RingEdit, Usage> {
         ))
     };
     let parts = word.split_once(':').filter(|(_, rest)| !rest.is_empty());
-    let (kind, rest) = parts.ok_or_else(refused)?;
+    let (kind, rest) = parts.ok_or_else(invalid)?;
     let node = rest.to_owned();
     let pair = rest
         .split_once('=')
@@ -244,7 +244,7 @@ fn parse_one(word: &str) -> Result<RingEdit, Usage> {
         ("rezone", Some((node, zone))) => Change::Rezone { node, zone },
         ("reweigh", Some((node, weight))) => Change::Reweigh {
             node,
-            weight: weight.parse().map_err(|_| refused())?,
+            weight: weight.parse().map_err(|_| invalid())?,
         },
         ("replicas", Some((bucket, counts))) if counts.contains('=') => {
             let replicas = counts
@@ -254,9 +254,9 @@ fn parse_one(word: &str) -> Result<RingEdit, Usage> {
         }
         ("replicas", Some((bucket, n))) => Change::Replicas {
             bucket,
-            n: n.parse().map_err(|_| refused())?,
+            n: n.parse().map_err(|_| invalid())?,
         },
-        _ => return Err(refused()),
+        _ => return Err(invalid()),
     };
     Ok(change.into())
 }
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_read_and_what_is_none_is_refused() {
+    fn changes_parse_and_reject_invalid_input() {
         let words = ["leave:node-3", "reweigh:node-1=200", "replicas:default=5"];
         let words: Vec<String> = words.iter().map(|w| (*w).to_owned()).collect();
         assert_eq!(

@@ -33,7 +33,7 @@ fn state(alive: bool) -> String {
     if alive { "alive" } else { "dead" }.to_owned()
 }
 
-fn shown(text: Option<&String>) -> String {
+fn or_unknown(text: Option<&String>) -> String {
     text.map_or_else(|| "?".to_owned(), Clone::clone)
 }
 
@@ -79,7 +79,7 @@ fn show(RingReport { ring, regions, .. }: &RingReport) -> String {
             member.id.clone(),
         ]
     });
-    let head = [
+    let header = [
         "NODE", "STATE", "REGION", "ZONE", "WEIGHT", "SHARE", "HTTP", "PEER", "ID",
     ];
     format!(
@@ -89,7 +89,7 @@ fn show(RingReport { ring, regions, .. }: &RingReport) -> String {
         plural(ring.members.len(), "member"),
         plural(1_u64 << ring.partition_bits.min(63), "partition"),
         buckets.join(", "),
-        output::table_without_empty("REGION", &head, rows)
+        output::table_without_empty("REGION", &header, rows)
     )
 }
 
@@ -107,12 +107,12 @@ fn show_owners(owners: &OwnersView, regions: &RingRegions) -> String {
             };
             vec![
                 rank,
-                shown(member.name.as_ref()),
+                or_unknown(member.name.as_ref()),
                 role.to_owned(),
                 state(member.alive),
                 region(regions, &member.id),
-                shown(member.zone.as_ref()),
-                shown(member.http.as_ref()),
+                or_unknown(member.zone.as_ref()),
+                or_unknown(member.http.as_ref()),
             ]
         });
     format!(

@@ -17,8 +17,8 @@ use torc_node::node::Cuts;
 
 use crate::support::daemon;
 
-/// Time that an orphan has to stop in order before it is ended.
-const ORPHAN_STOP_MAX: Duration = Duration::from_secs(12);
+/// Time allowed for graceful shutdown after the parent exits; the process then exits regardless.
+const ORPHAN_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(12);
 
 #[derive(Debug, Args)]
 #[command(
@@ -120,7 +120,7 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         torc_node::node::run(settings, stop, cuts).await?;
         anyhow::Ok(())
     })?;
-    // Whatever still blocks a thread has had its time.
+    // Do not wait long for tasks that still block a thread: graceful shutdown is over.
     runtime.shutdown_timeout(Duration::from_secs(1));
     Ok(ExitCode::SUCCESS)
 }
@@ -161,23 +161,23 @@ fn flags(args: &ServeArgs) -> Result<Vec<(&str, String, String)>, SettingsError>
     Ok(flags)
 }
 
-/// Tells when standard input ends, which whoever started this node holds open as long as it lives, and
-/// what it says there: `cut NAME...` cuts this node off from those nodes and from no others.
+/// Watches standard input, which the parent holds open for its lifetime. Reports when it closes, and forwards its
+/// commands: `cut NAME...` disconnects this node from exactly those nodes.
 fn watch_parent() -> anyhow::Result<(oneshot::Receiver<()>, Cuts)> {
-    let (gone, parent) = oneshot::channel();
+    let (parent_exited, parent) = oneshot::channel();
     let (cut, cuts) = watch::channel(BTreeSet::new());
     thread::Builder::new()
         .name("parent".to_owned())
         .spawn(move || {
-            // Other lines mean nothing; an error means the same as the end.
+            // Other lines are ignored. A read error counts as end of input.
             for line in io::stdin().lock().lines().map_while(Result::ok) {
                 let mut words = line.split_ascii_whitespace().map(str::to_owned);
                 if words.next().as_deref() == Some("cut") {
                     cut.send_replace(words.collect());
                 }
             }
-            let _ = gone.send(());
-            thread::sleep(ORPHAN_STOP_MAX);
+            let _ = parent_exited.send(());
+            thread::sleep(ORPHAN_SHUTDOWN_TIMEOUT);
             std::process::exit(1);
         })
         .context("cannot start a thread")?;

@@ -9,8 +9,8 @@ use std::{env, io, thread};
 use tokio::runtime::{Builder, Runtime};
 use torc_node::config::Durability;
 
-/// Tasks that a busy thread runs before it looks at sockets and timers again: enough for a batch of requests to get
-/// through the node before the next one is read. With tokio's 61, batches are cut into pieces.
+/// Number of tasks that a busy thread runs before it polls sockets and timers again: enough for the node to process a
+/// batch of requests before it reads the next. Tokio's default of 61 splits batches.
 const EVENT_INTERVAL: u32 = 255;
 const WAKE_INTERVAL: Duration = Duration::from_millis(200);
 

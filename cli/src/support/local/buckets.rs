@@ -8,11 +8,11 @@ use torc_client::{BucketWish, ClientConfig, Replicas, RingBucket, RingView};
 
 use crate::support::connect;
 
-/// Time for a node to take part in a decision.
-pub(crate) const DECIDE_MAX: Duration = Duration::from_secs(20);
-/// Time until all nodes have applied it, and the pause between two looks.
-const APPLY_MAX: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(50);
+/// Timeout for a node to commit a configuration change.
+pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for all nodes to apply the change.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CHANGE_LOG_SIZE: &str = "64MiB";
 
 pub(crate) fn find(ring: &RingView, name: &str, n: u16) -> Option<RingBucket> {
@@ -33,10 +33,10 @@ pub(crate) async fn create(
     admins: Vec<String>,
     addresses: Vec<String>,
     name: &str,
-    wish: &BucketWish,
+    settings: &BucketWish,
 ) -> anyhow::Result<RingBucket> {
-    let created = connect::admin(admins, DECIDE_MAX)?
-        .put_bucket(name, wish)
+    let created = connect::admin(admins, COMMIT_TIMEOUT)?
+        .put_bucket(name, settings)
         .await
         .with_context(|| format!("cannot create bucket `{name}`"))?;
     await_everywhere(addresses, name, created.n).await
@@ -49,7 +49,7 @@ pub(crate) async fn create_of_mode(
     name: &str,
     conflict: &str,
 ) -> anyhow::Result<RingBucket> {
-    let admin = connect::admin(admins, DECIDE_MAX)?;
+    let admin = connect::admin(admins, COMMIT_TIMEOUT)?;
     let failed = || format!("cannot create bucket `{name}`");
     let model = if conflict == "linearizable" {
         "atomic"
@@ -79,7 +79,7 @@ pub(crate) async fn put_with_change_log(
 ) -> anyhow::Result<RingBucket> {
     let mut update = BucketUpdate::default();
     update.settings.conflict = Some(serde_json::from_value(conflict.into())?);
-    let admin = connect::admin(admins, DECIDE_MAX)?;
+    let admin = connect::admin(admins, COMMIT_TIMEOUT)?;
     let failed = || format!("cannot set up bucket `{name}`");
     // In an existing bucket this is a ring change, which cannot be combined with other settings.
     if let Some(replicas) = replicas {
@@ -110,19 +110,19 @@ async fn await_everywhere(addresses: Vec<String>, name: &str, n: u8) -> anyhow::
                 {
                     break Some(bucket);
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             };
         }
         found
     };
-    tokio::time::timeout(APPLY_MAX, everywhere)
+    tokio::time::timeout(APPLY_TIMEOUT, everywhere)
         .await
         .ok()
         .flatten()
         .with_context(|| {
             format!(
                 "bucket `{name}` did not reach all nodes within {} s",
-                APPLY_MAX.as_secs()
+                APPLY_TIMEOUT.as_secs()
             )
         })
 }

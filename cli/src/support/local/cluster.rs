@@ -1,4 +1,4 @@
-//! The demo's nodes together: start, watch, act, stop.
+//! Starts, monitors, controls and stops the demo's nodes.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -10,30 +10,30 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use torc_client::{Admin, Client, WriteOptions, plural};
 
-use super::control::{Action, NodeView, Reply, Request};
-use super::home::{Home, Plan};
-use super::node::{Formation, Node, Resp};
+use super::control::{Action, ControlReply, ControlRequest, NodeView};
+use super::home::{Home, SavedCluster};
+use super::node::{Node, Resp, StartMode};
 use super::ports::{self, Ports, address};
 use super::regions::{self, Site};
 use super::wan::{LinkSettings, Wan};
 use super::{buckets, cut};
 use crate::support::errors::{Unreachable, Usage};
 use crate::support::progress::Progress;
-use crate::support::signals::Stops;
+use crate::support::signals::StopSignals;
 use crate::support::{connect, output};
 
 pub(crate) const DURABILITIES: [&str; 3] = ["fsync", "interval", "os"];
-/// Time for all nodes to be ready and to be members of one ring.
-const START_MAX: Duration = Duration::from_secs(90);
-/// Time for nodes to stop in order before they are killed.
-const STOP_MAX: Duration = Duration::from_secs(10);
-/// Time for one question to one node while the cluster starts.
-const ASK_MAX: Duration = Duration::from_secs(2);
-/// Nodes of a demo.
+/// Timeout for all nodes to become ready members of one ring.
+const START_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time allowed for graceful shutdown before nodes are killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of one request to a node during startup.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of nodes in a demo.
 pub(crate) const NODES_MAX: usize = 16;
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Keys to look at; written when the cluster is new.
+/// Sample keys, written to a new cluster.
 const SAMPLES: &[(&str, &str)] = &[
     ("hello", "good morning"),
     ("fruit/apple", "red"),
@@ -47,7 +47,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     is_new: bool,
     base_port: u16,
-    /// After `nodes`, so that they are killed before their directory is removed.
+    /// Declared after `nodes`, so that they are killed before their directory is removed.
     pub(crate) home: Home,
     pub(crate) durability: String,
     /// The network between its regions, if it has any.
@@ -55,7 +55,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Chooses the nodes' directory and addresses, or finds those that were kept under `keep`. Starts nothing.
+    /// Chooses the nodes' directory and addresses, or loads those saved under `keep`. Starts nothing.
     pub(crate) fn plan(
         nodes: u16,
         base_port: u16,
@@ -68,7 +68,7 @@ impl Cluster {
             )));
         }
         let home = Home::open(keep)?;
-        let kept = home.plan()?;
+        let kept = home.load()?;
         let is_new = kept.is_none();
         let base_port = kept
             .as_ref()
@@ -91,12 +91,12 @@ impl Cluster {
             check_free(&nodes)?;
             nodes
         } else {
-            // What a start that was broken off has left is of no cluster.
-            clear(&home.path, nodes)?;
+            // Files left by an interrupted start belong to no cluster.
+            remove_node_files(&home.path, nodes)?;
             torc_node::pki::init(&home.path.join("pki"))?;
             let ports = ports::choose(base_port, nodes)?.into_iter().enumerate();
             ports
-                .map(|(at, (ports, held))| node(at, ports).holding(held))
+                .map(|(at, (ports, held))| node(at, ports).with_reserved_ports(held))
                 .collect()
         };
         Ok(Self {
@@ -109,8 +109,8 @@ impl Cluster {
         })
     }
 
-    /// Puts each node of a new cluster into its region, and connects the regions. A kept cluster has its own. Call it
-    /// before [`Self::start`].
+    /// Assigns each node of a new cluster to its region, and connects the regions. A kept cluster uses its saved
+    /// regions. Call this before [`Self::start`].
     pub(crate) fn plan_regions(
         &mut self,
         regions: &[String],
@@ -150,9 +150,9 @@ impl Cluster {
     }
 
     /// Records the nodes of a kept cluster for its next run.
-    pub(crate) fn remember(&self) -> anyhow::Result<()> {
+    pub(crate) fn save(&self) -> anyhow::Result<()> {
         let left = self.nodes.iter().filter(|node| node.has_left());
-        self.home.remember(&Plan {
+        self.home.save(&SavedCluster {
             nodes: self.nodes.iter().map(|node| node.ports).collect(),
             base_port: Some(self.base_port),
             left: left.map(|node| node.number).collect(),
@@ -164,7 +164,7 @@ impl Cluster {
         })
     }
 
-    /// Those that have not left the ring when the demo began.
+    /// Returns the nodes that had not left the ring when the demo started.
     pub(crate) fn members(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| !node.has_left())
     }
@@ -190,16 +190,16 @@ impl Cluster {
     pub(crate) async fn start(
         &mut self,
         buckets: &[(&str, &str)],
-        stops: &mut Stops,
+        signals: &mut StopSignals,
     ) -> anyhow::Result<()> {
         let mut progress = Progress::new();
         let started = tokio::select! {
             started = self.start_nodes(buckets, &mut progress) => started,
-            () = stops.wait() => Err(anyhow::anyhow!("interrupted before the cluster was ready")),
+            () = signals.wait() => Err(anyhow::anyhow!("interrupted before the cluster was ready")),
         };
         progress.finish();
         if started.is_err() {
-            self.stop(stops).await;
+            self.stop(signals).await;
         }
         started
     }
@@ -210,33 +210,33 @@ impl Cluster {
         buckets: &[(&str, &str)],
         progress: &mut Progress,
     ) -> anyhow::Result<()> {
-        let end = Instant::now() + START_MAX;
+        let end = Instant::now() + START_TIMEOUT;
         if self.is_new {
-            // The first must be there before the others can join; these arrive together.
-            progress.say("starting node-1");
+            // The first node must be ready before the others join, which they do concurrently.
+            progress.show("starting node-1");
             let (first, others) = self.nodes.split_at_mut(1);
-            first[0].start(&Formation::Bootstrap)?;
+            first[0].start(&StartMode::Bootstrap)?;
             wait(first, true, end, progress).await?;
             let peer = first[0].advertised();
             for node in others {
-                progress.say(&format!("starting {}", node.name()));
-                node.start(&Formation::Join(peer.clone()))?;
+                progress.show(&format!("starting {}", node.name()));
+                node.start(&StartMode::Join(peer.clone()))?;
             }
         } else {
             for node in self.nodes.iter_mut().filter(|node| !node.has_left()) {
-                progress.say(&format!("starting {}", node.name()));
-                node.start(&Formation::Known)?;
+                progress.show(&format!("starting {}", node.name()));
+                node.start(&StartMode::Restart)?;
             }
         }
         wait(&mut self.nodes, self.is_new, end, progress).await?;
         if self.is_new {
-            progress.say("writing sample keys");
+            progress.show("writing sample keys");
             self.write_samples()
                 .await
                 .context("the cluster is ready but refuses writes")?;
             let regions: Vec<&str> = self.nodes.iter().filter_map(Node::region).collect();
             for &(name, conflict) in buckets {
-                progress.say(&format!("setting up bucket {name}"));
+                progress.show(&format!("setting up bucket {name}"));
                 let replicas = regions::replicas(&regions, conflict);
                 let (admins, addresses) = (self.admin_addresses(), self.data_addresses());
                 buckets::put_with_change_log(admins, addresses, name, conflict, replicas).await?;
@@ -260,16 +260,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops all nodes in order; those that take too long, or all of them at a further signal, are killed.
-    pub(crate) async fn stop(&mut self, stops: &mut Stops) {
+    /// Shuts all nodes down gracefully. Kills those that time out, or all of them on another signal.
+    pub(crate) async fn stop(&mut self, signals: &mut StopSignals) {
         for node in &self.nodes {
             node.begin_stop();
         }
-        let end = Instant::now() + STOP_MAX;
+        let end = Instant::now() + STOP_TIMEOUT;
         for node in &mut self.nodes {
             tokio::select! {
                 () = node.finish_stop(end.saturating_duration_since(Instant::now())) => {}
-                () = stops.wait() => break,
+                () = signals.wait() => break,
             }
         }
         for node in &mut self.nodes {
@@ -277,17 +277,19 @@ impl Cluster {
         }
     }
 
-    /// Lines about nodes that have ended by themselves since the last look.
-    pub(crate) fn look(&mut self) -> Vec<String> {
+    /// Returns a message for each node that has exited by itself since the last call.
+    pub(crate) fn poll_exits(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
         for node in &mut self.nodes {
-            let Some(how) = node.look() else { continue };
+            let Some(status) = node.poll_exit() else {
+                continue;
+            };
             let (name, log) = (node.name(), node.log.display());
-            lines.push(if node.ended_in_order() {
+            lines.push(if node.exited_cleanly() {
                 format!("{name} exited cleanly, as a node does after leaving the ring; log: {log}")
             } else {
                 format!(
-                    "{name} exited ({how}); log: {log}; restart it with `torc demo restart {}`",
+                    "{name} exited ({status}); log: {log}; restart it with `torc demo restart {}`",
                     node.number
                 )
             });
@@ -295,31 +297,31 @@ impl Cluster {
         lines
     }
 
-    /// Does what a second terminal asks for.
-    pub(crate) async fn carry_out(&mut self, request: &Request) -> Reply {
+    /// Executes a control request.
+    pub(crate) async fn execute(&mut self, request: &ControlRequest) -> ControlReply {
         let done = match request {
-            Request::List => {
-                return Reply::Nodes {
+            ControlRequest::List => {
+                return ControlReply::Nodes {
                     nodes: self.nodes.iter().map(view).collect(),
                 };
             }
-            Request::Act { action, node } => self.act(*action, *node).await,
-            Request::Add { region } => self.add(region.as_deref()),
-            Request::Partition { groups } => self.partition(groups).await,
+            ControlRequest::Act { action, node } => self.act(*action, *node).await,
+            ControlRequest::Add { region } => self.add(region.as_deref()),
+            ControlRequest::Partition { groups } => self.partition(groups).await,
         };
         match done {
-            Ok((message, at)) => Reply::Done {
+            Ok((message, at)) => ControlReply::Done {
                 message,
                 admin: address(self.nodes[at].ports.admin).to_string(),
             },
-            Err(error) => Reply::Refused {
+            Err(error) => ControlReply::Refused {
                 reason: format!("{error:#}"),
             },
         }
     }
 
-    /// Where the node of that number, from 1, stands.
-    fn place(&self, number: u16) -> anyhow::Result<usize> {
+    /// Returns the index in `nodes` of the node with this 1-based number.
+    fn index_of(&self, number: u16) -> anyhow::Result<usize> {
         let count = self.nodes.len();
         usize::from(number)
             .checked_sub(1)
@@ -330,7 +332,7 @@ impl Cluster {
     }
 
     async fn act(&mut self, action: Action, number: u16) -> anyhow::Result<(String, usize)> {
-        let at = self.place(number)?;
+        let at = self.index_of(number)?;
         let node = &mut self.nodes[at];
         let name = node.name();
         let message = match action {
@@ -339,15 +341,15 @@ impl Cluster {
             Action::Resume => node.set_paused(false).map(|()| format!("resumed {name}")),
             Action::Restart => {
                 node.begin_stop();
-                node.finish_stop(STOP_MAX).await;
-                node.start(&Formation::Known)?;
-                node.tell_cut().await.map(|()| format!("started {name}"))
+                node.finish_stop(STOP_TIMEOUT).await;
+                node.start(&StartMode::Restart)?;
+                node.send_cut().await.map(|()| format!("started {name}"))
             }
         };
         Ok((message?, at))
     }
 
-    /// One node more, which joins by whichever other runs. Its region is the first by default.
+    /// Adds a node, which joins through any running node. Its region is the first by default.
     fn add(&mut self, region: Option<&str>) -> anyhow::Result<(String, usize)> {
         anyhow::ensure!(
             region.is_none() || self.wan.is_some(),
@@ -358,10 +360,10 @@ impl Cluster {
             count < NODES_MAX,
             "the demo already has the maximum of {NODES_MAX} nodes"
         );
-        let runs = self.nodes.iter().find(|node| node.pid().is_some());
-        let contact = runs.context("no running node to join through")?;
+        let running = self.nodes.iter().find(|node| node.pid().is_some());
+        let contact = running.context("no running node to join through")?;
         let peer = contact.advertised();
-        // One that does not run wants its ports back when it is started again.
+        // Skip the ports of stopped nodes, which need them when they restart.
         let base = self.nodes.iter().map(|node| node.ports.end()).max();
         let (ports, held) = ports::choose(base.unwrap_or_default(), 1)?
             .pop()
@@ -373,27 +375,27 @@ impl Cluster {
             &self.durability,
             count + 1,
         )
-        .holding(held);
+        .with_reserved_ports(held);
         if let Some(last) = self.nodes.last().and_then(|node| node.resp.as_ref()) {
             node.resp = Some(Resp::reserve(last.port.saturating_add(1), last.buckets)?);
         }
         if let (Some(wan), Some(region)) = (&self.wan, region.or(self.nodes[0].region())) {
             place_in_region(&mut node, region, wan)?;
         }
-        node.start(&Formation::Join(peer))?;
+        node.start(&StartMode::Join(peer))?;
         let message = format!("started {} as a joining node", node.name());
         self.nodes.push(node);
         Ok((message, count))
     }
 
-    /// Cuts the links between nodes of different groups, and mends all others.
+    /// Cuts the links between nodes of different groups, and restores all others.
     async fn partition(&mut self, groups: &[Vec<u16>]) -> anyhow::Result<(String, usize)> {
         for &number in groups.iter().flatten() {
-            self.place(number)?;
+            self.index_of(number)?;
         }
         for node in &mut self.nodes {
             node.set_cut(cut::cut_off_from(node.number, groups));
-            node.tell_cut().await?;
+            node.send_cut().await?;
         }
         let message = match groups.len() {
             0 => "healed all network partitions".to_owned(),
@@ -440,8 +442,8 @@ fn check_free(nodes: &[Node]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes what an unfinished start has left of these nodes.
-fn clear(home: &Path, count: u16) -> anyhow::Result<()> {
+/// Removes the files that an interrupted start left for these nodes.
+fn remove_node_files(home: &Path, count: u16) -> anyhow::Result<()> {
     let mut paths: Vec<PathBuf> = vec![home.join("pki")];
     paths.extend((1..=count).map(|number| home.join(format!("node-{number}"))));
     for path in paths {
@@ -455,8 +457,8 @@ fn clear(home: &Path, count: u16) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until all of `nodes` are ready, and each sees them all as members and alive, and no change of the ring. One
-/// of a kept cluster that has left the ring ends when it learns of it, and does not count from then on.
+/// Waits until every node is ready, sees all nodes as live members, and reports no ring change. In a kept cluster, a
+/// node that has left the ring exits when it learns this, and is then ignored.
 async fn wait(
     nodes: &mut [Node],
     is_new: bool,
@@ -465,21 +467,21 @@ async fn wait(
 ) -> anyhow::Result<()> {
     let admins: Vec<Admin> = nodes
         .iter()
-        .map(|node| Admin::new(vec![address(node.ports.admin).to_string()], ASK_MAX))
+        .map(|node| Admin::new(vec![address(node.ports.admin).to_string()], REQUEST_TIMEOUT))
         .collect::<Result<_, _>>()?;
-    let mut missing = vec![String::from("not checked yet"); nodes.len()];
+    let mut reasons = vec![String::from("not checked yet"); nodes.len()];
     loop {
         let count = nodes.iter().filter(|node| !node.has_left()).count();
         for (at, admin) in admins.iter().enumerate() {
             if nodes[at].has_left() {
-                missing[at].clear();
+                reasons[at].clear();
                 continue;
             }
-            if let Some(how) = nodes[at].look() {
-                missing[at] = format!("exited ({how})");
+            if let Some(status) = nodes[at].poll_exit() {
+                reasons[at] = format!("exited ({status})");
             }
             if nodes[at].pid().is_some() {
-                missing[at] = lacks(admin, count).await.unwrap_or_default();
+                reasons[at] = not_ready_reason(admin, count).await.unwrap_or_default();
                 continue;
             }
             let name = nodes[at].name();
@@ -492,30 +494,30 @@ async fn wait(
                 Some(true) => {
                     progress.finish();
                     show_log(&nodes[at]);
-                    bail!("{name} {} while the cluster was starting", missing[at]);
+                    bail!("{name} {} while the cluster was starting", reasons[at]);
                 }
                 Some(false) => nodes[at].set_left(),
                 None => {}
             }
         }
-        let waits = missing.iter().filter(|lack| !lack.is_empty()).count();
-        progress.say(&format!(
+        let pending = reasons.iter().filter(|reason| !reason.is_empty()).count();
+        progress.show(&format!(
             "{} of {} ready",
-            count - waits,
+            count - pending,
             plural(count, "node")
         ));
-        if waits == 0 {
+        if pending == 0 {
             return Ok(());
         }
         if Instant::now() >= end {
             progress.finish();
-            bail!(Unreachable(failure(nodes, &missing)));
+            bail!(Unreachable(report_start_failure(nodes, &reasons)));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether the ring names a node that has ended, as the others see it; nothing while none of them can say.
+/// Returns whether the running nodes list an exited node as a member; `None` if none of them responds.
 async fn is_member(nodes: &[Node], name: &str) -> Option<bool> {
     let others = nodes.iter().filter(|node| node.pid().is_some());
     let others: Vec<String> = others
@@ -524,19 +526,23 @@ async fn is_member(nodes: &[Node], name: &str) -> Option<bool> {
     if others.is_empty() {
         return Some(true);
     }
-    let ring = Admin::new(others, ASK_MAX).ok()?.ring().await.ok()?;
+    let ring = Admin::new(others, REQUEST_TIMEOUT)
+        .ok()?
+        .ring()
+        .await
+        .ok()?;
     Some(ring.members.iter().any(|member| member.name == name))
 }
 
-/// What a node still lacks; `None` when nothing.
-async fn lacks(admin: &Admin, count: usize) -> Option<String> {
+/// Returns why a node is not ready, or `None` if it is.
+async fn not_ready_reason(admin: &Admin, count: usize) -> Option<String> {
     match admin.ready().await {
         Ok(Ok(())) => {}
         Ok(Err(reason)) => return Some(reason),
         Err(error) => return Some(error.to_string()),
     }
     match admin.ring().await {
-        // Those that join serve already, but until they are members nobody can do without the ones before.
+        // Joining nodes already serve requests, but the earlier nodes remain indispensable until they are members.
         Ok(ring) if ring.changing => Some("the ring is still changing".to_owned()),
         Ok(ring) => {
             let alive = ring.members.iter().filter(|member| member.alive).count();
@@ -551,22 +557,25 @@ async fn lacks(admin: &Admin, count: usize) -> Option<String> {
     }
 }
 
-/// Shows the logs of those that are not ready, and says what they lack.
-fn failure(nodes: &[Node], missing: &[String]) -> String {
-    let mut text = format!("the cluster was not ready after {} s", START_MAX.as_secs());
-    for (node, lack) in nodes
+/// Prints the logs of the nodes that are not ready, and returns a message with the reasons.
+fn report_start_failure(nodes: &[Node], reasons: &[String]) -> String {
+    let mut text = format!(
+        "the cluster was not ready after {} s",
+        START_TIMEOUT.as_secs()
+    );
+    for (node, reason) in nodes
         .iter()
-        .zip(missing)
-        .filter(|(_, lack)| !lack.is_empty())
+        .zip(reasons)
+        .filter(|(_, reason)| !reason.is_empty())
     {
         show_log(node);
         // Writing into a String cannot fail.
-        let _ = write!(text, "; {}: {lack}", node.name());
+        let _ = write!(text, "; {}: {reason}", node.name());
     }
     text
 }
 
 fn show_log(node: &Node) {
-    let (name, log) = (node.name(), node.log_end());
+    let (name, log) = (node.name(), node.log_tail());
     output::note(format!("---- end of the log of {name}\n{log}"));
 }

@@ -1,6 +1,6 @@
-//! How a second terminal reaches a running demo: a socket in a folder that only this user can enter.
+//! The control channel of a running demo: a Unix socket in a directory that only this user can access.
 //!
-//! One request and one reply a connection, a line of JSON each. Not an interface for others.
+//! Each connection carries one request and one reply, each a line of JSON. This is not a public interface.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -17,13 +17,13 @@ use tokio::time::timeout;
 
 use crate::support::errors::Unreachable;
 
-/// Longest line.
+/// Maximum line length.
 const LINE_BYTES_MAX: u64 = 64 << 10;
-/// Time for a request to arrive, and for a reply to be made: a restart waits for the node to stop.
-const REQUEST_MAX: Duration = Duration::from_secs(2);
-const REPLY_MAX: Duration = Duration::from_secs(20);
-/// Requests that wait for the demo to get round to them.
-const WAITING_MAX: usize = 16;
+/// Timeouts for receiving a request and for producing a reply. A restart waits for the node to stop.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of queued requests.
+const PENDING_MAX: usize = 16;
 
 /// What can be done to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub(crate) enum Action {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "request")]
-pub(crate) enum Request {
+pub(crate) enum ControlRequest {
     List,
     Act {
         action: Action,
@@ -71,34 +71,34 @@ pub(crate) struct NodeView {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "reply")]
-pub(crate) enum Reply {
+pub(crate) enum ControlReply {
     Nodes { nodes: Vec<NodeView> },
     Done { message: String, admin: String },
     Refused { reason: String },
 }
 
-/// A request and where its reply goes.
+/// A request and the channel for its reply.
 #[derive(Debug)]
-pub(crate) struct Order {
-    pub(crate) request: Request,
-    pub(crate) reply: oneshot::Sender<Reply>,
+pub(crate) struct PendingRequest {
+    pub(crate) request: ControlRequest,
+    pub(crate) reply: oneshot::Sender<ControlReply>,
 }
 
-/// The demo's end.
+/// The demo's side of the control channel.
 #[derive(Debug)]
-pub(crate) struct Control {
-    orders: mpsc::Receiver<Order>,
+pub(crate) struct ControlSocket {
+    requests: mpsc::Receiver<PendingRequest>,
 
     path: PathBuf,
 }
 
-impl Control {
-    /// Listens under this process's id.
+impl ControlSocket {
+    /// Listens on a socket named after this process's id.
     pub(crate) fn open() -> anyhow::Result<Self> {
-        let folder = folder();
-        make_private(&folder)?;
-        let path = folder.join(format!("demo-{}.sock", std::process::id()));
-        // Left by a process of the same id that was killed.
+        let directory = directory();
+        make_private(&directory)?;
+        let path = directory.join(format!("demo-{}.sock", std::process::id()));
+        // A killed process with the same id may have left the socket behind.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(error).with_context(|| format!("cannot remove {}", path.display()));
@@ -107,56 +107,57 @@ impl Control {
         }
         let listener = UnixListener::bind(&path)
             .with_context(|| format!("cannot listen on {}", path.display()))?;
-        let (sender, orders) = mpsc::channel(WAITING_MAX);
+        let (sender, requests) = mpsc::channel(PENDING_MAX);
         tokio::spawn(accept(listener, sender));
-        Ok(Self { orders, path })
+        Ok(Self { requests, path })
     }
 
-    /// The next request.
-    pub(crate) async fn next(&mut self) -> Order {
-        match self.orders.recv().await {
-            Some(order) => order,
+    /// Waits for the next request.
+    pub(crate) async fn next(&mut self) -> PendingRequest {
+        match self.requests.recv().await {
+            Some(pending) => pending,
             // The accept loop holds a sender until the runtime ends.
             None => std::future::pending().await,
         }
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlSocket {
     fn drop(&mut self) {
-        // What cannot be removed is found stale and removed by the next command. The folder goes with the
-        // last demo in it.
+        // If this fails, the next command removes the stale socket. The last demo to exit removes the directory.
         let _ = fs::remove_file(&self.path);
-        let _ = fs::remove_dir(folder());
+        let _ = fs::remove_dir(directory());
     }
 }
 
-async fn accept(listener: UnixListener, orders: mpsc::Sender<Order>) {
+async fn accept(listener: UnixListener, requests: mpsc::Sender<PendingRequest>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                tokio::spawn(serve(stream, orders.clone()));
+                tokio::spawn(serve(stream, requests.clone()));
             }
-            // Out of descriptors: the next attempt is no better for being at once.
+            // Out of file descriptors: an immediate retry would fail too.
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
 }
 
-async fn serve(mut stream: UnixStream, orders: mpsc::Sender<Order>) {
-    let Ok(Some(request)) = timeout(REQUEST_MAX, read_line::<Request>(&mut stream)).await else {
+async fn serve(mut stream: UnixStream, requests: mpsc::Sender<PendingRequest>) {
+    let Ok(Some(request)) =
+        timeout(REQUEST_TIMEOUT, read_line::<ControlRequest>(&mut stream)).await
+    else {
         return;
     };
     let (reply, replied) = oneshot::channel();
-    let answer = match orders.try_send(Order { request, reply }) {
+    let response = match requests.try_send(PendingRequest { request, reply }) {
         Ok(()) => replied.await.ok(),
-        Err(_) => Some(Reply::Refused {
+        Err(_) => Some(ControlReply::Refused {
             reason: "too many pending commands".to_owned(),
         }),
     };
-    if let Some(answer) = answer {
-        // Whoever asked may have gone.
-        let _ = timeout(REQUEST_MAX, write_line(&mut stream, &answer)).await;
+    if let Some(response) = response {
+        // The requester may have disconnected.
+        let _ = timeout(REQUEST_TIMEOUT, write_line(&mut stream, &response)).await;
     }
 }
 
@@ -175,25 +176,33 @@ async fn write_line(stream: &mut UnixStream, value: &impl Serialize) -> io::Resu
     stream.write_all(&line).await
 }
 
-/// Asks the demo that is meant.
-pub(crate) async fn ask(pid: Option<u32>, request: &Request) -> anyhow::Result<Reply> {
+/// Sends a request to the demo with this process id, or to the only running demo.
+pub(crate) async fn send_request(
+    pid: Option<u32>,
+    request: &ControlRequest,
+) -> anyhow::Result<ControlReply> {
     let mut stream = find(pid).await?;
     let exchange = async {
         write_line(&mut stream, request).await.ok()?;
-        read_line::<Reply>(&mut stream).await
+        read_line::<ControlReply>(&mut stream).await
     };
-    timeout(REPLY_MAX, exchange)
+    timeout(REPLY_TIMEOUT, exchange)
         .await
         .ok()
         .flatten()
-        .with_context(|| format!("the demo did not respond within {} s", REPLY_MAX.as_secs()))
+        .with_context(|| {
+            format!(
+                "the demo did not respond within {} s",
+                REPLY_TIMEOUT.as_secs()
+            )
+        })
 }
 
-/// The one demo that runs, or that of this process id. Sockets that nobody listens at are removed.
+/// Connects to the demo with this process id, or to the only running demo. Removes stale sockets.
 async fn find(pid: Option<u32>) -> anyhow::Result<UnixStream> {
-    let folder = folder();
+    let directory = directory();
     let mut found = Vec::new();
-    for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let number = name.to_str().and_then(|name| {
             name.strip_prefix("demo-")?
@@ -226,8 +235,8 @@ async fn find(pid: Option<u32>) -> anyhow::Result<UnixStream> {
     }
 }
 
-/// The user's own folder for what lives as long as processes do.
-fn folder() -> PathBuf {
+/// Returns this user's runtime directory for demo sockets.
+fn directory() -> PathBuf {
     let runtime = std::env::var_os("XDG_RUNTIME_DIR")
         .map(PathBuf::from)
         .filter(|path| path.is_dir());
@@ -237,23 +246,23 @@ fn folder() -> PathBuf {
     }
 }
 
-/// Makes the folder, and refuses one that others could have put there.
-fn make_private(folder: &Path) -> anyhow::Result<()> {
-    match DirBuilder::new().mode(0o700).create(folder) {
+/// Creates the directory. Fails if another user owns it or can write to it.
+fn make_private(directory: &Path) -> anyhow::Result<()> {
+    match DirBuilder::new().mode(0o700).create(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            return Err(error).with_context(|| format!("cannot create {}", folder.display()));
+            return Err(error).with_context(|| format!("cannot create {}", directory.display()));
         }
         _ => {}
     }
-    let found = fs::symlink_metadata(folder)
-        .with_context(|| format!("cannot stat {}", folder.display()))?;
+    let found = fs::symlink_metadata(directory)
+        .with_context(|| format!("cannot stat {}", directory.display()))?;
     let is_own = found.is_dir()
         && found.uid() == nix::unistd::geteuid().as_raw()
         && found.mode() & 0o022 == 0;
     if !is_own {
         bail!(
             "{} is owned or writable by another user; remove it",
-            folder.display()
+            directory.display()
         );
     }
     Ok(())
@@ -264,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_json_of_a_listing_is_an_interface() {
+    fn node_listing_json_is_stable() {
         let view = NodeView {
             node: 1,
             name: "node-1".into(),
@@ -282,13 +291,13 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_others_may_write_to_is_refused() {
+    fn world_writable_directory_is_rejected() {
         use std::os::unix::fs::PermissionsExt as _;
-        let folder = tempfile::tempdir().expect("a folder");
-        let private = folder.path().join("own");
-        make_private(&private).expect("made");
-        make_private(&private).expect("found again");
-        fs::set_permissions(&private, fs::Permissions::from_mode(0o777)).expect("opened");
+        let directory = tempfile::tempdir().expect("a directory");
+        let private = directory.path().join("own");
+        make_private(&private).expect("create");
+        make_private(&private).expect("reuse");
+        fs::set_permissions(&private, fs::Permissions::from_mode(0o777)).expect("chmod");
         assert!(make_private(&private).is_err());
     }
 }

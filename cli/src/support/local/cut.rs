@@ -1,14 +1,14 @@
-//! Which nodes are cut off from which: groups of node numbers or regions, such as `1,2|3` or `eu|us`.
+//! Network partitions: groups of node numbers or regions, such as `1,2|3` or `eu|us`.
 
 use crate::support::errors::Usage;
 
-/// Reads groups: node numbers or regions separated by commas, groups by `|`, at least two of them, none empty, no node
-/// twice. `nodes_of` returns the numbers of a region's nodes.
+/// Parses groups separated by `|`, each a comma-separated list of node numbers or regions. There must be at least two
+/// groups, none empty, and no node may appear twice. `nodes_of` returns the numbers of a region's nodes.
 pub(crate) fn parse(
     text: &str,
     nodes_of: impl Fn(&str) -> Vec<u16>,
 ) -> Result<Vec<Vec<u16>>, Usage> {
-    let refused = |why: &str| {
+    let invalid = |why: &str| {
         Usage(format!(
             "`{text}` {why}: expected groups of node numbers or regions, such as '1,2|3' or 'eu|us,ap' (quote the `|`)"
         ))
@@ -22,12 +22,12 @@ pub(crate) fn parse(
                 .parse()
                 .map_or_else(|_| nodes_of(word), |number| vec![number]);
             if numbers.is_empty() {
-                return Err(refused(&format!(
+                return Err(invalid(&format!(
                     "has `{word}`, which is no node or region"
                 )));
             }
             if numbers.iter().any(|number| seen.contains(number)) {
-                return Err(refused("names a node twice"));
+                return Err(invalid("names a node twice"));
             }
             seen.extend_from_slice(&numbers);
             group.extend(numbers);
@@ -35,12 +35,12 @@ pub(crate) fn parse(
         groups.push(group);
     }
     if groups.len() < 2 {
-        return Err(refused("has only one group"));
+        return Err(invalid("has only one group"));
     }
     Ok(groups)
 }
 
-/// The nodes that this one cannot reach: those of other groups, if it is in any.
+/// Returns the nodes that this one cannot reach: those of the other groups, or none if it is in no group.
 pub(crate) fn cut_off_from(number: usize, groups: &[Vec<u16>]) -> Vec<usize> {
     let is_own = |group: &&Vec<u16>| group.iter().any(|&other| usize::from(other) == number);
     if !groups.iter().any(|group| is_own(&group)) {
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_read_and_say_who_is_cut_off() {
+    fn groups_determine_unreachable_nodes() {
         let groups = parse("1,2|3", nodes_of).expect("two groups");
         assert_eq!(parse("eu | 3", nodes_of).expect("two groups"), groups);
         assert_eq!(groups, [vec![1, 2], vec![3]]);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_partition_is_refused() {
+    fn invalid_groups_are_rejected() {
         for bad in ["", "1", "1,2", "1|", "a|b", "1|1", "1,2|2", "eu", "eu|2"] {
             assert!(parse(bad, nodes_of).is_err(), "{bad}");
         }

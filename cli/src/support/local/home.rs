@@ -1,4 +1,4 @@
-//! The demo's folder: a temporary one, or a kept one under the user's data.
+//! The demo's directory: temporary, or kept in the user's data directory.
 
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::MetadataExt as _;
@@ -14,7 +14,7 @@ use crate::support::errors::Usage;
 
 /// What is remembered of a kept cluster: its nodes keep their addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Plan {
+pub(crate) struct SavedCluster {
     pub(crate) nodes: Vec<Ports>,
     /// The `--base-port` of its first start, from which its Redis ports follow.
     #[serde(default)]
@@ -27,18 +27,18 @@ pub(crate) struct Plan {
     pub(crate) sites: Vec<Site>,
 }
 
-const PLAN_FILE: &str = "demo.json";
+const CLUSTER_FILE: &str = "demo.json";
 const LOCK_FILE: &str = "demo.lock";
-/// Names of temporary folders begin so.
+/// Name prefix of temporary directories.
 const PREFIX: &str = "torc-demo-";
 
-/// Where a demo's nodes live.
+/// The directory that holds a demo's nodes.
 #[derive(Debug)]
 pub(crate) struct Home {
     pub(crate) path: PathBuf,
     /// The name under which the directory is kept.
     pub(crate) name: Option<String>,
-    /// Removed at the end, also after a panic. The next demo removes that of a killed one, whose lock is free.
+    /// Removed on exit, even after a panic. If the demo is killed, the next one finds the lock free and removes it.
     temporary: Option<TempDir>,
     /// Shows other demos that the directory is in use.
     _lock: File,
@@ -48,13 +48,13 @@ impl Home {
     pub(crate) fn open(keep: Option<&str>) -> anyhow::Result<Self> {
         let Some(name) = keep else {
             remove_leftovers();
-            let folder =
+            let directory =
                 TempDir::with_prefix(PREFIX).context("cannot create a temporary directory")?;
-            let path = folder.path().to_owned();
+            let path = directory.path().to_owned();
             let lock = lock(&path)?.context("the new temporary directory is already in use")?;
             return Ok(Self {
                 name: None,
-                temporary: Some(folder),
+                temporary: Some(directory),
                 path,
                 _lock: lock,
             });
@@ -82,9 +82,9 @@ impl Home {
         })
     }
 
-    /// The plan of the cluster that lives here already.
-    pub(crate) fn plan(&self) -> anyhow::Result<Option<Plan>> {
-        let path = self.path.join(PLAN_FILE);
+    /// Loads the cluster that was saved in this directory, if any.
+    pub(crate) fn load(&self) -> anyhow::Result<Option<SavedCluster>> {
+        let path = self.path.join(CLUSTER_FILE);
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -92,38 +92,38 @@ impl Home {
                 return Err(error).with_context(|| format!("cannot read {}", path.display()));
             }
         };
-        let plan = serde_json::from_slice(&text).with_context(|| {
+        let saved = serde_json::from_slice(&text).with_context(|| {
             format!(
                 "{} is corrupt; remove {} to start over",
                 path.display(),
                 self.path.display()
             )
         })?;
-        Ok(Some(plan))
+        Ok(Some(saved))
     }
 
-    /// Remembers the plan; called when the cluster has formed.
-    pub(crate) fn remember(&self, plan: &Plan) -> anyhow::Result<()> {
+    /// Saves the description of a kept cluster. Call this once the cluster has formed.
+    pub(crate) fn save(&self, saved: &SavedCluster) -> anyhow::Result<()> {
         if self.name.is_none() {
             return Ok(());
         }
-        let path = self.path.join(PLAN_FILE);
-        let draft = path.with_extension("new");
-        fs::write(&draft, serde_json::to_vec_pretty(plan)?)
-            .and_then(|()| fs::rename(&draft, &path))
+        let path = self.path.join(CLUSTER_FILE);
+        let temporary = path.with_extension("new");
+        fs::write(&temporary, serde_json::to_vec_pretty(saved)?)
+            .and_then(|()| fs::rename(&temporary, &path))
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Removes a temporary folder; without this it is removed too, but failures go unseen.
+    /// Removes a temporary directory. Dropping removes it too, but ignores errors.
     pub(crate) fn close(&mut self) -> anyhow::Result<()> {
         let closed = self.temporary.take().map_or(Ok(()), TempDir::close);
         closed.with_context(|| format!("cannot remove {}", self.path.display()))
     }
 }
 
-/// Takes a folder's lock; `None` when another process has it. It ends with the process.
-fn lock(folder: &Path) -> anyhow::Result<Option<File>> {
-    let path = folder.join(LOCK_FILE);
+/// Locks a directory; `None` if another process holds the lock. The lock is released when the process exits.
+fn lock(directory: &Path) -> anyhow::Result<Option<File>> {
+    let path = directory.join(LOCK_FILE);
     let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
@@ -134,7 +134,7 @@ fn lock(folder: &Path) -> anyhow::Result<Option<File>> {
     }
 }
 
-/// Removes temporary folders of demos that were killed. What cannot be removed is left to the next start.
+/// Removes the temporary directories of killed demos. After a failure, the next start tries again.
 fn remove_leftovers() {
     let own = nix::unistd::geteuid().as_raw();
     for entry in fs::read_dir(std::env::temp_dir())
@@ -144,7 +144,7 @@ fn remove_leftovers() {
     {
         let path = entry.path();
         let is_own = entry.file_name().to_string_lossy().starts_with(PREFIX)
-            // Without the lock's file it may be one that is just being made.
+            // Without a lock file, another demo may still be creating the directory.
             && path.join(LOCK_FILE).is_file()
             && fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir() && found.uid() == own);
         if is_own && let Ok(Some(_held)) = lock(&path) {

@@ -1,4 +1,4 @@
-//! One node of the demo: a process, its folder, its log.
+//! One node of the demo: its process, directory and log.
 
 use std::fs::{self, File, OpenOptions};
 use std::net::TcpListener;
@@ -13,26 +13,26 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Child;
 use tokio::time::timeout;
 
-use super::ports::{self, Held, Ports, address};
+use super::ports::{self, Ports, ReservedPorts, address};
 use super::regions::Site;
 
-/// How [`Node::state`] calls one that has ended by itself.
+/// The [`Node::state`] of a node that has exited by itself.
 pub(crate) const ENDED: &str = "ended";
-/// State of a node that is not started any more, since it has left the ring.
+/// The state of a node that has left the ring, and is no longer started.
 pub(crate) const LEFT: &str = "left";
-/// Lines of a log that are shown when a node does not start.
+/// Number of log lines shown when a node fails to start.
 const LOG_LINES: usize = 15;
-/// Bytes from the end of a log in which they are looked for.
+/// Number of bytes at the end of a log that are searched for those lines.
 const LOG_BYTES: u64 = 64 << 10;
 
-/// Time for a node to read its pipe.
-const TELL_MAX: Duration = Duration::from_secs(2);
+/// Timeout for writing to a node's control pipe.
+const PIPE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Nodes that a demo has mostly.
-const NODES_USUAL: usize = 3;
+/// The typical number of nodes in a demo.
+const TYPICAL_NODES: usize = 3;
 
-/// The binary that runs here, as nodes are started from it. One that was replaced while the demo runs (an
-/// update, `make install`) has lost its name; the system still has it.
+/// Returns the path of this binary, for starting nodes. If it was replaced while the demo runs (by an update or
+/// `make install`), its path is gone, but `/proc/self/exe` still refers to it.
 fn program() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe().context("cannot find the torc binary")?;
     Ok(if own.is_file() {
@@ -42,28 +42,28 @@ fn program() -> anyhow::Result<PathBuf> {
     })
 }
 
-/// How a node gets into its cluster.
+/// The way in which a node enters its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Formation {
+pub(crate) enum StartMode {
     Bootstrap,
     Join(String),
-    Known,
+    Restart,
 }
 
-/// What a node does.
+/// The state of a node's process.
 #[derive(Debug)]
 pub(crate) enum State {
     /// Not started yet, or stopped by the demo.
     Stopped,
-    /// Runs.
+    /// Running normally.
     Running(Child),
-    /// Its time is stopped.
+    /// Suspended with SIGSTOP.
     Paused(Child),
     /// Killed from a second terminal.
     Killed,
-    /// Ended by itself; in order, as it does when it has left the ring, or not.
-    Ended { in_order: bool },
-    /// The ring names it no more: it is not started with the others.
+    /// Exited by itself. `is_clean` means with exit code 0, as after leaving the ring.
+    Ended { is_clean: bool },
+    /// No longer a member of the ring, so it is not started with the others.
     Left,
 }
 
@@ -72,12 +72,12 @@ pub(crate) enum State {
 pub(crate) struct Resp {
     pub(crate) port: u16,
     pub(crate) buckets: &'static str,
-    /// The port, until the node binds it itself.
+    /// Reserves the port until the node binds it.
     held: Option<TcpListener>,
 }
 
 impl Resp {
-    /// Takes the first free port at or above `from`.
+    /// Reserves the first free port at or above `from`.
     pub(crate) fn reserve(from: u16, buckets: &'static str) -> anyhow::Result<Self> {
         let (port, held) = ports::next(from, TcpListener::bind)?;
         Ok(Self {
@@ -102,8 +102,8 @@ pub(crate) struct Node {
     /// Its share of the memory, in bytes.
     memory: u64,
     state: State,
-    /// Its ports, until it binds them itself.
-    held: Option<Held>,
+    /// Reserves its ports until the node binds them.
+    held: Option<ReservedPorts>,
     /// Numbers of the nodes that it is cut off from.
     cut: Vec<usize>,
 }
@@ -126,20 +126,20 @@ impl Node {
             data: home.join(&name),
             pki: home.join("pki"),
             durability: durability.to_owned(),
-            memory: torc_node::config::default_memory(nodes.max(NODES_USUAL)),
+            memory: torc_node::config::default_memory(nodes.max(TYPICAL_NODES)),
             state: State::Stopped,
             held: None,
             cut: Vec::new(),
         }
     }
 
-    /// Which nodes it is cut off from; [`Self::tell_cut`] says so to its process.
+    /// Sets the nodes that it is cut off from. [`Self::send_cut`] applies this to the process.
     pub(crate) fn set_cut(&mut self, from: Vec<usize>) {
         self.cut = from;
     }
 
-    /// Tells the process, over the pipe that ties it to the demo, which nodes it is cut off from.
-    pub(crate) async fn tell_cut(&mut self) -> anyhow::Result<()> {
+    /// Sends the list of unreachable nodes to the process through its control pipe.
+    pub(crate) async fn send_cut(&mut self) -> anyhow::Result<()> {
         let names: Vec<String> = self.cut.iter().map(|number| node_name(*number)).collect();
         let line = format!("cut {}\n", names.join(" "));
         let (State::Running(child) | State::Paused(child)) = &mut self.state else {
@@ -148,14 +148,14 @@ impl Node {
         let Some(pipe) = &mut child.stdin else {
             return Ok(());
         };
-        timeout(TELL_MAX, pipe.write_all(line.as_bytes()))
+        timeout(PIPE_TIMEOUT, pipe.write_all(line.as_bytes()))
             .await
             .with_context(|| format!("node-{} is not reading its control pipe", self.number))?
             .with_context(|| format!("cannot reach node-{}", self.number))
     }
 
-    /// With its ports held until it starts.
-    pub(crate) fn holding(mut self, held: Held) -> Self {
+    /// Keeps the node's ports reserved until it starts.
+    pub(crate) fn with_reserved_ports(mut self, held: ReservedPorts) -> Self {
         self.held = Some(held);
         self
     }
@@ -189,7 +189,7 @@ impl Node {
         matches!(self.state, State::Left)
     }
 
-    /// What has ended was no member of the ring any more.
+    /// Records that this exited node is no longer a member of the ring.
     pub(crate) fn set_left(&mut self) {
         self.state = State::Left;
     }
@@ -202,7 +202,7 @@ impl Node {
     }
 
     /// Starts the process; does not wait until it serves.
-    pub(crate) fn start(&mut self, formation: &Formation) -> anyhow::Result<()> {
+    pub(crate) fn start(&mut self, mode: &StartMode) -> anyhow::Result<()> {
         let log = open_log(&self.log)?;
         let mut command = Command::new(program()?);
         command.args(["serve", "--parent-pipe", "--name", &self.name()]);
@@ -223,12 +223,12 @@ impl Node {
         command.arg("--pki").arg(&self.pki);
         command.args(["--durability", &self.durability]);
         command.args(["--set", &format!("memory={}B", self.memory)]);
-        match formation {
-            Formation::Bootstrap => drop(command.arg("--bootstrap")),
-            Formation::Join(peers) => drop(command.args(["--join", peers])),
-            Formation::Known => {}
+        match mode {
+            StartMode::Bootstrap => drop(command.arg("--bootstrap")),
+            StartMode::Join(peers) => drop(command.args(["--join", peers])),
+            StartMode::Restart => {}
         }
-        // Settings for a node that the user runs are none for these; how much they log may be.
+        // The user's settings are meant for other nodes; only the log filter is inherited.
         for (name, _) in std::env::vars_os() {
             if name
                 .to_str()
@@ -244,10 +244,10 @@ impl Node {
                     .context("cannot duplicate the log file handle")?,
             )
             .stderr(log);
-        // After the settings are cleared, because this is none: the runtime of the node reads it by itself.
+        // Not a torc setting: the node's tokio runtime reads it directly.
         command.env("TOKIO_WORKER_THREADS", threads().to_string());
-        // A process group of its own, so that the terminal's Ctrl-C reaches the demo alone, which then stops
-        // the nodes in order.
+        // Use a separate process group, so that Ctrl-C reaches only the demo, which then shuts the nodes down
+        // gracefully.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let mut command = tokio::process::Command::from(command);
         command.kill_on_drop(true);
@@ -259,7 +259,7 @@ impl Node {
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL, and waits for the process to exit.
     pub(crate) async fn kill(&mut self) -> anyhow::Result<()> {
         let (State::Running(child) | State::Paused(child)) = &mut self.state else {
             bail!("{} is not running", self.name());
@@ -293,49 +293,49 @@ impl Node {
         sent
     }
 
-    /// SIGTERM, to a paused node too; the caller waits.
+    /// Sends SIGTERM, and resumes the node if it is paused. Does not wait.
     pub(crate) fn begin_stop(&self) {
         if let State::Running(child) | State::Paused(child) = &self.state {
-            // An error means that it has ended already.
+            // An error means that it has already exited.
             let _ = send(child, Signal::SIGTERM).and_then(|()| send(child, Signal::SIGCONT));
         }
     }
 
-    /// Waits for the end of what was told to stop, and kills what takes longer.
-    pub(crate) async fn finish_stop(&mut self, patience: Duration) {
+    /// Waits for the process to exit after [`Self::begin_stop`], and kills it after `grace`.
+    pub(crate) async fn finish_stop(&mut self, grace: Duration) {
         if let State::Running(child) | State::Paused(child) = &mut self.state {
-            // The write end of its pipe: a node that missed the signal learns of it this way.
+            // Closing the pipe also stops a node that missed the signal.
             drop(child.stdin.take());
-            if timeout(patience, child.wait()).await.is_err() {
-                // An error means that it has ended meanwhile.
+            if timeout(grace, child.wait()).await.is_err() {
+                // An error means that it has exited meanwhile.
                 let _ = child.kill().await;
             }
         }
         self.state = State::Stopped;
     }
 
-    /// Whether it has ended by itself since it was last looked at, and how.
-    pub(crate) fn look(&mut self) -> Option<String> {
+    /// Returns the exit status if the process has exited by itself since the last call.
+    pub(crate) fn poll_exit(&mut self) -> Option<String> {
         let (State::Running(child) | State::Paused(child)) = &mut self.state else {
             return None;
         };
-        let (ended, in_order) = match child.try_wait() {
+        let (ended, is_clean) = match child.try_wait() {
             Ok(None) => return None,
             Ok(Some(status)) => (status.to_string(), status.success()),
             Err(error) => (error.to_string(), false),
         };
-        self.state = State::Ended { in_order };
+        self.state = State::Ended { is_clean };
         Some(ended)
     }
 
-    /// Whether it has ended by itself, and was not broken off.
-    pub(crate) fn ended_in_order(&self) -> bool {
-        matches!(self.state, State::Ended { in_order: true })
+    /// Returns whether the process has exited by itself with code 0.
+    pub(crate) fn exited_cleanly(&self) -> bool {
+        matches!(self.state, State::Ended { is_clean: true })
     }
 
-    /// The last lines of its log.
-    pub(crate) fn log_end(&self) -> String {
-        let text = read_end(&self.log).unwrap_or_else(|error| format!("(no log: {error})"));
+    /// Returns the last lines of its log.
+    pub(crate) fn log_tail(&self) -> String {
+        let text = read_tail(&self.log).unwrap_or_else(|error| format!("(no log: {error})"));
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
     }
@@ -345,11 +345,11 @@ fn node_name(number: usize) -> String {
     format!("node-{number}")
 }
 
-/// Threads of one node's runtime. The nodes of a demo share the machine: with a thread for each core, each of
-/// them would wake threads that only wait for each other's time.
+/// Returns the number of runtime threads per node. A demo's nodes share the machine: with one thread per core in each
+/// node, the threads would only compete for the CPU.
 fn threads() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (cores / NODES_USUAL).max(1)
+    (cores / TYPICAL_NODES).max(1)
 }
 
 fn send(child: &Child, signal: Signal) -> anyhow::Result<()> {
@@ -369,7 +369,7 @@ fn open_log(path: &Path) -> anyhow::Result<File> {
         .with_context(|| format!("cannot open {}", path.display()))
 }
 
-fn read_end(path: &Path) -> std::io::Result<String> {
+fn read_tail(path: &Path) -> std::io::Result<String> {
     use std::io::{Read as _, Seek as _, SeekFrom};
     let length = fs::metadata(path)?.len();
     let mut file = File::open(path)?;

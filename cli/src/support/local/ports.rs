@@ -1,4 +1,4 @@
-//! Free ports on loopback, the usual ones if possible.
+//! Finds free loopback ports, preferring the default ones.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -14,25 +14,25 @@ pub(crate) struct Ports {
     pub(crate) peer: u16,
 }
 
-/// Admin ports are this far above the data ports, peer ports as far below.
-const APART: u16 = 1_000;
+/// Admin ports are this far above the data ports, and peer ports this far below.
+const PORT_OFFSET: u16 = 1_000;
 
 pub(crate) fn address(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
 impl Ports {
-    /// The first base from which on none of these is chosen.
+    /// Returns the lowest base port from which [`choose`] returns none of these ports.
     pub(crate) fn end(self) -> u16 {
         let bases = [
             self.http,
-            self.admin.saturating_sub(APART),
-            self.peer.saturating_add(APART),
+            self.admin.saturating_sub(PORT_OFFSET),
+            self.peer.saturating_add(PORT_OFFSET),
         ];
         bases.into_iter().fold(0, u16::max).saturating_add(1)
     }
 
-    /// The first that is in use, with what it is for.
+    /// Returns the purpose and number of the first port that is in use.
     pub(crate) fn in_use(self) -> Option<(&'static str, u16)> {
         let mut tcp = [("data", self.http), ("admin", self.admin)].into_iter();
         tcp.find(|(_, port)| TcpListener::bind(address(*port)).is_err())
@@ -44,22 +44,22 @@ impl Ports {
     }
 }
 
-/// Ports that are bound, so that nobody else takes them before their node does.
+/// Bound sockets that reserve a node's ports until it starts.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct ReservedPorts {
     _http: TcpListener,
     _admin: TcpListener,
     _peer: UdpSocket,
 }
 
-/// Ports for `count` nodes, from `base` on; ports in use are passed over.
-pub(crate) fn choose(base: u16, count: u16) -> anyhow::Result<Vec<(Ports, Held)>> {
+/// Reserves ports for `count` nodes, starting at `base`. Ports in use are skipped.
+pub(crate) fn choose(base: u16, count: u16) -> anyhow::Result<Vec<(Ports, ReservedPorts)>> {
     (0..count)
         .map(|_| {
             let (http, held_http) = next(base, TcpListener::bind)?;
-            let (admin, held_admin) = next(base.saturating_add(APART), TcpListener::bind)?;
-            let (peer, held_peer) = next(base.saturating_sub(APART), UdpSocket::bind)?;
-            let held = Held {
+            let (admin, held_admin) = next(base.saturating_add(PORT_OFFSET), TcpListener::bind)?;
+            let (peer, held_peer) = next(base.saturating_sub(PORT_OFFSET), UdpSocket::bind)?;
+            let held = ReservedPorts {
                 _http: held_http,
                 _admin: held_admin,
                 _peer: held_peer,
@@ -69,12 +69,12 @@ pub(crate) fn choose(base: u16, count: u16) -> anyhow::Result<Vec<(Ports, Held)>
         .collect()
 }
 
-/// Returns the first port for Redis clients: the usual one beside the usual data port.
+/// Returns the first port for Redis clients: 6379 if the data port is the default.
 pub(crate) fn resp_base(base: u16) -> u16 {
     if base == 8081 {
         6379
     } else {
-        base.saturating_add(2 * APART)
+        base.saturating_add(2 * PORT_OFFSET)
     }
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn next<T>(
     from: u16,
     bind: fn(SocketAddr) -> io::Result<T>,
 ) -> anyhow::Result<(u16, T)> {
-    (from..from.saturating_add(APART))
+    (from..from.saturating_add(PORT_OFFSET))
         .find_map(|port| Some((port, bind(address(port)).ok()?)))
         .with_context(|| {
             format!("no free port at or above {from}; choose another range with --base-port")
@@ -94,10 +94,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_in_use_are_passed_over_and_none_is_given_twice() {
+    fn chosen_ports_are_free_and_distinct() {
         let held = TcpListener::bind(address(0)).expect("bind");
         let base = held.local_addr().expect("address").port();
-        // Near the end of the range there is no room above.
+        // There are too few ports above one near the end of the range.
         if base > 60_000 {
             return;
         }
@@ -118,13 +118,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_more_takes_no_port_of_one_that_does_not_run() {
+    fn added_node_avoids_ports_of_stopped_nodes() {
         let stopped = Ports {
             http: 21_081,
             admin: 22_083,
             peer: 20_082,
         };
-        let more = choose(stopped.end(), 1).expect("ports")[0].0;
-        assert!(more.http > 21_081 && more.admin > 22_083 && more.peer > 20_082);
+        let added = choose(stopped.end(), 1).expect("ports")[0].0;
+        assert!(added.http > 21_081 && added.admin > 22_083 && added.peer > 20_082);
     }
 }

@@ -1,7 +1,7 @@
-//! The load of the show: writers that know what each of their keys must hold, and count what does not.
+//! The scenario's load: workers that know the expected value of each of their keys, and count mismatches.
 //!
-//! Each key belongs to one worker, which writes rising numbers to it and reads it in between. So it is known
-//! at every moment which number was acknowledged last, and a read below it is a lost write.
+//! Each key belongs to one worker, which writes increasing numbers to it and reads it in between. The last acknowledged
+//! number is therefore always known, and reading a lower one means that a write was lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,75 +12,75 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use torc_client::{Client, ClientConfig, Error, ReadOptions, Routing, WriteOptions};
 
-/// Workers, each with one request at a time.
+/// Number of workers, each with one request in flight.
 const WORKERS: u32 = 8;
-/// Kept of one moment's latencies.
+/// Maximum number of latency samples between two refreshes.
 const SAMPLES_MAX: usize = 100_000;
-/// Failures that are kept with their words.
-const WORDS_MAX: usize = 20;
-/// Time in which a request that met a killed node may fail: its connections break, and those that come
-/// right after find nobody listening.
+/// Maximum number of failure messages that are kept.
+const FAILURE_MESSAGES_MAX: usize = 20;
+/// How long after a kill requests to that node may fail: open connections break, and new ones are refused.
 const KILL_WINDOW: Duration = Duration::from_secs(5);
 /// Pause before a key that has not reached a region is read again.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
-/// What has been counted so far.
+/// The load's counters.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) done: AtomicU64,
     pub(crate) failed: AtomicU64,
-    /// Failed in the hands of a node that was killed at that moment.
+    /// Requests that failed because their node had just been killed.
     pub(crate) killed: AtomicU64,
     pub(crate) acknowledged: AtomicU64,
     pub(crate) lost: AtomicU64,
     pub(crate) checked: AtomicU64,
     latencies: Mutex<Vec<u32>>,
-    words: Mutex<Vec<String>>,
+    failure_messages: Mutex<Vec<String>>,
 }
 
 impl Counts {
-    /// The latencies since the last call, in microseconds, in order.
+    /// Returns the sorted latencies since the last call, in microseconds.
     pub(crate) fn take_latencies(&self) -> Vec<u32> {
         let mut taken = std::mem::take(&mut *self.latencies.lock());
         taken.sort_unstable();
         taken
     }
 
-    /// The first failures, and the first lost writes, in words.
-    pub(crate) fn words(&self) -> Vec<String> {
-        self.words.lock().clone()
+    /// Returns the messages of the first failures and lost writes.
+    pub(crate) fn failure_messages(&self) -> Vec<String> {
+        self.failure_messages.lock().clone()
     }
 
-    fn say(&self, text: impl FnOnce() -> String) {
-        let mut words = self.words.lock();
-        if words.len() < WORDS_MAX {
-            words.push(text());
+    fn record_failure(&self, text: impl FnOnce() -> String) {
+        let mut failure_messages = self.failure_messages.lock();
+        if failure_messages.len() < FAILURE_MESSAGES_MAX {
+            failure_messages.push(text());
         }
     }
 }
 
-/// The value at a quantile, in microseconds.
+/// Returns the latency at a quantile, in microseconds.
 pub(crate) fn quantile(sorted: &[u32], quantile: f64) -> u32 {
     let at = ((sorted.len() as f64 * quantile) as usize).min(sorted.len().saturating_sub(1));
     sorted.get(at).copied().unwrap_or(0)
 }
 
-/// The data address of a node that was killed, and when.
+/// The data address of the killed node, and the time of the kill.
 type Killed = Arc<Mutex<Option<(String, Instant)>>>;
 
-/// A load under way.
+/// A running load.
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) counts: Arc<Counts>,
     workers: JoinSet<BTreeMap<String, u64>>,
     stop: Arc<AtomicBool>,
     killed: Killed,
-    /// One for each region.
+    /// One client per region.
     clients: Vec<Client>,
 }
 
 impl Load {
-    /// Begins; `keys` in all, values of `value_bytes`. `regions` has the addresses in each region; a worker stays in one.
+    /// Starts a load on `keys` keys with values of `value_bytes`. `regions` holds the addresses in each region; a
+    /// worker uses only one region.
     pub(crate) fn start(
         regions: &[Vec<String>],
         keys: u32,
@@ -90,7 +90,7 @@ impl Load {
             let mut config = ClientConfig::new(addresses.iter().cloned());
             config.routing = Routing::Ring;
             config.deadline = Duration::from_secs(10);
-            // Each key has one writer, so that a repetition buries nothing.
+            // Each key has one writer, so a retry cannot overwrite a newer value.
             config.retry_unknown = true;
             config.ring_refresh = Duration::from_secs(1);
             Client::new(config)
@@ -122,13 +122,13 @@ impl Load {
         })
     }
 
-    /// A node is killed now: what is in its hands may fail.
+    /// Records that a node is being killed, so its in-flight requests may fail.
     pub(crate) fn on_kill(&self, http: &str) {
         *self.killed.lock() = Some((http.to_owned(), Instant::now()));
     }
 
-    /// Ends the load, then reads every key once more in every region: the number of keys that still lack an
-    /// acknowledged write after `catch_up` is in [`Counts::lost`].
+    /// Stops the load, then reads every key again in every region. Keys that still lack an acknowledged write after
+    /// `catch_up` are counted in [`Counts::lost`].
     pub(crate) async fn finish(mut self, catch_up: Duration) -> anyhow::Result<Arc<Counts>> {
         self.stop.store(true, Ordering::Relaxed);
         let mut expected = BTreeMap::new();
@@ -160,7 +160,7 @@ struct Worker {
     killed: Killed,
     keys: Vec<u32>,
     value_bytes: usize,
-    /// What was acknowledged last, of each key.
+    /// The last acknowledged number of each key.
     known: BTreeMap<String, u64>,
 }
 
@@ -216,28 +216,28 @@ impl Worker {
     }
 
     fn on_error(&self, error: &Error, began: Instant) {
-        let in_its_hands = self.killed.lock().as_ref().is_some_and(|(http, at)| {
-            let met = match error {
+        let hit_killed_node = self.killed.lock().as_ref().is_some_and(|(http, at)| {
+            let is_same_node = match error {
                 Error::Unknown { node, .. } | Error::Unreachable { node, .. } => node == http,
                 _ => false,
             };
-            met && began < *at + KILL_WINDOW
+            is_same_node && began < *at + KILL_WINDOW
         });
-        if in_its_hands {
+        if hit_killed_node {
             self.counts.killed.fetch_add(1, Ordering::Relaxed);
             return;
         }
         self.counts.failed.fetch_add(1, Ordering::Relaxed);
-        self.counts.say(|| format!("failed: {error}"));
+        self.counts.record_failure(|| format!("failed: {error}"));
     }
 }
 
-/// Whether what was found is not older than what was acknowledged.
+/// Counts a lost write if the number found is missing or below the acknowledged one.
 fn check(counts: &Counts, key: &str, expected: u64, found: Option<u64>) {
     counts.checked.fetch_add(1, Ordering::Relaxed);
     if found.is_none_or(|found| found < expected) {
         counts.lost.fetch_add(1, Ordering::Relaxed);
-        counts.say(|| format!("lost: {key} should be {expected} but is {found:?}"));
+        counts.record_failure(|| format!("lost: {key} should be {expected} but is {found:?}"));
     }
 }
 
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_below_what_was_acknowledged_is_a_lost_write() {
+    fn stale_read_counts_as_lost_write() {
         let counts = Counts::default();
         check(&counts, "a", 3, Some(3));
         check(&counts, "a", 3, Some(4));
@@ -258,13 +258,13 @@ mod tests {
         check(&counts, "a", 3, Some(2));
         check(&counts, "b", 3, None);
         assert_eq!(counts.lost.load(Ordering::Relaxed), 2);
-        assert_eq!(counts.words().len(), 2);
+        assert_eq!(counts.failure_messages().len(), 2);
         assert_eq!(number_of(b"00000000000000000017 ...."), Some(17));
         assert_eq!(number_of(b"short"), None);
     }
 
     #[test]
-    fn quantiles_of_nothing_are_nothing() {
+    fn quantile_handles_empty_and_short_samples() {
         assert_eq!(quantile(&[], 0.99), 0);
         assert_eq!(quantile(&[1, 2, 3, 4], 0.5), 3);
         assert_eq!(quantile(&[7], 1.0), 7);

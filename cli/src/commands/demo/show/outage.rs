@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 
 use super::load::Load;
-use super::{Picture, Show, Until, Verdict, judge, order, stage};
+use super::{ProgressDisplay, Scenario, Until, Verdict, build_verdict, execute, run_on_cluster};
 use crate::commands::demo::args::OutageArgs;
 use crate::support::errors::Usage;
 use crate::support::local::cluster::Cluster;
-use crate::support::local::control::Request;
+use crate::support::local::control::ControlRequest;
 use crate::support::local::node::Node;
 use crate::support::local::ports::address;
 
 /// Time for the last writes to reach every region after the load has stopped.
-const CATCH_UP_MAX: Duration = Duration::from_secs(120);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(args: &OutageArgs) -> anyhow::Result<ExitCode> {
     let show = &args.show;
@@ -36,7 +36,7 @@ pub(crate) async fn run(args: &OutageArgs) -> anyhow::Result<ExitCode> {
     let mut cluster = Cluster::plan(regions.len() as u16, show.base_port, &show.durability, None)?;
     cluster.plan_regions(&regions, args.wan.link())?;
     let scenario = async |cluster: &mut Cluster| play(cluster, args, &names, victim).await;
-    stage(cluster, &[("default", "lww")], show.output, scenario).await
+    run_on_cluster(cluster, &[("default", "lww")], show.output, scenario).await
 }
 
 async fn play(
@@ -55,13 +55,15 @@ async fn play(
             .collect()
     };
     let addresses: Vec<Vec<String>> = regions.iter().map(addresses_in).collect();
-    let mut show = Show {
+    let mut scenario = Scenario {
         load: Load::start(&addresses, args.show.keys, args.show.value_bytes)?,
-        picture: Picture::new(args.show.output),
+        display: ProgressDisplay::new(args.show.output),
         steps: Vec::new(),
     };
     let pause = || Until::Time(Duration::from_secs(args.show.pause));
-    show.step("all regions connected", cluster, pause()).await?;
+    scenario
+        .step("all regions connected", cluster, pause())
+        .await?;
 
     let side = |is_cut: bool| {
         let on_side = |node: &&Node| (node.region() == Some(victim)) == is_cut;
@@ -69,17 +71,20 @@ async fn play(
         nodes.map(|node| node.number as u16).collect()
     };
     let groups = vec![side(true), side(false)];
-    order(cluster, &Request::Partition { groups }).await?;
-    show.step(&format!("{victim} is cut off"), cluster, Until::Split)
+    execute(cluster, &ControlRequest::Partition { groups }).await?;
+    scenario
+        .step(&format!("{victim} is cut off"), cluster, Until::Split)
         .await?;
-    show.step("both sides keep serving", cluster, pause())
+    scenario
+        .step("both sides keep serving", cluster, pause())
         .await?;
 
-    order(cluster, &Request::Partition { groups: Vec::new() }).await?;
-    show.step(&format!("{victim} reconnects"), cluster, Until::Connected)
+    execute(cluster, &ControlRequest::Partition { groups: Vec::new() }).await?;
+    scenario
+        .step(&format!("{victim} reconnects"), cluster, Until::Connected)
         .await?;
-    show.step("regions catch up", cluster, pause()).await?;
-    show.picture.finish();
-    let counts = show.load.finish(CATCH_UP_MAX).await?;
-    Ok(judge(&counts, show.steps, began.elapsed()))
+    scenario.step("regions catch up", cluster, pause()).await?;
+    scenario.display.finish();
+    let counts = scenario.load.finish(CATCH_UP_TIMEOUT).await?;
+    Ok(build_verdict(&counts, scenario.steps, began.elapsed()))
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::manifest::{Bitmap, Segment};
 use crate::{Error, Repository};
 
-/// Runs that are merged. The keys of the smallest runs beyond this are stored again.
+/// Maximum number of runs that are merged. Keys in the smallest runs beyond this are stored again.
 const RUNS_MAX: usize = 16;
 
 /// An index entry: the top 4 bytes of the key's token, then a digest of the key and its ETag.

@@ -34,7 +34,7 @@ const RETRY_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// Allowance for clock skew in microseconds, or for writes to one key while the floor is ahead of the clock.
 const REVISION_MARGIN: u64 = 10_000_000;
 
-/// What to back up, and how.
+/// The options of a backup.
 #[derive(Default)]
 pub struct CreateOptions {
     /// The buckets; empty for all.
@@ -93,7 +93,7 @@ pub async fn create(
     };
     backup.save(State::Running).await?;
     let failures = backup.copy_buckets(restores, progress).await?;
-    backup.settle(failures).await?;
+    backup.record_failures(failures).await?;
     // A prune that started before the running manifest existed may have removed a reused file.
     let listing = repository.list().await?;
     backup
@@ -240,7 +240,7 @@ struct Backup<'a> {
 }
 
 impl Backup<'_> {
-    /// Copies each bucket. Returns why the copies of some are unusable, by bucket id.
+    /// Copies each bucket. Returns the errors of the unusable copies, by bucket id.
     async fn copy_buckets(
         &mut self,
         mut restores: BTreeMap<String, UnfinishedRestore>,
@@ -277,7 +277,7 @@ impl Backup<'_> {
     }
 
     /// Removes unusable copies from the manifest, and records the buckets that exist without one.
-    async fn settle(&mut self, mut failures: BTreeMap<u32, Error>) -> Result<(), Error> {
+    async fn record_failures(&mut self, mut failures: BTreeMap<u32, Error>) -> Result<(), Error> {
         let existing = Settings::of_all_buckets(&self.cluster.admin).await?;
         let manifest = &mut self.manifest;
         let mut first_error = None;
@@ -345,7 +345,7 @@ impl Backup<'_> {
             |listed: &Listed| fingerprint(token(&listed.key), &listed.key, &listed.etag);
         let of_fetched =
             |read: &Fetched| fingerprint(token(&read.entry.key), &read.entry.key, &read.etag);
-        // Tokens are uniform, so the position in token order is the share that is done.
+        // Tokens are uniform, so the position in token order is the fraction completed.
         let fraction_at = |key: &[u8]| token(key) as f64 / u64::MAX as f64;
         let mut base = Base::new(&bucket.segments);
         let mut writer = SegmentWriter::new(

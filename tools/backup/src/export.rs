@@ -19,7 +19,7 @@ use crate::{Error, Progress};
 /// which would exceed the record limit of `torc import`.
 const TEXT_BYTES_MAX: usize = 8 << 20;
 
-/// What to export.
+/// The options of an export.
 #[derive(Debug, Default)]
 pub struct ExportOptions {
     /// The bucket.
@@ -38,7 +38,7 @@ pub struct ExportOptions {
 pub struct Exported {
     /// Keys written.
     pub keys: u64,
-    /// Anything that was not exported exactly.
+    /// Warnings about data that was not exported exactly.
     pub warnings: Vec<String>,
 }
 

@@ -72,7 +72,7 @@ impl Cluster {
         }
     }
 
-    /// Whether the cluster requires tokens.
+    /// Returns whether the cluster requires tokens.
     async fn is_secured(&self) -> Result<bool, Error> {
         Ok(retry(|| self.admin.auth()).await?.enabled)
     }
@@ -81,22 +81,22 @@ impl Cluster {
 /// The progress of one step, such as backing up a bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress<'a> {
-    /// What is being done.
+    /// A description of the step.
     pub step: &'a str,
-    /// Keys done in this step.
+    /// Keys processed in this step.
     pub keys: u64,
-    /// Share of the step that is done, 0..=1, if known.
+    /// Completed fraction of the step, 0..=1, if known.
     pub fraction: Option<f64>,
 }
 
-/// Why a backup, restore or export failed.
+/// The cause of a failed backup, restore or export.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// An argument is invalid.
     #[error("{0}")]
     Usage(String),
-    /// The state of the cluster or the destination does not allow it.
+    /// The state of the cluster or the destination does not allow the operation.
     #[error("{0}")]
     Refused(String),
     /// A file of a backup is missing or corrupt.
@@ -104,7 +104,7 @@ pub enum Error {
     Damaged {
         /// The file, relative to the destination.
         file: String,
-        /// What is wrong with it.
+        /// A description of the damage.
         reason: String,
     },
     /// An intact file is encrypted to another key.
@@ -113,7 +113,7 @@ pub enum Error {
     /// Reading or writing failed.
     #[error("failed to {action}")]
     Io {
-        /// What was attempted.
+        /// The attempted action.
         action: String,
         /// The cause.
         source: std::io::Error,
@@ -126,7 +126,7 @@ pub enum Error {
     Unreadable {
         /// Their names.
         buckets: Vec<String>,
-        /// Why the first could not.
+        /// The error of the first bucket.
         source: torc_client::Error,
     },
     /// A request to the cluster failed.

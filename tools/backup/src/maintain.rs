@@ -11,7 +11,7 @@ use crate::repository::{State, marker};
 use crate::verify::Verifier;
 use crate::{Error, Identities, Progress, Repository, Summary};
 
-/// Time without progress after which `prune` gives up an interrupted backup.
+/// Time without progress after which `prune` treats an interrupted backup as abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 3_600 * 1_000;
 
 /// The backups in a destination.
@@ -127,9 +127,9 @@ pub async fn verify(
 struct Series {
     /// Ids of the retained backups, oldest first.
     kept: Vec<String>,
-    /// How many of them are whole.
+    /// Number of retained backups that are whole.
     whole: usize,
-    /// How many of them have a complete copy of each bucket.
+    /// For each bucket, the number of retained backups with a complete copy of it.
     copies: BTreeMap<String, usize>,
     /// For each bucket, the newest removed backup that has a complete copy of it.
     removed: BTreeMap<String, String>,
@@ -138,14 +138,15 @@ struct Series {
 }
 
 impl Series {
-    /// Whether the next older backup is needed. Partial backups displace no whole one, and no copy of a
-    /// bucket that they lack.
+    /// Returns whether the next older backup is needed. A partial backup never displaces a whole one, or a copy of a
+    /// bucket that it lacks.
     fn needs(&self, manifest: &Manifest, keep: usize) -> bool {
-        let is_rare = |name: &String| self.copies.get(name).is_none_or(|&count| count < keep);
+        let has_too_few_copies =
+            |name: &String| self.copies.get(name).is_none_or(|&count| count < keep);
         self.whole < keep
             && (manifest.is_whole()
                 || self.kept.len() < keep
-                || manifest.complete_buckets().any(is_rare))
+                || manifest.complete_buckets().any(has_too_few_copies))
     }
 
     fn keep(&mut self, manifest: &Manifest) {

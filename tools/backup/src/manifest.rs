@@ -1,4 +1,4 @@
-//! The manifest: what one backup consists of.
+//! The manifest, which describes the contents of one backup.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,7 +13,7 @@ use crate::records::RECORDS_MAX;
 use crate::settings::Settings;
 
 const FORMAT: u32 = 1;
-/// The format of a partial backup. Readers of format 1 would ignore `missing`, and take it for whole.
+/// The format of a partial backup. Readers of format 1 would ignore `missing`, and treat the backup as whole.
 const FORMAT_PARTIAL: u32 = 2;
 /// Maximum size of a segment's records: a full segment, plus the largest record that a node holds.
 pub(crate) const RAW_BYTES_MAX: u64 = 96 << 20;
@@ -178,7 +178,7 @@ impl Summary {
     }
 }
 
-/// Names every missing bucket, and gives the reasons of the first.
+/// Names every missing bucket, and gives the reasons for the first few.
 pub(crate) fn describe_missing(missing: &BTreeMap<String, String>) -> String {
     const REASONS_MAX: usize = 5;
     let parts = missing.iter().enumerate().map(|(at, (name, reason))| {

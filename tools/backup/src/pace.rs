@@ -8,7 +8,7 @@ use torc_client::{Error as ClientError, Problem};
 
 const BATCH_KEYS: usize = 500;
 pub(crate) const BATCH_BYTES: u64 = 1 << 20;
-/// Batches in flight, unless their values are large.
+/// Maximum number of batches in flight; fewer if their values are large.
 const CONCURRENCY: u64 = 8;
 /// How long a request is retried while the cluster or S3 is unavailable.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_spaces_batches_and_idle_time_earns_no_burst() {
+    fn rate_limit_allows_no_burst_after_idling() {
         let mut pacer = Pacer::new(Some(1_000));
         let start = Instant::now();
         for now in [start, start + Duration::from_secs(60)] {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_value_travels_alone() {
+    fn large_value_gets_its_own_batch() {
         let batches = Pacer::new(None).batches(vec![1, 1, 60 << 20, 1], |&size| size);
         let lengths: Vec<usize> = batches.iter().map(|batch| batch.items.len()).collect();
         assert_eq!(lengths, [2, 1, 1]);

@@ -9,7 +9,7 @@ use torc_client::{Quorum, Replicas};
 use crate::Error;
 use crate::settings::{REPLICAS, Settings};
 
-/// Changes `saved` to the placement that the bucket `name` gets. Unless it is `given`, returns a warning if it
+/// Changes `saved` to the placement for the bucket `name`. Unless the placement is `given`, returns a warning if it
 /// differs from the saved or the existing one.
 pub(crate) fn fit(
     name: &str,

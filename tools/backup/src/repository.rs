@@ -26,7 +26,7 @@ pub(crate) fn marker(id: &str) -> String {
     format!("{MARKERS}/{id}")
 }
 
-/// A place that holds backups. Cheap to clone.
+/// A backup destination. Cheap to clone.
 #[derive(Clone)]
 pub struct Repository {
     store: Arc<dyn ObjectStore>,
@@ -54,7 +54,7 @@ impl State {
     }
 }
 
-/// The files of a repository. Files that torc did not name are left out.
+/// The files of a repository, excluding those whose names are not torc's.
 pub(crate) struct Listing {
     /// Size of each segment file.
     pub(crate) files: BTreeMap<String, u64>,
@@ -114,8 +114,8 @@ impl Repository {
         Self::open(destination)
     }
 
-    /// Lists in the reverse of the order in which a backup publishes, so that every segment or
-    /// marker seen has its running or complete manifest seen too.
+    /// Lists files in the reverse of the order in which a backup writes them, so that the listing includes the running
+    /// or complete manifest of every segment and marker in it.
     pub(crate) async fn list(&self) -> Result<Listing, Error> {
         let markers = self.ids(MARKERS, "").await?;
         let mut files = self.sizes("data").await?;
@@ -259,8 +259,8 @@ impl Listing {
             .max()
     }
 
-    /// Returns an id that sorts after all others, whatever the clock says. The random part keeps
-    /// concurrent backups apart.
+    /// Returns an id that sorts after all others, regardless of the clock. The random part distinguishes concurrent
+    /// backups.
     pub(crate) fn next_id(&self, now_ms: u64) -> String {
         let number = self.newest_id().and_then(sequence).unwrap_or(0) + 1;
         let time = rfc3339(now_ms).replace(['-', ':'], "");
@@ -280,7 +280,7 @@ impl Listing {
         })
     }
 
-    /// Fails if the newest segments have no manifest, so that an older backup does not pass for the newest.
+    /// Fails if the newest segments have no manifest, so that an older backup is not mistaken for the newest.
     pub(crate) fn check_newest_manifest(&self) -> Result<(), Error> {
         match self.newest_id() {
             Some(id)
@@ -314,7 +314,7 @@ impl Listing {
             .map(|id| format!("{} is missing; the backup is usable without it", marker(id)))
     }
 
-    /// Fails unless the file is there with the right size.
+    /// Fails unless the file exists and has the right size.
     pub(crate) fn check(&self, file: &File) -> Result<(), Error> {
         match self.files.get(&file.path) {
             Some(&bytes) if bytes == file.bytes => Ok(()),
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_url_is_not_taken_for_a_directory() {
+    fn mistyped_url_is_rejected() {
         for destination in ["", "s3:/bucket", "gs://bucket"] {
             assert!(directory(destination).is_err(), "{destination}");
         }

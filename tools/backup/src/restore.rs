@@ -17,19 +17,19 @@ use torc_client::{Replicas, plural};
 use crate::choice::raise_revisions;
 use crate::manifest::{Bucket, Manifest, Segment, describe_missing};
 use crate::pace::{Pacer, Task, concurrency, now_ms, retry};
-use crate::resume::Job;
+use crate::resume::RestoreJob;
 use crate::settings::{READ_ONLY, Settings};
-use crate::target::{self, IfPresent, Outcome, Target};
+use crate::target::{self, IfPresent, Outcome, TargetBucket};
 use crate::verify::Verifier;
 use crate::{Cluster, Error, Identities, Progress, Repository, Summary, placement};
 
-/// Keys or files that a message names.
+/// Maximum number of keys or files named in a message.
 const EXAMPLES_MAX: usize = 10;
-/// The largest segment that is in memory together with another, in bytes.
+/// Maximum size of a segment that is held in memory together with another, in bytes.
 const OVERLAP_BYTES_MAX: u64 = 16 << 20;
 const OLDER_COPY: &str = "`--bucket NAME` restores a bucket from its newest complete copy";
 
-/// What to restore, and how.
+/// The options of a restore.
 #[derive(Default)]
 pub struct RestoreOptions {
     /// The id or number of the backup; by default that of an interrupted run, or the newest that holds `buckets`.
@@ -44,7 +44,7 @@ pub struct RestoreOptions {
     pub prefix: Vec<u8>,
     /// Write into buckets that hold keys, and replace those that the backup has.
     pub overwrite: bool,
-    /// Write into buckets that hold keys, and keep all of those. Excludes `overwrite`.
+    /// Write into buckets that hold keys, and keep all existing keys. Mutually exclusive with `overwrite`.
     pub only_missing: bool,
     /// Distance between the highest known revision and all new revisions.
     pub bump_revision: u64,
@@ -152,7 +152,7 @@ impl Restored {
 }
 
 /// A batch that is being written.
-struct Pending {
+struct PendingWrite {
     task: Task<Result<Outcome, Error>>,
     keys: u64,
     /// The number of segments that are written once this batch and all earlier ones are.
@@ -164,12 +164,12 @@ pub struct Restore<'a> {
     cluster: &'a Cluster,
     repository: &'a Repository,
     options: &'a RestoreOptions,
-    /// Only the chosen buckets, under the names that they get.
+    /// Holds only the chosen buckets, under their target names.
     manifest: Manifest,
-    job: Job<'a>,
+    job: RestoreJob<'a>,
     restored: Restored,
     pacer: Pacer,
-    /// Keys of the backup that this run has dealt with.
+    /// Number of the backup's keys that this run has processed.
     processed: u64,
 }
 
@@ -189,7 +189,7 @@ impl<'a> Restore<'a> {
             ));
         }
         let listing = repository.list().await?;
-        let mut job = Job::load(cluster, options).await?;
+        let mut job = RestoreJob::load(cluster, options).await?;
         let existing = Settings::of_all_buckets(&cluster.admin).await?;
         let mut manifest = job.choose(repository, &listing, &existing).await?;
         select_buckets(&mut manifest, options)?;
@@ -251,7 +251,7 @@ impl<'a> Restore<'a> {
         Ok(restore)
     }
 
-    /// Describes the chosen buckets of the backup, under the names that they get.
+    /// Describes the chosen buckets of the backup, under their target names.
     pub fn summary(&self) -> Summary {
         self.manifest.summary()
     }
@@ -261,7 +261,7 @@ impl<'a> Restore<'a> {
     /// # Errors
     /// When a file is damaged or the cluster refuses a write. The same restore then resumes.
     pub async fn run(mut self, progress: &mut dyn FnMut(Progress<'_>)) -> Result<Restored, Error> {
-        // Verifying takes long, and a run that is interrupted there must also keep its backup.
+        // Verification is slow, and a run that is interrupted during it must also resume with the same backup.
         self.job.save_checkpoint()?;
         if let Err(error) = self.check(progress).await {
             if !self.job.has_begun() {
@@ -337,7 +337,7 @@ impl<'a> Restore<'a> {
         Err(Error::Refused(format!("nothing was restored: {problem}")))
     }
 
-    /// Whether a target bucket holds keys. Fails if it must not be written to.
+    /// Returns whether a target bucket holds keys. Fails if it must not be written to.
     async fn is_in_use(&self, bucket: &Bucket, existing: &Settings) -> Result<bool, Error> {
         let name = &bucket.name;
         let (mode, saved_mode) = (existing.text("conflict"), bucket.settings.text("conflict"));
@@ -362,7 +362,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Records the restore, and creates or configures all target buckets. One in use keeps its settings.
-    async fn prepare(&mut self, buckets: &[Bucket]) -> Result<Vec<Arc<Target>>, Error> {
+    async fn prepare(&mut self, buckets: &[Bucket]) -> Result<Vec<Arc<TargetBucket>>, Error> {
         let admin = &self.cluster.admin;
         let before = Settings::of_all_buckets(admin).await?;
         let mut in_use = Vec::with_capacity(buckets.len());
@@ -405,7 +405,7 @@ impl<'a> Restore<'a> {
             if !is_resumed || self.job.segments_written(settings).is_none() {
                 self.job.set_segments_written(settings, 0);
             }
-            let target = Target::new(&self.cluster.client, settings.clone(), is_resumed);
+            let target = TargetBucket::new(&self.cluster.client, settings.clone(), is_resumed);
             targets.push(Arc::new(target));
         }
         self.job.save_checkpoint()?;
@@ -416,12 +416,12 @@ impl<'a> Restore<'a> {
     async fn copy(
         &mut self,
         bucket: &Bucket,
-        target: &Arc<Target>,
+        target: &Arc<TargetBucket>,
         total: u64,
         progress: &mut dyn FnMut(Progress<'_>),
     ) -> Result<(), Error> {
         let written = self.job.segments_written(&target.settings).unwrap_or(0);
-        let mut writes: VecDeque<Pending> = VecDeque::new();
+        let mut writes: VecDeque<PendingWrite> = VecDeque::new();
         for (at, segment) in bucket.segments.iter().enumerate() {
             let if_present = match (self.options.overwrite, at < written) {
                 (true, true) => IfPresent::ReplaceDifferent,
@@ -433,10 +433,10 @@ impl<'a> Restore<'a> {
             let batches = self.pacer.batches(entries, |entry| entry.size() as u64);
             let (count, in_flight) = (batches.len(), concurrency(&batches));
             for batch in batches {
-                self.settle(&mut writes, in_flight - 1, target, total, progress)
+                self.drain_writes(&mut writes, in_flight - 1, target, total, progress)
                     .await?;
                 let delay = self.pacer.delay(batch.bytes, Instant::now());
-                writes.push_back(Pending {
+                writes.push_back(PendingWrite {
                     keys: batch.items.len() as u64,
                     task: Task::after(delay, Arc::clone(target).write(batch.items, if_present)),
                     completes: None,
@@ -449,18 +449,18 @@ impl<'a> Restore<'a> {
             let is_small = |segment: &Segment| segment.raw_bytes <= OVERLAP_BYTES_MAX;
             let overlaps = is_small(segment) && bucket.segments.get(at + 1).is_some_and(is_small);
             let remaining = if overlaps { count } else { 0 };
-            self.settle(&mut writes, remaining, target, total, progress)
+            self.drain_writes(&mut writes, remaining, target, total, progress)
                 .await?;
         }
         Ok(())
     }
 
     /// Waits for the oldest writes and records their outcomes, until at most `pending_max` remain.
-    async fn settle(
+    async fn drain_writes(
         &mut self,
-        writes: &mut VecDeque<Pending>,
+        writes: &mut VecDeque<PendingWrite>,
         pending_max: usize,
-        target: &Target,
+        target: &TargetBucket,
         total: u64,
         progress: &mut dyn FnMut(Progress<'_>),
     ) -> Result<(), Error> {
@@ -495,7 +495,7 @@ impl<'a> Restore<'a> {
     }
 }
 
-/// Leaves the chosen buckets in the manifest. An incomplete copy is restored only from a named backup.
+/// Keeps only the chosen buckets in the manifest. An incomplete copy is restored only from a named backup.
 fn select_buckets(manifest: &mut Manifest, options: &RestoreOptions) -> Result<(), Error> {
     let is_chosen = |name: &String| options.buckets.is_empty() || options.buckets.contains(name);
     let missing = &mut manifest.missing;

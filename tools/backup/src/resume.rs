@@ -1,4 +1,4 @@
-//! What an interrupted restore leaves behind: a record in the cluster, and a local checkpoint.
+//! The state of an interrupted restore: a record in the cluster, and a local checkpoint.
 //!
 //! Both say which backup it used and which buckets it may write to although they are not empty.
 //! Neither is trusted to say that a key is in the cluster. The record also makes backups of those buckets
@@ -27,17 +27,17 @@ struct Checkpoint {
 }
 
 /// All runs of one restore command.
-pub(crate) struct Job<'a> {
+pub(crate) struct RestoreJob<'a> {
     cluster: &'a Cluster,
     options: &'a RestoreOptions,
     id: String,
     path: PathBuf,
     checkpoint: Checkpoint,
-    /// The cluster's records before this run, if it can hold any.
+    /// The cluster's records before this run; `None` if its version cannot store them.
     records: Option<BTreeMap<String, UnfinishedRestore>>,
 }
 
-impl<'a> Job<'a> {
+impl<'a> RestoreJob<'a> {
     pub(crate) async fn load(
         cluster: &'a Cluster,
         options: &'a RestoreOptions,
@@ -97,7 +97,7 @@ impl<'a> Job<'a> {
         Ok(manifest)
     }
 
-    /// Returns the backup of an interrupted run whose buckets have not been deleted or given up since.
+    /// Returns the backup of an interrupted run, unless its buckets were deleted or it was abandoned.
     fn resumable_backup(&self, existing: &[Settings]) -> Option<String> {
         let Some(records) = &self.records else {
             let was_written = |bucket: &Settings| self.segments_written(bucket).is_some();
@@ -116,7 +116,7 @@ impl<'a> Job<'a> {
         self.records.as_ref()?.get(bucket)
     }
 
-    /// Whether an earlier run had begun to restore the chosen backup into this bucket.
+    /// Returns whether an earlier run began to restore the chosen backup into this bucket.
     pub(crate) fn resumes(&self, bucket: &Settings) -> bool {
         self.segments_written(bucket).is_some()
             || self.recorded(bucket.text("name")) == Some(&self.record())
@@ -130,7 +130,7 @@ impl<'a> Job<'a> {
         self.checkpoint.segments.insert(bucket.number("id"), count);
     }
 
-    /// Whether an earlier or the current run has prepared a bucket.
+    /// Returns whether an earlier or the current run has prepared a bucket.
     pub(crate) fn has_begun(&self) -> bool {
         !self.checkpoint.segments.is_empty()
     }
@@ -185,7 +185,7 @@ impl<'a> Job<'a> {
     }
 }
 
-/// Gives up the unfinished restore with these options or, without one, all those into the chosen buckets.
+/// Abandons the unfinished restore with these options or, if there is none, all restores into the chosen buckets.
 /// Returns their buckets, whose keys stay and whose backups count as complete again.
 ///
 /// # Errors
@@ -194,7 +194,7 @@ pub async fn abandon_restore(
     cluster: &Cluster,
     options: &RestoreOptions,
 ) -> Result<Vec<String>, Error> {
-    let job = Job::load(cluster, options).await?;
+    let job = RestoreJob::load(cluster, options).await?;
     let chosen = options
         .into
         .as_ref()

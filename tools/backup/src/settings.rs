@@ -75,7 +75,7 @@ impl Settings {
         self.0.get(name).and_then(Value::as_u64).unwrap_or(0)
     }
 
-    /// Whether a setting is present and neither `null` nor `false`.
+    /// Returns whether a setting is present and neither `null` nor `false`.
     pub(crate) fn is_set(&self, name: &str) -> bool {
         !matches!(
             self.0.get(name),

@@ -14,7 +14,7 @@ use crate::pace::{BATCH_BYTES, Backoff, Pacer, RETRY_TIMEOUT, Task, concurrency,
 use crate::settings::Settings;
 
 const PAGE_KEYS: usize = 10_000;
-/// Failures of one request after which a read of more than a majority settles for a majority.
+/// Number of failures of one request after which a read of more than a majority falls back to a majority.
 const FAILURES_BEFORE_FALLBACK: u32 = 2;
 /// The longest content type that a node accepts, in bytes.
 const CONTENT_TYPE_MAX: usize = 256;
@@ -38,7 +38,7 @@ pub(crate) struct Source {
     /// How long a request is retried.
     pub(crate) retry_timeout: Duration,
     fell_back: AtomicBool,
-    /// Whether to ask a node for its own copies first. Older nodes refuse that.
+    /// Whether to try a node's local replicas first. Older nodes refuse that.
     fetches_listed: AtomicBool,
     /// Values whose content type did not survive the conversion to JSON.
     altered_types: AtomicU64,
@@ -109,7 +109,7 @@ impl Source {
         source
     }
 
-    /// Whether it has settled for a majority.
+    /// Returns whether reads have fallen back to a majority.
     pub(crate) fn fell_back(&self) -> bool {
         self.fell_back.load(Ordering::Relaxed)
     }
@@ -214,8 +214,8 @@ impl Source {
         self.fetch(unlisted, false).await
     }
 
-    /// Returns, for each key, its listed state if the next node stores that. This only saves work, so a failure
-    /// leaves the keys to the ordinary read.
+    /// Returns each key's listed version if the next node stores it. This is only an optimization: after a failure, the
+    /// ordinary read fetches the keys.
     async fn fetch_listed(&self, listed: &[Listed]) -> Option<Vec<Option<Fetched>>> {
         let is_large = listed.iter().any(|key| key.size > BATCH_BYTES);
         if is_large || !self.fetches_listed.load(Ordering::Relaxed) {
@@ -247,7 +247,8 @@ impl Source {
         Some(fetched.collect())
     }
 
-    /// One replica is enough where a listing has established each key's ETag at quorum, and it has that ETag.
+    /// Fetches the keys. One replica is enough if a quorum listing established a key's ETag and the replica has that
+    /// ETag.
     async fn fetch(
         self: Arc<Self>,
         listed: Vec<Listed>,

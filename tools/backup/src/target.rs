@@ -15,9 +15,9 @@ use crate::source::Source;
 
 /// How long a change to an empty bucket may take to apply.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Attempts at one batch in which a key may appear between its read and its conditional write.
+/// Maximum attempts at one batch in which a key may be created between its read and its conditional write.
 const RACES_MAX: u32 = 3;
-/// Pauses before the repetitions of a write that lost to a newer version. Gossip advances the clocks meanwhile.
+/// Pauses before retrying a write that lost to a newer version. Gossip advances the clocks meanwhile.
 const SUPERSEDED_PAUSES: [Duration; 3] = [
     Duration::from_millis(100),
     Duration::from_secs(1),
@@ -27,7 +27,7 @@ const SUPERSEDED_PAUSES: [Duration; 3] = [
 /// Returns the lowest `limits.value_bytes` of the client's nodes, unless they are too old to report it.
 pub(crate) async fn value_limit(client: &Client) -> Result<Option<u64>, Error> {
     let mut limits = Vec::new();
-    // The client asks its nodes in turn.
+    // The client uses its nodes round-robin.
     for _ in &client.config().nodes {
         match retry(|| client.limits()).await {
             Err(error) if has_status(&error, &[404]) => {}
@@ -37,7 +37,7 @@ pub(crate) async fn value_limit(client: &Client) -> Result<Option<u64>, Error> {
     Ok(limits.into_iter().min())
 }
 
-/// Returns a warning for each of these future buckets to whose name valid tokens are limited.
+/// Returns a warning for each of these new buckets whose name is the scope of a valid token.
 pub(crate) async fn token_warnings(admin: &Admin, buckets: &[&str]) -> Result<Vec<String>, Error> {
     if buckets.is_empty() {
         return Ok(Vec::new());
@@ -99,7 +99,7 @@ pub(crate) async fn apply_settings(
             "n"
         };
         if existing.0.get(placement) != saved.0.get(placement) {
-            // It changes alone, and `r` and `w` must fit both the old and the new value.
+            // The placement must be changed separately, and `r` and `w` must fit both its old and its new value.
             update(admin, name, json!({ "r": "quorum", "w": "quorum" })).await?;
             update(admin, name, json!({ placement: saved.0.get(placement) })).await?;
         }
@@ -131,7 +131,7 @@ pub(crate) async fn update(admin: &Admin, name: &str, settings: Value) -> Result
     )))
 }
 
-/// What happens to a key that exists in the target.
+/// The handling of a key that exists in the target.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfPresent {
     Keep,
@@ -140,7 +140,7 @@ pub(crate) enum IfPresent {
     Replace,
 }
 
-/// What became of the keys of a batch.
+/// The results for the keys of a batch.
 #[derive(Default)]
 pub(crate) struct Outcome {
     pub(crate) written: u64,
@@ -156,14 +156,14 @@ pub(crate) struct Outcome {
 }
 
 /// A bucket that a restore writes to.
-pub(crate) struct Target {
+pub(crate) struct TargetBucket {
     pub(crate) settings: Settings,
     /// Whether an interrupted run may have written to it.
     pub(crate) is_resumed: bool,
     reader: Arc<Source>,
 }
 
-impl Target {
+impl TargetBucket {
     pub(crate) fn new(client: &Client, settings: Settings, is_resumed: bool) -> Self {
         Self {
             reader: Arc::new(Source::consistent(client, &settings, None)),
@@ -204,7 +204,7 @@ impl Target {
                 .await?;
             let results = match self.send(writes, if_present).await {
                 Ok(results) => results,
-                // A value that exceeds the limit for whole batches travels alone.
+                // A value that exceeds the limit for whole batches is sent alone.
                 Err(error) if has_status(&error, &[413]) && pending.len() == 1 => {
                     outcome
                         .too_large

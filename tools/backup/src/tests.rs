@@ -41,16 +41,17 @@ async fn back_up(repository: &Repository, model: &Model, previous: &[Segment]) -
     let id = repository.list().await.unwrap().next_id(0);
     let mut base = Base::new(previous);
     let mut writer = SegmentWriter::new(repository, &Recipients::default(), &id, 1);
-    let print = |&key: &u8| fingerprint(u64::from(key / 2) << 56, &[key], &model[&key].to_string());
+    let fingerprint_of =
+        |&key: &u8| fingerprint(u64::from(key / 2) << 56, &[key], &model[&key].to_string());
     for page in model.keys().copied().collect::<Vec<_>>().chunks(61) {
         let mut page = page.to_vec();
-        base.remove_stored(repository, &mut page, print)
+        base.remove_stored(repository, &mut page, fingerprint_of)
             .await
             .unwrap();
         for key in page {
             let mut read = Fetched::default();
             read.entry = Entry::new(vec![key], vec![model[&key]]);
-            writer.push(&read, print(&key)).await.unwrap();
+            writer.push(&read, fingerprint_of(&key)).await.unwrap();
         }
         writer.flush(0).await.unwrap();
     }
@@ -115,7 +116,7 @@ async fn contents(repository: &Repository, manifest: &Manifest) -> Model {
 }
 
 #[tokio::test]
-async fn a_long_pruned_series_holds_each_state_exactly_and_stays_small() {
+async fn pruned_incremental_series_stays_exact_and_small() {
     let (_directory, repository) = repository();
     let mut rng = StdRng::seed_from_u64(1);
     let mut model: Model = (0..=255).map(|key| (key, 0)).collect();
@@ -201,7 +202,7 @@ async fn partial_backups_displace_no_copy_of_a_bucket_that_they_lack() {
 }
 
 #[tokio::test]
-async fn an_intact_partial_backup_does_not_stand_in_for_a_damaged_whole_one() {
+async fn partial_backup_does_not_replace_damaged_whole_backup() {
     let (directory, repository) = repository();
     save_buckets(&repository, &["a", "b"]).await;
     let file = corrupt(&directory, &save_buckets(&repository, &["a", "b"]).await);
@@ -326,7 +327,7 @@ fn a_record_of_format_1_keeps_decoding() {
 
 mod aside {
     #[test]
-    fn any_bytes_are_records_or_refused() {
+    fn arbitrary_bytes_decode_or_are_rejected() {
         super::edits::feed(&[super::RECORD.to_vec()], super::fuzz::backup_records);
     }
 }

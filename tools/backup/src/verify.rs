@@ -7,7 +7,7 @@ use torc_client::bulk::Entry;
 use crate::manifest::{Bucket, Manifest, Segment};
 use crate::{Error, Identities, Progress, Repository};
 
-/// Why a backup or a segment cannot be read.
+/// The problems found in a backup or a segment.
 #[derive(Default)]
 pub(crate) struct Findings {
     /// A message for each damaged file.
@@ -20,7 +20,7 @@ pub(crate) struct Findings {
 pub(crate) struct Verifier<'a> {
     repository: &'a Repository,
     identities: &'a Identities,
-    /// By the path of the data file.
+    /// Results so far, by the path of the data file.
     checked: BTreeMap<String, Findings>,
 }
 

@@ -10,7 +10,7 @@ use crate::pace::Task;
 use crate::records::{self, RECORDS_MAX};
 use crate::{Error, Recipients, Repository};
 
-/// Size of records at which a segment is closed.
+/// Total size of records at which a segment is closed.
 const SEGMENT_BYTES: usize = 8 << 20;
 const UPLOADS_MAX: usize = 3;
 

@@ -9,11 +9,11 @@ use torc_client::bulk::{Entry, EntryValue, Expiry};
 use torc_client::plural;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::checkpoint::file;
+use crate::checkpoint::file_error;
 use crate::delimited::{find_header, lines};
 use crate::input::{Input, head, peek};
 use crate::read::{Dialect, Warnings, malformed};
-use crate::run::{checksum, may_have_expired, text};
+use crate::run::{checksum, format_checksum, may_have_expired};
 use crate::{Columns, Error, Format, Import, JsonLayout, Options, Reader, json, sql};
 
 /// Limits that no node can be configured to exceed.
@@ -29,7 +29,7 @@ pub struct Checked {
     encoding: Option<&'static Encoding>,
     dialect: Dialect,
     contents: Contents,
-    /// By hash of the key: 32 bytes a key, plus the map's overhead.
+    /// The last record of each key, by the key's hash: 32 bytes per key, plus the map's overhead.
     last_records: HashMap<u128, LastRecord>,
     pub(crate) size: u64,
     pub(crate) modified: SystemTime,
@@ -41,7 +41,7 @@ pub struct Checked {
 
 struct LastRecord {
     number: u64,
-    /// Of the values that have not expired; 0 if there are none.
+    /// Checksum of the unexpired values; 0 if there are none.
     checksum: u64,
 }
 
@@ -73,9 +73,9 @@ impl Checked {
     pub fn new(import: &Import, options: &Options) -> Result<Self, Error> {
         let mut import = import.clone();
         let path = import.export.clone();
-        let unreadable = |source| file("read", &path, source);
+        let unreadable = |source| file_error("read", &path, source);
         let encoding = options.encoding.as_deref().map(find_encoding).transpose()?;
-        let input = Input::new(&path).map_err(|source| file("open", &path, source))?;
+        let input = Input::new(&path).map_err(|source| file_error("open", &path, source))?;
         let text = input.text(encoding).map_err(unreadable)?;
         let mut dialect = Dialect {
             options: options.clone(),
@@ -137,7 +137,7 @@ impl Checked {
         Ok(checked)
     }
 
-    /// Returns what the export holds.
+    /// Returns a summary of the export's contents.
     pub fn contents(&self) -> &Contents {
         &self.contents
     }
@@ -156,7 +156,7 @@ impl Checked {
         let text = self
             .input
             .text(self.encoding)
-            .map_err(|source| file("read", export, source))?;
+            .map_err(|source| file_error("read", export, source))?;
         Reader::with_dialect(text.reader, *format, columns, &self.dialect)
     }
 
@@ -234,7 +234,7 @@ impl Checked {
                 &format!("every key of the export has already expired ({EXPIRY_UNIT})"),
             ));
         }
-        contents.checksum_export = text(checksums.fold(0, u64::wrapping_add));
+        contents.checksum_export = format_checksum(checksums.fold(0, u64::wrapping_add));
         contents.warnings.append(&mut reader.warnings.0);
         for (count, what) in [
             (reader.nulls, "skipped because of a NULL value"),

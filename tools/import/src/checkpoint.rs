@@ -1,4 +1,4 @@
-//! How far an import is: a small file beside the export, replaced as a whole.
+//! The progress of an import: a small file beside the export, replaced atomically.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -29,15 +29,15 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Reads it; `None` when there is none.
+    /// Loads a checkpoint; `None` if the file does not exist.
     ///
     /// # Errors
-    /// When it cannot be read, or is no checkpoint.
+    /// When the file cannot be read or is not a checkpoint.
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let text = match fs::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(file("read", path, source)),
+            Err(source) => return Err(file_error("read", path, source)),
         };
         let found = serde_json::from_slice(&text);
         found.map(Some).map_err(|error| Error::OtherImport {
@@ -46,27 +46,27 @@ impl Checkpoint {
         })
     }
 
-    /// Puts it in place of the one before, durably: what it says is stored must not be forgotten, and a
-    /// crash must not leave half of it.
+    /// Replaces the checkpoint file durably and atomically, so that a crash neither loses the recorded progress nor
+    /// leaves a partial file.
     ///
     /// # Errors
     /// When it cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), Error> {
-        let mut fresh = path.as_os_str().to_owned();
-        fresh.push(".new");
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(".new");
         let text = serde_json::to_vec_pretty(self).unwrap_or_default();
         let directory = path.parent().unwrap_or(Path::new(""));
         let written = fs::create_dir_all(directory)
-            .and_then(|()| File::create(&fresh))
+            .and_then(|()| File::create(&temporary))
             .and_then(|mut file| file.write_all(&text).and_then(|()| file.sync_all()))
-            .and_then(|()| fs::rename(&fresh, path));
-        written.map_err(|source| file("write", path, source))
+            .and_then(|()| fs::rename(&temporary, path));
+        written.map_err(|source| file_error("write", path, source))
     }
 
-    /// Whether it belongs to the same import as `other`, or what differs.
+    /// Checks that this checkpoint belongs to the same import as `other`.
     ///
     /// # Errors
-    /// Says what differs.
+    /// Describes the first difference.
     pub fn check(&self, other: &Self, path: &Path) -> Result<(), Error> {
         let differs = [
             (
@@ -89,7 +89,7 @@ impl Checkpoint {
     }
 }
 
-pub(crate) fn file(what: &'static str, path: &Path, source: io::Error) -> Error {
+pub(crate) fn file_error(what: &'static str, path: &Path, source: io::Error) -> Error {
     let path = path.to_owned();
     Error::File { what, path, source }
 }

@@ -7,15 +7,15 @@ use torc_client::bulk::Entry;
 use torc_client::plural;
 
 use crate::input::{Peeked, head, peek};
-use crate::read::{COLUMNS_MAX, ColumnType, Columns, Options, PIECE_BYTES_MAX, Warnings};
+use crate::read::{COLUMNS_MAX, ColumnType, Columns, Options, RECORD_BYTES_MAX, Warnings};
 use crate::sql::bytea;
 
 const DELIMITERS: &[u8] = b",;\t|";
-/// Non-empty lines that are searched for the header.
+/// Maximum number of non-empty lines that are searched for the header.
 const HEADER_LINES_MAX: usize = 50;
 
 pub(crate) struct Rows<R> {
-    reader: csv::Reader<Strict<Peeked<R>>>,
+    reader: csv::Reader<QuoteChecker<Peeked<R>>>,
     header: ByteRecord,
     key: usize,
     value: usize,
@@ -111,7 +111,7 @@ impl<R: Read> Rows<R> {
         let mut reader = ReaderBuilder::new()
             .delimiter(delimiter)
             .flexible(true)
-            .from_reader(Strict::new(input, delimiter, title_lines + 1));
+            .from_reader(QuoteChecker::new(input, delimiter, title_lines + 1));
         let header = reader
             .byte_headers()
             .map_err(|error| error.to_string())?
@@ -221,7 +221,7 @@ enum State {
 
 /// Checks quoting and record sizes on the way to the `csv` crate, which accepts any input and would
 /// turn the rows after an unclosed quote into one value.
-struct Strict<R> {
+struct QuoteChecker<R> {
     input: R,
     delimiter: u8,
     state: State,
@@ -233,7 +233,7 @@ struct Strict<R> {
     error: Option<String>,
 }
 
-impl<R> Strict<R> {
+impl<R> QuoteChecker<R> {
     fn new(input: R, delimiter: u8, line: u64) -> Self {
         Self {
             input,
@@ -273,16 +273,16 @@ impl<R> Strict<R> {
             _ => State::Unquoted,
         };
         self.line += u64::from(byte == b'\n');
-        if self.record_bytes > PIECE_BYTES_MAX || self.fields > COLUMNS_MAX {
+        if self.record_bytes > RECORD_BYTES_MAX || self.fields > COLUMNS_MAX {
             return Err(format!(
-                "a record is longer than {PIECE_BYTES_MAX} bytes or {COLUMNS_MAX} fields, or a quote is not closed"
+                "a record is longer than {RECORD_BYTES_MAX} bytes or {COLUMNS_MAX} fields, or a quote is not closed"
             ));
         }
         Ok(())
     }
 }
 
-impl<R: Read> Read for Strict<R> {
+impl<R: Read> Read for QuoteChecker<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut valid = 0;
         if self.error.is_none() {

@@ -40,9 +40,9 @@ const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 const CONTENT_TYPE_MAX: usize = 256;
 const MAP_HINT: &str = "if the object maps keys to values, pass --json-layout map";
 
-/// Whether the input is one object of scalars that is not a record.
+/// Returns whether the input is one object of scalars that is not a record.
 pub(crate) fn is_flat_map(input: impl BufRead, columns: &Columns) -> bool {
-    // Naming a column says that there are records.
+    // A custom column name implies that the input holds records.
     if (&*columns.key, &*columns.value) != ("key", "value") {
         return false;
     }

@@ -1,13 +1,12 @@
-//! Brings the export of another store into a cluster.
+//! Imports another store's export into a cluster.
 //!
-//! Three forms of export are read ([`Format`]), a record at a time, so that a file may be larger than
-//! memory. The whole export is checked first ([`Checked`]).
-//! Records are then written in batches; after each, a checkpoint says how many are stored, and a run that
-//! was interrupted goes on there. At the end every key is read back: the numbers of keys and a checksum over
-//! keys and values must be equal on both sides.
+//! Three formats are supported ([`Format`]). They are read one record at a time, so a file may be larger than memory.
+//! The whole export is validated first ([`Checked`]). Records are then written in batches. After each batch, a
+//! checkpoint records how many are stored, and an interrupted run resumes there. Finally every key is read back: the
+//! key count and a checksum of the keys and values must match on both sides.
 //!
-//! A record is stored without regard to what the key held before, and one whose fate is unknown is stored
-//! again. So import before clients write to the same keys.
+//! Each record overwrites its key unconditionally, and a write with an unknown outcome is repeated. Import before
+//! clients write to the same keys.
 
 mod check;
 mod checkpoint;
@@ -31,25 +30,25 @@ pub use store::Store;
 use std::io;
 use std::path::PathBuf;
 
-/// Why an import does not go on.
+/// The cause of a failed import.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file cannot be read or written.
     #[error("cannot {what} {path}: {source}", path = path.display())]
     File {
-        /// What was tried.
+        /// The attempted action.
         what: &'static str,
-        /// On what.
+        /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The export is malformed.
     #[error("{}{reason}", location(*record))]
     Malformed {
-        /// Which record, from 1; 0 for the export as a whole.
+        /// The record number, from 1; 0 for the export as a whole.
         record: u64,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
     /// The checkpoint belongs to another import.
@@ -57,20 +56,20 @@ pub enum Error {
     OtherImport {
         /// The checkpoint.
         path: PathBuf,
-        /// What differs.
+        /// A description of the difference.
         reason: String,
     },
     /// The cluster refused a record.
     #[error("record {record} of the export was refused with status {status}: {detail}")]
     Refused {
-        /// Which record, from 1.
+        /// The record number, from 1.
         record: u64,
         /// HTTP status.
         status: u16,
-        /// Why.
+        /// The node's explanation.
         detail: String,
     },
-    /// The cluster could not be asked, after several tries.
+    /// The cluster stayed unavailable after several attempts.
     #[error(
         "the cluster is unavailable for record {record} and later (stored so far: {stored}); run \
          the same command again to resume"
@@ -78,9 +77,9 @@ pub enum Error {
     Unavailable {
         /// The first record that is not stored.
         record: u64,
-        /// How many are.
+        /// Number of records stored.
         stored: u64,
-        /// The last failure of a whole request; none where single records found no quorum.
+        /// The last failure of a whole request; `None` if only individual records failed to reach a quorum.
         #[source]
         source: Option<Box<torc_client::Error>>,
     },

@@ -14,8 +14,8 @@ use crate::sql::{Statements, TableName};
 /// Maximum number of fields in a record.
 pub(crate) const COLUMNS_MAX: usize = 16_384;
 const WARNINGS_MAX: usize = 20;
-/// Longest line or value that is read: the greatest value that a node can be set to, in base64, and more.
-pub(crate) const PIECE_BYTES_MAX: usize = 96 << 20;
+/// Maximum length of a line or value: the largest value that a node supports, in base64, plus a margin.
+pub(crate) const RECORD_BYTES_MAX: usize = 96 << 20;
 
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,12 +26,12 @@ pub struct Record {
     pub value: Vec<u8>,
 }
 
-/// What the export looks like.
+/// The file format of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// A head line with names of columns, then a line for each record (RFC 4180).
+    /// A header line with column names, then one line per record (RFC 4180).
     Csv,
-    /// JSON objects, one a line or in an array; `"encoding":"base64"` says that key and value are.
+    /// JSON objects, one per line or in an array. `"encoding":"base64"` marks the key and value as base64.
     JsonLines,
     /// A dump with `INSERT INTO … VALUES` (`pg_dump --inserts`, `cockroach dump`), or `COPY … FROM stdin`.
     Sql,
@@ -47,7 +47,7 @@ impl fmt::Display for Format {
     }
 }
 
-/// Where key and value stand in a record.
+/// The location of the key and value in a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Columns {
     /// Table of a SQL dump; others are ignored. An import detects it if this is empty.
@@ -78,7 +78,7 @@ pub enum JsonLayout {
     Map,
 }
 
-/// Further choices of how to read an export.
+/// Additional options for reading an export.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
@@ -130,7 +130,7 @@ impl Warnings {
     }
 }
 
-/// Records of an export, one after the other.
+/// A sequential reader of an export's records.
 pub struct Reader<R> {
     source: Source<R>,
     options: Options,
@@ -149,12 +149,13 @@ impl<R: BufRead> Reader<R> {
     /// Reads an export from its beginning.
     ///
     /// # Errors
-    /// When its head lacks a column.
+    /// When its header lacks a column.
     pub fn new(input: R, format: Format, columns: &Columns) -> Result<Self, Error> {
         Self::with_dialect(input, format, columns, &Dialect::default())
     }
 
-    /// Like [`Reader::new`], with further choices. It detects and converts nothing beforehand; [`crate::Checked`] does.
+    /// Like [`Reader::new`], with additional options. Unlike [`crate::Checked`], it detects and converts nothing
+    /// beforehand.
     ///
     /// # Errors
     /// Like [`Reader::new`].
@@ -204,7 +205,7 @@ impl<R: BufRead> Reader<R> {
         })
     }
 
-    /// The next record, without its content type and expiry; `None` at the end.
+    /// Returns the next record without its content type and expiry, or `None` at the end.
     ///
     /// # Errors
     /// When the export is malformed or cannot be read, or the record has siblings.
@@ -270,18 +271,18 @@ pub(crate) fn malformed(record: u64, reason: &impl ToString) -> Error {
     Error::Malformed { record, reason }
 }
 
-/// One line without its end; `None` at the end of the input.
+/// Reads one line without its terminator; `None` at the end of the input.
 pub(crate) fn line(input: &mut impl BufRead) -> Result<Option<Vec<u8>>, String> {
     let mut line = Vec::new();
-    let mut limited = Read::take(input, PIECE_BYTES_MAX as u64);
+    let mut limited = Read::take(input, RECORD_BYTES_MAX as u64);
     let read = limited
         .read_until(b'\n', &mut line)
         .map_err(|error| error.to_string())?;
     if read == 0 {
         return Ok(None);
     }
-    if line.pop_if(|last| *last == b'\n').is_none() && read == PIECE_BYTES_MAX {
-        return Err(format!("a line is longer than {PIECE_BYTES_MAX} bytes"));
+    if line.pop_if(|last| *last == b'\n').is_none() && read == RECORD_BYTES_MAX {
+        return Err(format!("a line is longer than {RECORD_BYTES_MAX} bytes"));
     }
     line.pop_if(|last| *last == b'\r');
     Ok(Some(line))
@@ -294,7 +295,7 @@ mod tests {
     use super::*;
     use crate::samples::{columns, pairs};
 
-    fn all(text: &[u8], format: Format) -> Result<Vec<(String, String)>, Error> {
+    fn read_all(text: &[u8], format: Format) -> Result<Vec<(String, String)>, Error> {
         let mut reader = Reader::new(text, format, &columns())?;
         let mut found = Vec::new();
         while let Some(record) = reader.next_record()? {
@@ -304,25 +305,25 @@ mod tests {
     }
 
     #[test]
-    fn csv_knows_its_columns_by_name_and_quotes() {
+    fn csv_finds_columns_by_name_and_unquotes() {
         let text = b"id,value,key\n1,\"a, \"\"b\"\"\nc\",k1\n2,,k2\n";
-        let found = all(text, Format::Csv).expect("records");
+        let found = read_all(text, Format::Csv).expect("records");
         assert_eq!(found, pairs(&[("k1", "a, \"b\"\nc"), ("k2", "")]));
-        let error = all(b"id,val\n", Format::Csv).expect_err("no columns");
+        let error = read_all(b"id,val\n", Format::Csv).expect_err("no columns");
         assert!(error.to_string().contains("no column `key`"), "{error}");
         assert!(
-            all(b"key,value\na\n", Format::Csv).is_err(),
+            read_all(b"key,value\na\n", Format::Csv).is_err(),
             "a row that is too short"
         );
     }
 
     #[test]
-    fn a_quote_that_is_never_closed_ends_at_a_bound() {
+    fn unclosed_quote_hits_the_size_limit() {
         let head = &b"key,value\nk,v\na,\""[..];
         let input = BufReader::new(head.chain(io::repeat(b'x')));
-        let mut reader = Reader::new(input, Format::Csv, &columns()).expect("a head");
+        let mut reader = Reader::new(input, Format::Csv, &columns()).expect("a header");
         assert!(reader.next_record().expect("the first record").is_some());
-        let error = reader.next_record().expect_err("it has no end");
+        let error = reader.next_record().expect_err("the quote is not closed");
         assert!(error.to_string().contains("is longer than"), "{error}");
     }
 
@@ -340,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn json_that_is_no_string_is_taken_as_it_stands() {
+    fn non_string_json_is_kept_verbatim() {
         let text = br#"{"key":100000000000000000000001,"value":12345678901234567890123}
 {"key": 100000000000000000000002 ,"value":{"b": 1.0, "a":"\u00fc"}}
 {"key":"old","key":"\u006b\"","value":1e2,"encoding":"text"}
@@ -350,13 +351,16 @@ mod tests {
             ("100000000000000000000002", r#"{"b": 1.0, "a":"\u00fc"}"#),
             ("k\"", "1e2"),
         ]);
-        assert_eq!(all(text, Format::JsonLines).expect("records"), expected);
+        assert_eq!(
+            read_all(text, Format::JsonLines).expect("records"),
+            expected
+        );
     }
 
     #[test]
-    fn what_is_malformed_is_named_with_its_number() {
+    fn malformed_record_error_has_its_number() {
         let text = b"{\"key\":\"a\",\"value\":\"x\"}\n{\"key\":\"b\"}\n";
-        let error = all(text, Format::JsonLines).expect_err("no value");
+        let error = read_all(text, Format::JsonLines).expect_err("no value");
         assert_eq!(error.to_string(), "record 2 of the export: no `value`");
         for bad in [
             "nonsense",
@@ -365,7 +369,10 @@ mod tests {
             r#"{"key":null,"value":"x"}"#,
             r#"{"key":"\ud800","value":"x"}"#,
         ] {
-            assert!(all(bad.as_bytes(), Format::JsonLines).is_err(), "{bad}");
+            assert!(
+                read_all(bad.as_bytes(), Format::JsonLines).is_err(),
+                "{bad}"
+            );
         }
     }
 }

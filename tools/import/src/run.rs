@@ -1,4 +1,4 @@
-//! The import itself: store, remember, read back.
+//! Runs an import: stores the records, saves checkpoints, and verifies the result.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,43 +9,43 @@ use torc_client::bulk::{Entry, EntryValue, Expiry};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use crate::read::malformed;
-use crate::store::Target;
+use crate::store::TargetBucket;
 use crate::{Checked, Checkpoint, Columns, Error, Format, Options, Store};
 
-/// Bytes of keys and values after which a batch is sent, though it could hold more records.
+/// Size of keys and values at which a batch is sent, even if it could hold more records.
 const BATCH_BYTES: usize = 2 << 20;
 /// Size above which a record may exceed the limit that the nodes are configured with.
 const LARGE_RECORD_BYTES: usize = 16 << 10;
 /// Precedes the identity of the cluster and bucket in [`Checkpoint::reading`].
-const TARGET: &str = " target=";
+const TARGET_MARKER: &str = " target=";
 
-/// What is to be imported.
+/// The parameters of an import.
 #[derive(Clone, Debug)]
 pub struct Import {
     /// The export; `-` is standard input.
     pub export: PathBuf,
-    /// How it is written.
+    /// The export's format.
     pub format: Format,
-    /// Where key and value are.
+    /// The location of the key and value.
     pub columns: Columns,
     /// Bucket to write to.
     pub bucket: String,
-    /// Where the progress is kept.
+    /// The checkpoint file.
     pub checkpoint: PathBuf,
     /// Store nothing, only compare.
     pub verify_only: bool,
-    /// How long one batch is tried while the cluster is away or has no quorum.
+    /// How long a batch is retried while the cluster is unreachable or has no quorum.
     pub patience: Duration,
 }
 
-/// How far it is.
+/// A progress report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// So many records were stored by an earlier run.
+    /// Number of records that an earlier run stored.
     Resumed(u64),
-    /// So many records are stored.
+    /// Number of records stored so far.
     Stored(u64),
-    /// So many of so many keys were read back.
+    /// Number of keys read back so far, and the total.
     Verified(u64, u64),
 }
 
@@ -73,7 +73,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Whether both sides hold the same.
+    /// Returns whether the cluster matches the export.
     #[must_use]
     pub fn is_equal(&self) -> bool {
         self.equal + self.expired == self.keys && self.checksum_export == self.checksum_cluster
@@ -83,8 +83,8 @@ impl Summary {
 /// Checks the export, stores the records that are not stored yet, then reads every key back.
 ///
 /// # Errors
-/// When export or checkpoint cannot be read or do not fit each other, when the cluster refuses a record, or
-/// does not take them for `patience`, or when every key has expired.
+/// When the export or the checkpoint is unreadable or they do not match, the cluster refuses a record or stays
+/// unavailable for `patience`, or every key has expired.
 pub async fn run(
     import: &Import,
     store: &impl Store,
@@ -103,7 +103,7 @@ pub async fn run_checked(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Summary, Error> {
     let started = SystemTime::now();
-    let target = Target::connect(store, &export.import, &export.largest.key).await?;
+    let target = TargetBucket::connect(store, &export.import, &export.largest.key).await?;
     if let Some(record) = export
         .first_with_siblings
         .filter(|_| !target.keeps_siblings)
@@ -122,7 +122,8 @@ pub async fn run_checked(
             &"this store cannot keep a content type or an expiry",
         ));
     }
-    // A TTL counts from the write. Without a better bound, earlier writes came after the export's.
+    // A TTL counts from the write. Without a better bound, assume that earlier writes followed the export's
+    // modification time.
     let (mut stored_earlier, mut first_started) = (u64::MAX, export.modified);
     if !export.import.verify_only {
         let checkpoint = load_checkpoint(export, &target.identity)?;
@@ -145,14 +146,14 @@ fn load_checkpoint(export: &Checked, target: &str) -> Result<Checkpoint, Error> 
     let fresh = Checkpoint {
         bytes: export.size,
         bucket: import.bucket.clone(),
-        reading: format!("{}{TARGET}{target}", export.reading()),
+        reading: format!("{}{TARGET_MARKER}{target}", export.reading()),
         stored: 0,
-        checksum: text(0),
+        checksum: format_checksum(0),
         started_ms: UNIX_EPOCH.elapsed().ok().map(|now| now.as_millis() as u64),
     };
     // Progress in another cluster or bucket, as in a rehearsal, says nothing about this one.
     let applies = |saved: &Checkpoint| {
-        saved.stored > 0 && saved.reading.ends_with(&format!("{TARGET}{target}"))
+        saved.stored > 0 && saved.reading.ends_with(&format!("{TARGET_MARKER}{target}"))
     };
     match Checkpoint::load(&import.checkpoint)?.filter(applies) {
         Some(saved) => saved.check(&fresh, &import.checkpoint).map(|()| saved),
@@ -164,7 +165,7 @@ fn load_checkpoint(export: &Checked, target: &str) -> Result<Checkpoint, Error> 
 /// Stores the records after the checkpoint.
 async fn copy(
     export: &Checked,
-    target: &Target<'_, impl Store>,
+    target: &TargetBucket<'_, impl Store>,
     mut checkpoint: Checkpoint,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(), Error> {
@@ -176,9 +177,9 @@ async fn copy(
         let Some(entry) = reader.next_entry()? else {
             break;
         };
-        checksum = rolled(checksum, &entry);
+        checksum = rolling_checksum(checksum, &entry);
     }
-    if checkpoint.checksum != text(checksum) {
+    if checkpoint.checksum != format_checksum(checksum) {
         return Err(Error::OtherImport {
             path: path.clone(),
             reason: "the records that were already stored have changed in the export".to_owned(),
@@ -200,9 +201,9 @@ async fn copy(
             return Ok(());
         }
         target.write(&batch, checkpoint.stored + 1).await?;
-        checksum = batch.iter().fold(checksum, rolled);
+        checksum = batch.iter().fold(checksum, rolling_checksum);
         checkpoint.stored += batch.len() as u64;
-        checkpoint.checksum = text(checksum);
+        checkpoint.checksum = format_checksum(checksum);
         checkpoint.save(path)?;
         progress(Progress::Stored(checkpoint.stored));
     }
@@ -222,7 +223,7 @@ fn next_batch(mut next: impl FnMut() -> Result<Option<Entry>, Error>) -> Result<
 
 async fn verify(
     export: &Checked,
-    target: &Target<'_, impl Store>,
+    target: &TargetBucket<'_, impl Store>,
     written_after: impl Fn(u64) -> SystemTime,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Summary, Error> {
@@ -269,7 +270,7 @@ async fn verify(
             } else {
                 summary.different += 1;
             }
-            example(&mut summary, &expected.key);
+            add_example(&mut summary, &expected.key);
         }
         let read = summary.equal + summary.expired + summary.missing + summary.different;
         progress(Progress::Verified(read, summary.keys));
@@ -280,12 +281,12 @@ async fn verify(
             &"the cluster holds no key of the export: all have expired by their `ttl` or `expires_ms`",
         ));
     }
-    summary.checksum_export = text(export_sum);
-    summary.checksum_cluster = text(cluster_sum);
+    summary.checksum_export = format_checksum(export_sum);
+    summary.checksum_cluster = format_checksum(cluster_sum);
     Ok(summary)
 }
 
-/// Whether a stored value has the bytes, and whatever metadata the export gives.
+/// Returns whether a stored value has the expected bytes, and any metadata that the export specifies.
 fn satisfies(found: &EntryValue, expected: &EntryValue) -> bool {
     found.bytes == expected.bytes
         && (expected.content_type.is_empty() || found.content_type == expected.content_type)
@@ -306,7 +307,7 @@ pub(crate) fn may_have_expired(expiry: Expiry, written_after: SystemTime) -> boo
     }
 }
 
-fn example(summary: &mut Summary, key: &[u8]) {
+fn add_example(summary: &mut Summary, key: &[u8]) {
     const EXAMPLES_MAX: usize = 10;
     if summary.examples.len() < EXAMPLES_MAX {
         let key = String::from_utf8_lossy(key).into_owned();
@@ -319,7 +320,7 @@ pub(crate) fn checksum<'a>(key: &[u8], values: impl IntoIterator<Item = &'a Entr
     let key = xxh3_128(key);
     let pairs = values
         .into_iter()
-        .map(|value| pair(key, digest(&value.bytes)));
+        .map(|value| pair_checksum(key, digest(&value.bytes)));
     pairs.fold(0, u64::wrapping_add)
 }
 
@@ -327,16 +328,16 @@ fn digest(bytes: &[u8]) -> u64 {
     xxh3_64_with_seed(bytes, 0)
 }
 
-/// Of a key and its value. Sums of it do not depend on order.
-fn pair(key: u128, value: u64) -> u64 {
+/// Returns the checksum of a key and one value. Sums of these are independent of order.
+fn pair_checksum(key: u128, value: u64) -> u64 {
     let mut bytes = [0; 24];
     bytes[..16].copy_from_slice(&key.to_le_bytes());
     bytes[16..].copy_from_slice(&value.to_le_bytes());
     digest(&bytes)
 }
 
-/// Over all records so far, in their order.
-fn rolled(before: u64, entry: &Entry) -> u64 {
+/// Extends the order-dependent checksum of all records so far with one more.
+fn rolling_checksum(before: u64, entry: &Entry) -> u64 {
     let key = xxh3_64_with_seed(&entry.key, before);
     entry
         .values
@@ -344,6 +345,6 @@ fn rolled(before: u64, entry: &Entry) -> u64 {
         .fold(key, |seed, value| xxh3_64_with_seed(&value.bytes, seed))
 }
 
-pub(crate) fn text(checksum: u64) -> String {
+pub(crate) fn format_checksum(checksum: u64) -> String {
     format!("{checksum:016x}")
 }

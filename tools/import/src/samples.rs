@@ -1,4 +1,4 @@
-//! What the tests of all forms of export have in common.
+//! Helpers shared by the tests of all export formats.
 
 use super::{Columns, Record};
 
@@ -16,7 +16,7 @@ pub(crate) fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 impl Record {
-    /// Key and value as text.
+    /// Returns the key and value as text.
     pub(crate) fn texts(&self) -> (String, String) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (text(&self.key), text(&self.value))

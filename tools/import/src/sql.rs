@@ -1,11 +1,10 @@
 //! SQL dumps: rows of one table, from `INSERT` and `COPY` statements.
 //!
-//! No SQL is run; table definitions and `SET` statements say how to read the rows.
-//! The scanner knows strings (`'…'` with `''`, `E'…'` with
-//! backslashes, `$tag$…$tag$`), bytes (`'\x…'`, `X'…'`, `b'…'`), quoted names, comments and parentheses; what
-//! it does not know in a row of the table that is wanted is an error, never a guess.
-//! Source: PostgreSQL 16 documentation, sections 4.1 and COPY; CockroachDB 20.2 for how its dumps quote: text
-//! as `'…'` or, with anything but printable ASCII in it, as `e'…'`; bytes as `'\x…'` or, in older ones, `b'…'`.
+//! No SQL is run; table definitions and `SET` statements determine how the rows are read. The scanner recognises
+//! strings (`'…'` with `''`, `E'…'` with backslashes, `$tag$…$tag$`), bytes (`'\x…'`, `X'…'`, `b'…'`), quoted names,
+//! comments and parentheses. Anything else in a row of the selected table is an error, never a guess. Sources: the
+//! PostgreSQL 16 documentation, sections 4.1 and COPY; and CockroachDB 20.2, whose dumps quote text as `'…'`, or as
+//! `e'…'` unless it is all printable ASCII, and bytes as `'\x…'`, or as `b'…'` in older dumps.
 
 mod catalog;
 mod scan;
@@ -21,8 +20,8 @@ pub(crate) use self::catalog::TableName;
 use self::catalog::{Catalog, Column, consume, list, position};
 use self::scan::{Scanner, Token};
 pub(crate) use self::value::bytea;
-use self::value::{Cell, Charset, uncopy};
-use crate::read::{COLUMNS_MAX, ColumnType, Columns, Dialect, PIECE_BYTES_MAX, Warnings};
+use self::value::{Cell, Charset, decode_copy_cell};
+use crate::read::{COLUMNS_MAX, ColumnType, Columns, Dialect, RECORD_BYTES_MAX, Warnings};
 
 pub(crate) struct Statements<R> {
     scanner: Scanner<R>,
@@ -96,7 +95,7 @@ impl<R: BufRead> Statements<R> {
                     Some(text) => {
                         let text = self.scanner.charset.decode(text)?;
                         let cells = text.split(|&byte| byte == b'\t').take(layout.columns + 1);
-                        let cells: Vec<Cell> = cells.map(uncopy).collect();
+                        let cells: Vec<Cell> = cells.map(decode_copy_cell).collect();
                         drop(text);
                         return layout.entry(&cells, warnings).map(Some);
                     }
@@ -203,9 +202,9 @@ impl<R: BufRead> Statements<R> {
             }
             depth += token.nesting();
             size += token.size();
-            if size > PIECE_BYTES_MAX {
+            if size > RECORD_BYTES_MAX {
                 return Err(format!(
-                    "a statement is longer than {PIECE_BYTES_MAX} bytes"
+                    "a statement is longer than {RECORD_BYTES_MAX} bytes"
                 ));
             }
             let is_last = is_insert && depth == 0 && token.is("values");
@@ -341,8 +340,8 @@ impl<R: BufRead> Statements<R> {
             let token = self.token("a row")?;
             depth += token.nesting();
             size += token.size();
-            if size > PIECE_BYTES_MAX {
-                return Err(format!("a row is longer than {PIECE_BYTES_MAX} bytes"));
+            if size > RECORD_BYTES_MAX {
+                return Err(format!("a row is longer than {RECORD_BYTES_MAX} bytes"));
             }
             if depth < 0 || depth == 0 && token == Token::Symbol(b',') {
                 cells.push(self.cell(std::mem::take(&mut tokens))?);

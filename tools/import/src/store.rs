@@ -9,13 +9,13 @@ use torc_client::{BatchOp, BatchReply, Client, Error as ClientError, Problem};
 
 use crate::{Error, Import};
 
-/// Pauses between tries of a batch that the cluster does not take.
+/// Initial pause before a batch is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Where records go. Implemented by [`Client`].
+/// The destination of records. Implemented by [`Client`].
 pub trait Store {
-    /// Does all of the operations; answers in their order.
+    /// Executes the operations, and returns their replies in order.
     fn batch(
         &self,
         bucket: &str,
@@ -46,7 +46,7 @@ impl Store for Client {
 type Replies<T> = Result<Vec<Result<T, Box<Problem>>>, ClientError>;
 
 /// The bucket that an import writes to.
-pub(crate) struct Target<'a, S> {
+pub(crate) struct TargetBucket<'a, S> {
     store: &'a S,
     import: &'a Import,
     /// Differs between clusters, and between a deleted bucket and its successor of the same name.
@@ -54,7 +54,7 @@ pub(crate) struct Target<'a, S> {
     pub(crate) keeps_siblings: bool,
 }
 
-impl<'a, S: Store> Target<'a, S> {
+impl<'a, S: Store> TargetBucket<'a, S> {
     /// Identifies the bucket. `key` is any key of the export.
     pub(crate) async fn connect(
         store: &'a S,

@@ -1,5 +1,5 @@
-//! The short form of the fuzz target of this crate (`make fuzz` runs the long one): the same checks, inputs
-//! made from valid ones.
+//! The short form of this crate's fuzz target (`make fuzz` runs the long one): the same checks, on mutations of valid
+//! inputs.
 // `pub` is for the fuzz targets, which share these files.
 #![allow(missing_docs, unreachable_pub)]
 
@@ -10,7 +10,7 @@ mod targets;
 
 use torc_import::{Columns, Format, JsonLayout, Options, Reader, Record};
 
-/// Run beside the other tests: see scripts/test.sh.
+/// Runs concurrently with the other tests: see scripts/test.sh.
 mod aside {
     use super::*;
 

@@ -14,7 +14,7 @@ const OPTIONS: &str =
 pub(super) struct ConsulEvidence {
     /// Whether a record was read as Consul's.
     pub(super) has_decoded: bool,
-    /// Whether one that was not is in an array or has `flags`, unlike ordinary JSON Lines.
+    /// Whether an undecoded record is in an array or has `flags`, unlike ordinary JSON Lines.
     has_consul_shape: bool,
     has_base64: bool,
     has_padding: bool,
@@ -23,7 +23,7 @@ pub(super) struct ConsulEvidence {
 }
 
 impl ConsulEvidence {
-    /// Adds a record that was not decoded. `is_string` tells `"1234"`, which may be base64, from `1234`.
+    /// Adds a record that was not decoded. `is_string` distinguishes `"1234"`, which may be base64, from `1234`.
     pub(super) fn add(&mut self, entry: &Entry, is_string: bool, has_consul_shape: bool) {
         let value = entry.values.first().map(|value| &value.bytes);
         let Some(value) = value.filter(|value| !value.is_empty()) else {

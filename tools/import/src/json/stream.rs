@@ -5,7 +5,7 @@ use std::io::BufRead;
 
 use serde_json::value::RawValue;
 
-use crate::read::{COLUMNS_MAX, PIECE_BYTES_MAX};
+use crate::read::{COLUMNS_MAX, RECORD_BYTES_MAX};
 
 const TRUNCATED: &str =
     "the JSON ends early: the file is truncated, or a quote or bracket is not closed";
@@ -16,7 +16,7 @@ const ETCD_MEMBERS: [&str; 3] = ["header", "count", "more"];
 /// Members stay unparsed, because long numbers would lose digits.
 pub(super) type Object = BTreeMap<String, Box<RawValue>>;
 
-/// What encloses an object.
+/// The container that encloses an object.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Container {
     None,
@@ -33,7 +33,7 @@ pub struct JsonObjects<R> {
     pub(super) container: Container,
     pub(super) has_array: bool,
     pub(super) has_object: bool,
-    /// Objects that have begun.
+    /// Number of objects started so far.
     pub(super) count: u64,
     is_first_element: bool,
     /// Bytes that the current object may still use.
@@ -68,7 +68,7 @@ impl<R: BufRead> JsonObjects<R> {
 
     pub(super) fn next_object(&mut self) -> Result<Option<Object>, String> {
         loop {
-            self.budget = PIECE_BYTES_MAX;
+            self.budget = RECORD_BYTES_MAX;
             if self.container == Container::None {
                 if self.peek()?.is_none() {
                     return Ok(None);
@@ -102,10 +102,10 @@ impl<R: BufRead> JsonObjects<R> {
         }
     }
 
-    /// Returns the next member of the top-level objects, which may be of any size. Excludes `next_object`.
+    /// Returns the next member of the top-level objects, which may be of any size. Do not mix with `next_object`.
     pub(super) fn next_member(&mut self) -> Result<Option<(String, Box<RawValue>)>, String> {
         loop {
-            self.budget = PIECE_BYTES_MAX;
+            self.budget = RECORD_BYTES_MAX;
             if self.container == Container::None {
                 if self.peek()?.is_none() {
                     return Ok(None);
@@ -253,7 +253,7 @@ impl<R: BufRead> JsonObjects<R> {
 }
 
 fn too_long() -> String {
-    format!("a record is longer than {PIECE_BYTES_MAX} bytes")
+    format!("a record is longer than {RECORD_BYTES_MAX} bytes")
 }
 
 fn is_etcd(object: &Object) -> bool {

@@ -7,11 +7,11 @@ use super::scan::Token;
 use crate::read::{ColumnType, Columns, Warnings};
 
 const TABLES_MAX: usize = 100_000;
-/// Levels of partitioning that are followed; also ends a cycle.
+/// Maximum depth of partitioning that is followed; this also ends a cycle.
 const DEPTH_MAX: usize = 32;
 /// Words that start a table constraint rather than a column.
 const CONSTRAINTS: [&str; 5] = ["constraint", "primary", "unique", "check", "foreign"];
-/// The same, but also valid as column names.
+/// Words that start a constraint or an index, but are also valid column names.
 const INDEXES: [&str; 4] = ["index", "inverted", "family", "exclude"];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ impl fmt::Display for TableName {
 }
 
 impl TableName {
-    /// Whether a user's `table`, `schema.table`, `database.table` or `database.schema.table` names it.
+    /// Returns whether a user's `table`, `schema.table`, `database.table` or `database.schema.table` names it.
     fn matches(&self, wanted: &str, equal: fn(&str, &str) -> bool) -> bool {
         let Self {
             database,
@@ -54,7 +54,7 @@ impl TableName {
 #[derive(Clone)]
 pub(super) struct Column {
     pub(super) name: String,
-    /// `None` if only the literals can tell.
+    /// `None` if only the literals determine the type.
     pub(super) kind: Option<ColumnType>,
 }
 
@@ -186,7 +186,7 @@ impl Catalog {
             .take(DEPTH_MAX)
     }
 
-    /// Whether `name` is the table that `wanted` names, or one of its partitions.
+    /// Returns whether `name` is the table that `wanted` names, or one of its partitions.
     pub(super) fn belongs_to(&self, name: &TableName, wanted: &str) -> Result<bool, String> {
         let found = self.find(wanted)?;
         Ok(self.ancestors(name).any(|name| Some(name) == found))

@@ -1,11 +1,11 @@
-//! Words, names, strings and what lies between them: the characters of a dump.
+//! The tokenizer for SQL dumps: words, names, strings and symbols.
 
 use std::io::BufRead;
 
 use super::value::{Charset, hex};
-use crate::read::{PIECE_BYTES_MAX, line};
+use crate::read::{RECORD_BYTES_MAX, line};
 
-/// Longest name or tag that is read.
+/// Maximum length of a name or tag.
 const NAME_BYTES_MAX: usize = 1_000;
 
 const UNCLOSED_STRING: &str =
@@ -84,7 +84,7 @@ impl<R: BufRead> Scanner<R> {
 
     /// Returns the next token, or `None` at the end.
     pub(super) fn token(&mut self) -> Result<Option<Token>, String> {
-        let Some(first) = self.after_space()? else {
+        let Some(first) = self.next_significant_byte()? else {
             return Ok(None);
         };
         let charset = self.charset;
@@ -128,7 +128,7 @@ impl<R: BufRead> Scanner<R> {
         Ok(String::from_utf8_lossy(&self.charset.decode(name)?).into_owned())
     }
 
-    /// A string up to its closing quote; its opening one was read.
+    /// Reads a string after its opening quote.
     fn quoted(&mut self, escapes: bool) -> Result<Vec<u8>, String> {
         let mut text = Vec::new();
         loop {
@@ -151,8 +151,8 @@ impl<R: BufRead> Scanner<R> {
                 }
                 byte => text.push(byte),
             }
-            if text.len() > PIECE_BYTES_MAX {
-                return Err(format!("a string is longer than {PIECE_BYTES_MAX} bytes"));
+            if text.len() > RECORD_BYTES_MAX {
+                return Err(format!("a string is longer than {RECORD_BYTES_MAX} bytes"));
             }
         }
     }
@@ -183,7 +183,7 @@ impl<R: BufRead> Scanner<R> {
         })
     }
 
-    /// `\uXXXX` or `\UXXXXXXXX`, of which the letter was read; two halves of a pair make one character.
+    /// Reads the digits of `\uXXXX` or `\UXXXXXXXX`. A surrogate pair forms one character.
     fn unicode(&mut self, len: usize) -> Result<Vec<u8>, String> {
         let mut code = self.code_point(len)?;
         if (0xD800..0xDC00).contains(&code) {
@@ -212,7 +212,7 @@ impl<R: BufRead> Scanner<R> {
         Ok(code)
     }
 
-    /// A number of at most `len` digits, the first of which may have been read; `None` without any.
+    /// Reads a number of at most `len` digits, including `first` if it was already read; `None` without any digit.
     fn digits(&mut self, first: Option<u8>, radix: u32, len: usize) -> Result<Option<u32>, String> {
         let digit = |byte: u8| char::from(byte).to_digit(radix);
         let mut number = first.and_then(digit);
@@ -227,7 +227,7 @@ impl<R: BufRead> Scanner<R> {
         Ok(number)
     }
 
-    /// A name up to its closing quote; its opening one was read.
+    /// Reads a quoted name after its opening quote.
     fn quoted_name(&mut self) -> Result<Vec<u8>, String> {
         let mut name = Vec::new();
         loop {
@@ -248,7 +248,7 @@ impl<R: BufRead> Scanner<R> {
         }
     }
 
-    /// A word that begins with this byte; empty when it is none.
+    /// Reads the word that begins with this byte; empty if the byte cannot start a word.
     fn word_from(&mut self, first: u8) -> Result<String, String> {
         let part = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b >= 128;
         let mut word = Vec::new();
@@ -257,7 +257,7 @@ impl<R: BufRead> Scanner<R> {
             let number = !first.is_ascii_alphabetic() && first != b'_' && first < 128;
             while let Some(next) = self.peek()? {
                 let after_exponent = matches!(word.last(), Some(b'e' | b'E'));
-                // A dot belongs to a number, and parts names; a sign is its exponent's.
+                // A dot is part of a number, but separates names. A sign continues only an exponent.
                 let belongs = part(next)
                     || next == b'$'
                     || number && next == b'.'
@@ -294,8 +294,8 @@ impl<R: BufRead> Scanner<R> {
                 self.take()?
                     .ok_or("the dump ends within $$: it is truncated")?,
             );
-            if text.len() > PIECE_BYTES_MAX {
-                return Err(format!("a string is longer than {PIECE_BYTES_MAX} bytes"));
+            if text.len() > RECORD_BYTES_MAX {
+                return Err(format!("a string is longer than {RECORD_BYTES_MAX} bytes"));
             }
         }
         text.truncate(text.len() - tag.len());
@@ -320,8 +320,8 @@ impl<R: BufRead> Scanner<R> {
         Ok(())
     }
 
-    /// The next byte that is neither space nor in a comment.
-    fn after_space(&mut self) -> Result<Option<u8>, String> {
+    /// Skips whitespace and comments, and consumes the next byte.
+    fn next_significant_byte(&mut self) -> Result<Option<u8>, String> {
         loop {
             match self.take()? {
                 Some(byte) if byte.is_ascii_whitespace() => {}

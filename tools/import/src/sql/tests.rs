@@ -1,11 +1,11 @@
-//! What is read out of dumps, and what is refused.
+//! Tests of the SQL dumps that are accepted and rejected.
 
 use proptest::prelude::*;
 
 use crate::samples::{columns, pairs};
 use crate::{Format, Reader};
 
-fn all(text: &str) -> Result<Vec<(String, String)>, String> {
+fn read_all(text: &str) -> Result<Vec<(String, String)>, String> {
     let mut reader = Reader::new(text.as_bytes(), Format::Sql, &columns()).expect("a reader");
     let mut found = Vec::new();
     while let Some(record) = reader.next_record().map_err(|error| error.to_string())? {
@@ -15,7 +15,7 @@ fn all(text: &str) -> Result<Vec<(String, String)>, String> {
 }
 
 #[test]
-fn rows_of_insert_are_found_among_everything_else() {
+fn insert_rows_are_found_among_other_statements() {
     let dump = r#"
 -- a comment; with a semicolon
 SET client_encoding = 'UTF8; x';
@@ -34,11 +34,11 @@ INSERT INTO kv (key, value) VALUES ('d', '') ON CONFLICT DO NOTHING;
         ("c", "hi"),
         ("d", ""),
     ]);
-    assert_eq!(all(dump), Ok(expected));
+    assert_eq!(read_all(dump), Ok(expected));
 }
 
 #[test]
-fn a_dump_of_cockroachdb_is_read_as_it_was_meant() {
+fn cockroachdb_dump_is_decoded() {
     let dump = r#"CREATE TABLE kv (
 	key STRING NOT NULL,
 	value STRING NULL,
@@ -69,11 +69,11 @@ UPSERT INTO kv (key, value) VALUES ('late', '{"a": 1}');
         ("older bytes", "A\0'"),
         ("late", "{\"a\": 1}"),
     ]);
-    assert_eq!(all(dump), Ok(expected));
+    assert_eq!(read_all(dump), Ok(expected));
 }
 
 #[test]
-fn what_is_passed_over_hides_nothing_behind_it() {
+fn skipped_statements_do_not_hide_later_rows() {
     let row = "INSERT INTO kv (key, value) VALUES ('k', 'v');\n";
     for before in [
         "INSERT INTO o (a) VALUES (E'\\\\', E'\\'; INSERT');\n",
@@ -84,26 +84,26 @@ fn what_is_passed_over_hides_nothing_behind_it() {
         "SELECT $1, 1e-5, -2;",
         "COPY \"o;\" (a) FROM stdin;\nit's; (\n\\.\n",
     ] {
-        let found = all(&format!("{before}{row}"));
+        let found = read_all(&format!("{before}{row}"));
         assert_eq!(found, Ok(pairs(&[("k", "v")])), "{before}");
     }
 }
 
 #[test]
-fn escapes_of_copy_are_those_of_postgresql() {
+fn copy_escapes_match_postgresql() {
     let dump = "COPY kv (key, value) FROM stdin;\nk\\061\\x41\t\\101z\\q\\xg\n\\.\n";
-    assert_eq!(all(dump), Ok(pairs(&[("k1A", "Azqxg")])));
+    assert_eq!(read_all(dump), Ok(pairs(&[("k1A", "Azqxg")])));
 }
 
 #[test]
-fn rows_of_copy_are_found_too() {
+fn copy_rows_are_found() {
     let dump = "COPY public.other (key, value) FROM stdin;\na\tb\n\\.\n\nCOPY public.kv (id, key, value) FROM stdin;\n1\tk\\t1\tline\\nnext\n2\tk2\t\\\\x6869\n\\.\n\nSELECT 1;\n";
     let expected = pairs(&[("k\t1", "line\nnext"), ("k2", "hi")]);
-    assert_eq!(all(dump), Ok(expected));
+    assert_eq!(read_all(dump), Ok(expected));
 }
 
 #[test]
-fn what_is_not_understood_is_refused() {
+fn unsupported_sql_is_rejected() {
     for (dump, reason) in [
         ("INSERT INTO kv VALUES ('a','b');", "without column names"),
         ("INSERT INTO kv (key) VALUES ('a');", "no column `value`"),
@@ -140,7 +140,7 @@ fn what_is_not_understood_is_refused() {
             "ends within COPY",
         ),
     ] {
-        let error = all(dump).expect_err(dump);
+        let error = read_all(dump).expect_err(dump);
         assert!(error.contains(reason), "{dump}: {error}");
     }
 }
@@ -154,12 +154,12 @@ proptest! {
             .map(|(key, value)| format!("({}, {})", quoted(key), quoted(value)))
             .collect();
         let dump = format!("INSERT INTO kv (key, value) VALUES {};", values.join(", "));
-        prop_assert_eq!(all(&dump), Ok(rows));
+        prop_assert_eq!(read_all(&dump), Ok(rows));
     }
 
     #[test]
-    fn no_dump_makes_it_panic(text in "[INSERTinto kv(key,value)VALUESCOPY'\\\\x$:;\n-]{0,120}") {
-        // An error or some records: both are answers.
-        let _ = all(&text);
+    fn arbitrary_dump_does_not_panic(text in "[INSERTinto kv(key,value)VALUESCOPY'\\\\x$:;\n-]{0,120}") {
+        // Either an error or records is acceptable.
+        let _ = read_all(&text);
     }
 }

@@ -83,7 +83,9 @@ pub(crate) fn bytea(mut text: &[u8]) -> Result<Vec<u8>, String> {
         let (byte, len) = match text {
             [] => return Ok(bytes),
             [b'\\', b'\\', ..] => (b'\\', 2),
-            [b'\\', b'0'..=b'3', b'0'..=b'7', b'0'..=b'7', ..] => (leading(&text[1..], 8, 3).0, 4),
+            [b'\\', b'0'..=b'3', b'0'..=b'7', b'0'..=b'7', ..] => {
+                (leading_digits(&text[1..], 8, 3).0, 4)
+            }
             [b'\\', ..] => return Err("invalid escape in a bytea value".to_owned()),
             [byte, ..] => (*byte, 1),
         };
@@ -103,8 +105,8 @@ pub(super) fn hex(digits: &[u8]) -> Option<Vec<u8>> {
         .collect()
 }
 
-/// A cell of COPY's text format.
-pub(super) fn uncopy(cell: &[u8]) -> Cell {
+/// Decodes a cell in COPY's text format.
+pub(super) fn decode_copy_cell(cell: &[u8]) -> Cell {
     if cell == b"\\N" {
         return Cell::Null;
     }
@@ -129,13 +131,13 @@ pub(super) fn uncopy(cell: &[u8]) -> Cell {
             b'f' => 12,
             b'v' => 11,
             b'x' => {
-                let (code, len) = leading(rest, 16, 2);
+                let (code, len) = leading_digits(rest, 16, 2);
                 rest = &rest[len..];
                 if len == 0 { b'x' } else { code }
             }
             b'0'..=b'7' => {
                 let digits = &cell[cell.len() - rest.len() - 1..];
-                let (code, len) = leading(digits, 8, 3);
+                let (code, len) = leading_digits(digits, 8, 3);
                 rest = &digits[len..];
                 code
             }
@@ -145,11 +147,11 @@ pub(super) fn uncopy(cell: &[u8]) -> Cell {
     Cell::Text(text)
 }
 
-/// The byte that these digits begin with, and how many digits it has; what does not fit is cut off, as
-/// PostgreSQL does.
-fn leading(digits: &[u8], radix: u32, len: usize) -> (u8, usize) {
-    let of = |byte: &u8| char::from(*byte).to_digit(radix);
-    let found: Vec<u32> = digits.iter().take(len).map_while(of).collect();
+/// Parses up to `len` leading digits, and returns the byte and the number of digits. Excess bits are truncated, as in
+/// PostgreSQL.
+fn leading_digits(digits: &[u8], radix: u32, len: usize) -> (u8, usize) {
+    let to_digit = |byte: &u8| char::from(*byte).to_digit(radix);
+    let found: Vec<u32> = digits.iter().take(len).map_while(to_digit).collect();
     let code = found.iter().fold(0, |code, digit| code * radix + digit);
     (code as u8, found.len())
 }

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use torc_client::bulk::{Entry, Expiry};
 use torc_import::{Checked, ColumnType, Error, JsonLayout, Options};
 
-use super::{Fake, export, go, import};
+use super::{FakeStore, export, import, run_import};
 
 const PG_DUMPS: [&[u8]; 3] = [
     include_bytes!("../pg_dump/copy.sql"),
@@ -46,7 +46,7 @@ fn read(content: &[u8]) -> Vec<Entry> {
 }
 
 #[track_caller]
-fn refuses(content: &[u8], cause: &str) {
+fn assert_rejected(content: &[u8], cause: &str) {
     let error = read_with(content, "", |_| {}).expect_err(cause).to_string();
     assert!(error.contains(cause), "expected `{cause}` in: {error}");
 }
@@ -58,7 +58,7 @@ fn gzip(content: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn every_layout_in_every_wrapping_gives_the_same_records() {
+fn all_layouts_and_encodings_give_the_same_records() {
     let expected = [Entry::new("city", "Köln"), Entry::new("none", "")];
     for text in [
         "key,value\ncity,Köln\nnone,\n",
@@ -105,7 +105,7 @@ fn real_pg_dump_output_is_read_as_declared() {
             assert_eq!(found, (expected.to_vec(), String::new()));
         }
     }
-    refuses(include_bytes!("../pg_dump/custom.dump"), "custom format");
+    assert_rejected(include_bytes!("../pg_dump/custom.dump"), "custom format");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_truncated_file_is_refused_wherever_it_ends() {
             .rposition(|word| word == b"complete")
             .expect("a trailer");
         for len in (40..end).step_by(13) {
-            refuses(&dump[..len], "truncated");
+            assert_rejected(&dump[..len], "truncated");
         }
     }
     for whole in [
@@ -125,7 +125,7 @@ fn a_truncated_file_is_refused_wherever_it_ends() {
         &gzip(b"key,value\na,1\n"),
     ] {
         for len in 2..whole.len() {
-            refuses(&whole[..len], "truncated");
+            assert_rejected(&whole[..len], "truncated");
         }
     }
 }
@@ -196,7 +196,7 @@ fn refusals_name_their_cause() {
             "longer than 1024",
         ),
     ] {
-        refuses(text.as_bytes(), cause);
+        assert_rejected(text.as_bytes(), cause);
     }
 }
 
@@ -207,7 +207,7 @@ fn tables_of_one_name_are_never_merged() {
         let dump = ["live", "test"]
             .map(|name| switch.replace('@', name) + &row(name))
             .concat();
-        refuses(dump.as_bytes(), "test.");
+        assert_rejected(dump.as_bytes(), "test.");
         assert!(read_with(dump.as_bytes(), "kv", |_| {}).is_err());
         assert!(read_with(dump.as_bytes(), "other.kv", |_| {}).is_err());
         let (found, _) = read_with(dump.as_bytes(), "live.kv", |_| {}).expect("one table");
@@ -216,7 +216,7 @@ fn tables_of_one_name_are_never_merged() {
 }
 
 #[test]
-fn a_doubtful_reading_warns_and_names_the_option_that_settles_it() {
+fn ambiguous_input_warning_names_the_option() {
     let check = |content: &[u8], option: &str, set: fn(&mut Options), value: &'static str| {
         let (_, warnings) = read_with(content, "", |_| {}).expect(option);
         assert!(warnings.contains(option), "{warnings}");
@@ -255,7 +255,7 @@ fn json_that_may_be_a_consul_export_needs_a_layout() {
         r#"{"key":"k","flags":0,"value":"aGk="}"#,
         r#"[{"key":"k","value":"aGk="},{"key":"z","flags":0,"value":"YWJj"}]"#,
     ] {
-        refuses(text.as_bytes(), "--json-layout consul");
+        assert_rejected(text.as_bytes(), "--json-layout consul");
         let first = |set| read_with(text.as_bytes(), "", set).expect(text).0.remove(0);
         let decoded = first(|o| o.json_layout = Some(JsonLayout::Consul));
         let plain = first(|o| o.json_layout = Some(JsonLayout::Records));
@@ -264,8 +264,8 @@ fn json_that_may_be_a_consul_export_needs_a_layout() {
             ["hi", "aGk="].map(|value| Entry::new("k", value))
         );
     }
-    refuses(br#"[{"key":"k","value":"YWJj"}]"#, "ambiguous");
-    refuses(
+    assert_rejected(br#"[{"key":"k","value":"YWJj"}]"#, "ambiguous");
+    assert_rejected(
         br#"[{"key":"k","flags":0,"value":"a b c!"}]"#,
         "--json-layout records",
     );
@@ -287,7 +287,7 @@ fn json_that_may_be_a_consul_export_needs_a_layout() {
 }
 
 #[test]
-fn a_flat_map_of_any_size_is_imported_unless_it_may_be_something_else() {
+fn flat_map_is_imported_unless_ambiguous() {
     let expected = [("a", "1"), ("b", "2.50"), ("c", "true")].map(|(k, v)| Entry::new(k, v));
     assert_eq!(read(br#"{"a":"1", "b": 2.50 ,"c":true}"#), expected);
     let members: Vec<String> = (0..20_000).map(|n| format!(r#""k{n}":"v""#)).collect();
@@ -295,8 +295,8 @@ fn a_flat_map_of_any_size_is_imported_unless_it_may_be_something_else() {
         read(format!("{{{}}}", members.join(",")).as_bytes()).len(),
         20_000
     );
-    refuses(br#"{"a":null}"#, "--skip-nulls");
-    refuses(br#"{"id":"a"} {"id":"b"}"#, "--key-column");
+    assert_rejected(br#"{"a":null}"#, "--skip-nulls");
+    assert_rejected(br#"{"id":"a"} {"id":"b"}"#, "--key-column");
     for (text, key, value) in [
         (
             r#"{"data":[{"key":"a","value":"1"}]}"#,
@@ -306,7 +306,7 @@ fn a_flat_map_of_any_size_is_imported_unless_it_may_be_something_else() {
         (r#"{"id":"a","value":"1"}"#, "id", "a"),
         (r#"{"key":"a","z":"1"}"#, "key", "a"),
     ] {
-        refuses(text.as_bytes(), "--json-layout map");
+        assert_rejected(text.as_bytes(), "--json-layout map");
         let as_map = read_with(text.as_bytes(), "", |o| {
             o.json_layout = Some(JsonLayout::Map);
         });
@@ -331,8 +331,8 @@ fn json_metadata_is_kept() {
 #[tokio::test]
 async fn an_error_at_the_end_of_the_file_stores_nothing() {
     let directory = TempDir::new().expect("a directory");
-    let store = Fake::default();
-    let result = go(&import(&directory, &(export(2_500) + "last,\"")), &store).await;
+    let store = FakeStore::default();
+    let result = run_import(&import(&directory, &(export(2_500) + "last,\"")), &store).await;
     assert!(matches!(
         result,
         Err(Error::Malformed { record: 2_501, .. })
@@ -341,7 +341,7 @@ async fn an_error_at_the_end_of_the_file_stores_nothing() {
 }
 
 mod aside {
-    use super::{gzip, refuses};
+    use super::{assert_rejected, gzip};
 
     #[test]
     fn an_oversized_record_in_gzip_is_refused_before_its_end() {
@@ -352,7 +352,7 @@ mod aside {
             r#"[{"key":"k","value":""#,
             "COPY kv (key, value) FROM stdin;\nk\t",
         ] {
-            refuses(
+            assert_rejected(
                 &[&gzip(start.as_bytes())[..], &filler].concat(),
                 "is longer than",
             );

@@ -12,9 +12,9 @@ use tempfile::TempDir;
 use torc_client::{BatchOp, BatchReply, Cause, Error as ClientError};
 use torc_import::{Columns, Error, Format, Import, Progress, Store, Summary, run};
 
-/// Keys in memory. Every batch takes one of the faults first, as long as there are any.
+/// An in-memory store. Each batch first consumes the next fault, if any is left.
 #[derive(Default)]
-struct Fake {
+struct FakeStore {
     keys: Mutex<BTreeMap<Bytes, Bytes>>,
     faults: Mutex<Vec<Fault>>,
     puts: Mutex<u64>,
@@ -22,17 +22,17 @@ struct Fake {
 
 #[derive(Clone, Copy)]
 enum Fault {
-    /// It works.
-    Nothing,
-    /// Nobody answers, from now on.
-    Away,
-    /// Every second operation finds no quorum.
-    Half,
-    /// The third operation of the batch is refused for good.
-    Refuses,
+    /// The batch succeeds.
+    Healthy,
+    /// The cluster is unreachable from now on.
+    Unreachable,
+    /// Every second operation fails to reach a quorum.
+    HalfWithoutQuorum,
+    /// The third operation of the batch is refused permanently.
+    RefuseThird,
 }
 
-impl Fake {
+impl FakeStore {
     fn failing(faults: &[Fault]) -> Self {
         let fake = Self::default();
         fake.faults
@@ -43,28 +43,30 @@ impl Fake {
     }
 }
 
-impl Store for Fake {
+impl Store for FakeStore {
     async fn batch(&self, _: &str, operations: &[BatchOp]) -> Result<Vec<BatchReply>, ClientError> {
         let fault = self.faults.lock().expect("lock").pop();
-        if matches!(fault, Some(Fault::Away)) {
-            self.faults.lock().expect("lock").push(Fault::Away);
+        if matches!(fault, Some(Fault::Unreachable)) {
+            self.faults.lock().expect("lock").push(Fault::Unreachable);
         }
-        match fault.unwrap_or(Fault::Nothing) {
-            Fault::Away => Err(ClientError::Unreachable {
+        match fault.unwrap_or(Fault::Healthy) {
+            Fault::Unreachable => Err(ClientError::Unreachable {
                 tried: 1,
                 node: "a:1".to_owned(),
                 cause: Cause::Deadline(Duration::from_secs(1)),
             }),
             fault => {
                 let operations = operations.iter().enumerate();
-                Ok(operations.map(|(at, op)| self.one(fault, at, op)).collect())
+                Ok(operations
+                    .map(|(at, op)| self.execute(fault, at, op))
+                    .collect())
             }
         }
     }
 }
 
-impl Fake {
-    fn one(&self, fault: Fault, at: usize, operation: &BatchOp) -> BatchReply {
+impl FakeStore {
+    fn execute(&self, fault: Fault, at: usize, operation: &BatchOp) -> BatchReply {
         let reply = |status, value: Option<&Bytes>| BatchReply {
             status,
             value: value.map(|value| String::from_utf8_lossy(value).into_owned()),
@@ -72,10 +74,10 @@ impl Fake {
             more: serde_json::Map::new(),
         };
         match (fault, at) {
-            (Fault::Half, at) if at % 2 == 1 => return reply(503, None),
-            (Fault::Refuses, 2) => {
+            (Fault::HalfWithoutQuorum, at) if at % 2 == 1 => return reply(503, None),
+            (Fault::RefuseThird, 2) => {
                 let line = r#"{"status":413,"error":{"detail":"the value is too long"}}"#;
-                return serde_json::from_str(line).expect("an answer of a node");
+                return serde_json::from_str(line).expect("a valid reply");
             }
             _ => {}
         }
@@ -95,8 +97,8 @@ impl Fake {
     }
 }
 
-fn import(folder: &TempDir, text: &str) -> Import {
-    let export = folder.path().join("export.csv");
+fn import(directory: &TempDir, text: &str) -> Import {
+    let export = directory.path().join("export.csv");
     fs::write(&export, text).expect("write");
     Import {
         export,
@@ -107,31 +109,31 @@ fn import(folder: &TempDir, text: &str) -> Import {
             value: "value".to_owned(),
         },
         bucket: "default".to_owned(),
-        checkpoint: folder.path().join("export.checkpoint"),
+        checkpoint: directory.path().join("export.checkpoint"),
         verify_only: false,
         patience: Duration::from_millis(300),
     }
 }
 
-/// So many records, of which every tenth is another value of key 0.
+/// Returns a CSV export with this many records. Every tenth is another value of key 0.
 fn export(records: usize) -> String {
     let line = |n: usize| format!("k{},v{n}\n", if n.is_multiple_of(10) { 0 } else { n });
     let lines: String = (0..records).map(line).collect();
     format!("key,value\n{lines}")
 }
 
-async fn go(import: &Import, store: &Fake) -> Result<(Summary, Vec<Progress>), Error> {
+async fn run_import(import: &Import, store: &FakeStore) -> Result<(Summary, Vec<Progress>), Error> {
     let mut steps = Vec::new();
     let summary = run(import, store, &mut |step| steps.push(step)).await?;
     Ok((summary, steps))
 }
 
 #[tokio::test]
-async fn everything_is_stored_and_found_equal() {
-    let folder = TempDir::new().expect("a folder");
-    let import = import(&folder, &export(2_500));
-    let store = Fake::default();
-    let (summary, steps) = go(&import, &store).await.expect("an import");
+async fn import_stores_and_verifies_every_key() {
+    let directory = TempDir::new().expect("a directory");
+    let import = import(&directory, &export(2_500));
+    let store = FakeStore::default();
+    let (summary, steps) = run_import(&import, &store).await.expect("an import");
     assert!(summary.is_equal(), "{summary:?}");
     assert_eq!(
         (summary.records, summary.keys, summary.equal),
@@ -143,11 +145,13 @@ async fn everything_is_stored_and_found_equal() {
 }
 
 #[tokio::test]
-async fn an_import_that_was_cut_goes_on_where_it_was() {
-    let folder = TempDir::new().expect("a folder");
-    let import = import(&folder, &export(3_000));
-    let store = Fake::failing(&[Fault::Nothing, Fault::Half, Fault::Away]);
-    let error = go(&import, &store).await.expect_err("the cluster is away");
+async fn interrupted_import_resumes() {
+    let directory = TempDir::new().expect("a directory");
+    let import = import(&directory, &export(3_000));
+    let store = FakeStore::failing(&[Fault::Healthy, Fault::HalfWithoutQuorum, Fault::Unreachable]);
+    let error = run_import(&import, &store)
+        .await
+        .expect_err("the cluster is unreachable");
     assert!(
         matches!(
             error,
@@ -161,39 +165,43 @@ async fn an_import_that_was_cut_goes_on_where_it_was() {
     );
     store.faults.lock().expect("lock").clear();
     *store.puts.lock().expect("lock") = 0;
-    let (summary, steps) = go(&import, &store).await.expect("the rest");
+    let (summary, steps) = run_import(&import, &store)
+        .await
+        .expect("the resumed import");
     assert_eq!(
         steps[..2],
         [Progress::Resumed(1_000), Progress::Stored(2_000)]
     );
     assert!(summary.is_equal(), "{summary:?}");
-    // Of a thousand records a hundred are values of key 0.
+    // In each batch of 1,000 records, 100 are values of key 0.
     assert_eq!(
         *store.puts.lock().expect("lock"),
         2 * 901,
-        "what was stored is not stored again"
+        "stored records are not written again"
     );
-    // A third run has nothing to store, and verifies all the same.
-    let (summary, _) = go(&import, &store).await.expect("nothing");
+    // A third run has nothing to store, but still verifies.
+    let (summary, _) = run_import(&import, &store)
+        .await
+        .expect("the repeated import");
     assert!(summary.is_equal() && *store.puts.lock().expect("lock") == 2 * 901);
 }
 
 #[tokio::test]
-async fn the_last_record_of_a_key_counts_though_an_earlier_one_found_no_quorum_at_first() {
-    let folder = TempDir::new().expect("a folder");
-    let import = import(&folder, "key,value\na,1\nk,old\nk,new\n");
-    let store = Fake::failing(&[Fault::Half]);
-    let (summary, _) = go(&import, &store).await.expect("an import");
+async fn last_record_wins_despite_retries() {
+    let directory = TempDir::new().expect("a directory");
+    let import = import(&directory, "key,value\na,1\nk,old\nk,new\n");
+    let store = FakeStore::failing(&[Fault::HalfWithoutQuorum]);
+    let (summary, _) = run_import(&import, &store).await.expect("an import");
     assert_eq!(store.keys.lock().expect("lock")[&b"k"[..]], "new");
     assert!(summary.is_equal(), "{summary:?}");
 }
 
 #[tokio::test]
-async fn what_was_lost_or_changed_is_found() {
-    let folder = TempDir::new().expect("a folder");
-    let mut import = import(&folder, "key,value\na,1\nb,2\nc,3\n");
-    let store = Fake::default();
-    go(&import, &store).await.expect("an import");
+async fn verify_finds_missing_and_changed_keys() {
+    let directory = TempDir::new().expect("a directory");
+    let mut import = import(&directory, "key,value\na,1\nb,2\nc,3\n");
+    let store = FakeStore::default();
+    run_import(&import, &store).await.expect("an import");
     store.keys.lock().expect("lock").remove(&b"a"[..]);
     store
         .keys
@@ -201,7 +209,7 @@ async fn what_was_lost_or_changed_is_found() {
         .expect("lock")
         .insert("b".into(), "other".into());
     import.verify_only = true;
-    let (summary, _) = go(&import, &store).await.expect("a comparison");
+    let (summary, _) = run_import(&import, &store).await.expect("a comparison");
     assert!(!summary.is_equal());
     assert_eq!(
         (summary.missing, summary.different, summary.equal),
@@ -212,11 +220,11 @@ async fn what_was_lost_or_changed_is_found() {
 }
 
 #[tokio::test]
-async fn a_record_that_is_refused_is_named_with_the_reason() {
-    let folder = TempDir::new().expect("a folder");
-    let import = import(&folder, &export(1_500));
-    let store = Fake::failing(&[Fault::Nothing, Fault::Refuses]);
-    let error = go(&import, &store).await.expect_err("refused");
+async fn refused_record_error_has_number_and_reason() {
+    let directory = TempDir::new().expect("a directory");
+    let import = import(&directory, &export(1_500));
+    let store = FakeStore::failing(&[Fault::Healthy, Fault::RefuseThird]);
+    let error = run_import(&import, &store).await.expect_err("refused");
     assert!(
         matches!(
             error,
@@ -236,30 +244,42 @@ async fn a_record_that_is_refused_is_named_with_the_reason() {
 
 #[tokio::test]
 async fn a_checkpoint_of_another_import_is_refused() {
-    let folder = TempDir::new().expect("a folder");
-    let first = import(&folder, &export(20));
-    let store = Fake::default();
-    go(&first, &store).await.expect("an import");
-    let longer = import(&folder, &export(21));
+    let directory = TempDir::new().expect("a directory");
+    let first = import(&directory, &export(20));
+    let store = FakeStore::default();
+    run_import(&first, &store).await.expect("an import");
+    let longer = import(&directory, &export(21));
     assert!(
-        matches!(go(&longer, &store).await, Err(Error::OtherImport { .. })),
+        matches!(
+            run_import(&longer, &store).await,
+            Err(Error::OtherImport { .. })
+        ),
         "length"
     );
-    let changed = import(&folder, &export(20).replace("k7,v7", "k7,w7"));
+    let changed = import(&directory, &export(20).replace("k7,v7", "k7,w7"));
     assert!(
-        matches!(go(&changed, &store).await, Err(Error::OtherImport { .. })),
+        matches!(
+            run_import(&changed, &store).await,
+            Err(Error::OtherImport { .. })
+        ),
         "content"
     );
-    let mut elsewhere = import(&folder, &export(20));
+    let mut elsewhere = import(&directory, &export(20));
     elsewhere.bucket = "other".to_owned();
     assert!(
-        matches!(go(&elsewhere, &store).await, Err(Error::OtherImport { .. })),
+        matches!(
+            run_import(&elsewhere, &store).await,
+            Err(Error::OtherImport { .. })
+        ),
         "bucket"
     );
     fs::write(&first.checkpoint, "nonsense").expect("write");
-    let same = import(&folder, &export(20));
+    let same = import(&directory, &export(20));
     assert!(
-        matches!(go(&same, &store).await, Err(Error::OtherImport { .. })),
+        matches!(
+            run_import(&same, &store).await,
+            Err(Error::OtherImport { .. })
+        ),
         "nonsense"
     );
 }

@@ -1,7 +1,7 @@
-//! What a process beside the nodes shows of itself: `/health`, `/health/live`, `/health/ready` and `/metrics` on
-//! a small HTTP/1.1 listener, for probes, Prometheus and people.
+//! Health and metrics endpoints for processes other than nodes: `/health`, `/health/live`, `/health/ready` and
+//! `/metrics` on a small HTTP/1.1 listener, for probes, Prometheus and operators.
 //!
-//! Reads only, a bounded number of connections, each with a bounded life. Nodes have a facade of their own.
+//! The listener is read-only, and limits the number and lifetime of connections. Nodes have their own HTTP server.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -20,40 +20,40 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tracing::debug;
 
-/// Open connections; more wait.
+/// Maximum number of open connections; further ones wait.
 const CONNECTIONS_MAX: usize = 64;
-const HEAD_MAX: Duration = Duration::from_secs(10);
-/// For a whole connection: scrapes and probes are short.
-const CONNECTION_MAX: Duration = Duration::from_secs(60);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum lifetime of a connection. Scrapes and probes are short.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 const JSON: &str = "application/json";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// A process as others see it.
+/// The health and metrics that a process exposes.
 pub trait Face: Send + Sync + 'static {
-    /// Whether it can do its work.
+    /// Checks whether the process can do its work.
     ///
     /// # Errors
-    /// Why it cannot, in words.
+    /// The reason why it is not ready.
     fn ready(&self) -> Result<(), String>;
 
-    /// Its state in detail; `status` is `ok` or `down`.
+    /// Returns its detailed state; `status` is `ok` or `down`.
     fn health(&self) -> Value;
 
-    /// Its figures, in Prometheus' text format.
+    /// Returns its metrics in the Prometheus text format.
     fn metrics(&self) -> String;
 
-    /// A further route that answers with text, and what it answers now.
+    /// Returns the path and current body of an additional plain-text route, if any.
     fn more(&self) -> Option<(&'static str, String)> {
         None
     }
 }
 
-/// Listens until `stopping`; answers with the address.
+/// Serves in the background until `stopping` becomes true. Returns the bound address.
 ///
 /// # Errors
-/// When it cannot listen there.
+/// When the address cannot be bound.
 pub async fn serve(
     address: SocketAddr,
     face: Arc<impl Face>,
@@ -61,11 +61,11 @@ pub async fn serve(
 ) -> std::io::Result<SocketAddr> {
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?;
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     tokio::spawn(async move {
         loop {
             // The semaphore is never closed.
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
                 return;
             };
             let accepted = tokio::select! {
@@ -79,26 +79,26 @@ pub async fn serve(
             let face = Arc::clone(&face);
             tokio::spawn(async move {
                 let service = service_fn(move |request: Request<Incoming>| {
-                    let answer = answer(request.method(), request.uri().path(), &*face);
-                    async move { Ok::<_, Infallible>(answer) }
+                    let response = respond(request.method(), request.uri().path(), &*face);
+                    async move { Ok::<_, Infallible>(response) }
                 });
                 let connection = http1::Builder::new()
                     .timer(TokioTimer::new())
-                    .header_read_timeout(HEAD_MAX)
+                    .header_read_timeout(HEADER_TIMEOUT)
                     .serve_connection(TokioIo::new(stream), service);
-                match tokio::time::timeout(CONNECTION_MAX, connection).await {
+                match tokio::time::timeout(CONNECTION_TIMEOUT, connection).await {
                     Ok(Ok(())) | Err(_) => {}
                     Ok(Err(error)) => debug!(%error, "connection closed"),
                 }
-                drop(place);
+                drop(permit);
             });
         }
     });
     Ok(address)
 }
 
-fn answer(method: &Method, path: &str, face: &impl Face) -> Response<Full<Bytes>> {
-    let json = |status, document: &Value| of(status, JSON, document.to_string());
+fn respond(method: &Method, path: &str, face: &impl Face) -> Response<Full<Bytes>> {
+    let json = |status, document: &Value| build_response(status, JSON, document.to_string());
     if !matches!(*method, Method::GET | Method::HEAD) {
         let detail = json!({"detail": "only GET and HEAD are supported"});
         let mut refused = json(StatusCode::METHOD_NOT_ALLOWED, &detail);
@@ -119,8 +119,10 @@ fn answer(method: &Method, path: &str, face: &impl Face) -> Response<Full<Bytes>
             json(status, &json!({"status": "not ready", "reason": reason}))
         }
         ("/health", ..) => json(status, &face.health()),
-        ("/metrics", ..) => of(StatusCode::OK, PROMETHEUS, face.metrics()),
-        (path, _, Some((known, text))) if path == known => of(StatusCode::OK, TEXT, text),
+        ("/metrics", ..) => build_response(StatusCode::OK, PROMETHEUS, face.metrics()),
+        (path, _, Some((known, text))) if path == known => {
+            build_response(StatusCode::OK, TEXT, text)
+        }
         (_, _, more) => {
             let more = more.map_or(String::new(), |(route, _)| format!(", {route}"));
             let detail = format!(
@@ -131,11 +133,17 @@ fn answer(method: &Method, path: &str, face: &impl Face) -> Response<Full<Bytes>
     }
 }
 
-fn of(status: StatusCode, media: &'static str, body: String) -> Response<Full<Bytes>> {
+fn build_response(
+    status: StatusCode,
+    content_type: &'static str,
+    body: String,
+) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = status;
-    let media = HeaderValue::from_static(media);
-    response.headers_mut().insert(header::CONTENT_TYPE, media);
+    let content_type = HeaderValue::from_static(content_type);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, content_type);
     response
 }
 
@@ -164,9 +172,9 @@ mod tests {
     }
 
     #[test]
-    fn each_route_says_whether_the_process_can_work() {
-        let (well, ill) = (Worker(Ok(())), Worker(Err("no broker".to_owned())));
-        for (path, of_well, of_ill) in [
+    fn route_status_reflects_readiness() {
+        let (healthy, unhealthy) = (Worker(Ok(())), Worker(Err("no broker".to_owned())));
+        for (path, if_healthy, if_unhealthy) in [
             ("/health/live", 200, 200),
             ("/health/ready", 200, 503),
             ("/health", 200, 503),
@@ -174,10 +182,14 @@ mod tests {
             ("/draining", 200, 200),
             ("/", 404, 404),
         ] {
-            let status = |worker| answer(&Method::GET, path, worker).status().as_u16();
-            assert_eq!((status(&well), status(&ill)), (of_well, of_ill), "{path}");
+            let status = |worker| respond(&Method::GET, path, worker).status().as_u16();
+            assert_eq!(
+                (status(&healthy), status(&unhealthy)),
+                (if_healthy, if_unhealthy),
+                "{path}"
+            );
         }
-        let refused = answer(&Method::POST, "/health", &well);
+        let refused = respond(&Method::POST, "/health", &healthy);
         assert_eq!(refused.status(), 405);
         assert_eq!(refused.headers()[header::ALLOW], "GET, HEAD");
     }

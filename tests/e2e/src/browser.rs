@@ -1,8 +1,8 @@
-//! A real browser without a window: headless Chromium, told what to do through its DevTools protocol.
+//! Drives headless Chromium through the DevTools protocol.
 //!
-//! It clicks and types as a person does (events of mouse and keyboard, not calls into the page), and notes
-//! what would go unseen: errors of scripts, refusals of the page's policy, requests to other hosts. Each
-//! wait has a deadline; the browser ends with the test.
+//! Input is sent as mouse and keyboard events, not as calls into the page. Script errors, content security policy
+//! violations and requests to other hosts are recorded. Every wait has a timeout, and the browser exits with the
+//! test.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -22,10 +22,11 @@ use tungstenite::{Message, WebSocket};
 
 use crate::{http, process, shim, wait};
 
-/// How long a browser may take to start, and a page to show something: other tests share the machine.
+/// Timeout for the browser to start and for a page to show something. Generous, because other tests share the
+/// machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where Debian and others put it; `TORC_CHROMIUM` names another one.
+/// Program names on Debian and other systems. `TORC_CHROMIUM` overrides them.
 const NAMES: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "chrome"];
 
 /// A browser with one page.
@@ -37,7 +38,7 @@ pub struct Browser {
     complaints: Vec<String>,
     requests: Vec<String>,
     failed_requests: Vec<String>,
-    pictures: PathBuf,
+    screenshot_directory: PathBuf,
     profile: TempDir,
 }
 
@@ -59,17 +60,17 @@ impl Browser {
         missing
     }
 
-    /// Starts it with an empty page.
+    /// Starts the browser with an empty page.
     pub fn start() -> Self {
         let profile = TempDir::with_prefix("torc-browser-")
-            .unwrap_or_else(|error| panic!("make a folder for the browser: {error}"));
+            .unwrap_or_else(|error| panic!("create a directory for the browser: {error}"));
         let mut command = process::bound(&program().expect(MISSING));
-        // A group of its own, so that its helpers end with it.
+        // A separate process group, so that its helper processes can be killed with it.
         command.process_group(0);
         command
             .args([
                 "--headless=new",
-                // Tests run as root in containers, where its sandbox cannot be set up; it sees our pages only.
+                // Tests run as root in containers, where the sandbox cannot be set up. It loads only our pages.
                 "--no-sandbox",
                 "--no-zygote",
                 "--disable-dev-shm-usage",
@@ -90,7 +91,7 @@ impl Browser {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let child = process::spawn(command);
-        let address = devtools(profile.path());
+        let address = devtools_address(profile.path());
         let page = attach(address);
         let mut browser = Self {
             child,
@@ -99,7 +100,7 @@ impl Browser {
             complaints: Vec::new(),
             requests: Vec::new(),
             failed_requests: Vec::new(),
-            pictures: PathBuf::from("."),
+            screenshot_directory: PathBuf::from("."),
             profile,
         };
         for domain in ["Page", "Runtime", "Log", "Network"] {
@@ -108,7 +109,7 @@ impl Browser {
         browser
     }
 
-    /// One command of the protocol; its result.
+    /// Sends a DevTools command and returns its result.
     pub fn call(&mut self, method: &str, parameters: &Value) -> Value {
         self.try_call(method, parameters)
             .unwrap_or_else(|error| panic!("{method}: {error}"))
@@ -127,7 +128,7 @@ impl Browser {
                 continue;
             };
             if message["id"] != id {
-                self.note(&message);
+                self.record_event(&message);
                 continue;
             }
             return match message.get("error") {
@@ -138,7 +139,7 @@ impl Browser {
         panic!("the browser did not answer {method} within {PATIENCE:?}")
     }
 
-    /// The next message; `None` when none came for a moment.
+    /// Returns the next message, or `None` after the read timeout.
     fn receive(&mut self) -> Option<Value> {
         match self.page.read() {
             Ok(Message::Text(text)) => serde_json::from_str(text.as_str()).ok(),
@@ -155,7 +156,7 @@ impl Browser {
         }
     }
 
-    fn note(&mut self, event: &Value) {
+    fn record_event(&mut self, event: &Value) {
         let parameters = &event["params"];
         match event["method"].as_str() {
             Some("Runtime.exceptionThrown") => {
@@ -164,7 +165,7 @@ impl Browser {
             }
             Some("Log.entryAdded") if parameters["entry"]["level"] == "error" => {
                 let entry = &parameters["entry"];
-                // A failed request is no complaint, because it may be what is tested.
+                // A failed request is not a page error, because the test may provoke it.
                 if entry["source"] == "network" {
                     let failure = format!("{}: {}", entry["url"], entry["text"]);
                     self.failed_requests.push(failure);
@@ -180,48 +181,48 @@ impl Browser {
         }
     }
 
-    /// Opens an address and waits until it is loaded.
+    /// Opens a URL and waits until it has loaded.
     pub fn open(&mut self, url: &str) {
-        let answer = self.call("Page.navigate", &json!({ "url": url }));
-        assert!(answer.get("errorText").is_none(), "{url}: {answer}");
+        let response = self.call("Page.navigate", &json!({ "url": url }));
+        assert!(response.get("errorText").is_none(), "{url}: {response}");
         self.until(
             "the page",
             "document.readyState === 'complete' && location.href !== 'about:blank'",
         );
     }
 
-    /// Does something that loads the page again, and waits until the old page is gone.
+    /// Runs an action that reloads the page, and waits until the old page is gone.
     pub fn reloading(&mut self, action: impl FnOnce(&mut Self)) {
         self.eval("window.isOld = true");
         action(self);
         self.until("the new page", "!window.isOld");
     }
 
-    /// What an expression comes to; promises are awaited.
+    /// Evaluates an expression, awaiting promises.
     pub fn eval(&mut self, expression: &str) -> Value {
         let parameters =
             json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
-        let answer = self.call("Runtime.evaluate", &parameters);
+        let response = self.call("Runtime.evaluate", &parameters);
         assert!(
-            answer.get("exceptionDetails").is_none(),
-            "{expression}: {answer}"
+            response.get("exceptionDetails").is_none(),
+            "{expression}: {response}"
         );
-        answer["result"]["value"].clone()
+        response["result"]["value"].clone()
     }
 
     /// Waits until an expression is true.
     #[track_caller]
     pub fn until(&mut self, what: &str, expression: &str) {
-        let looked = wait::try_until(what, PATIENCE, || {
+        let result = wait::try_until(what, PATIENCE, || {
             let parameters = json!({"expression": expression, "returnByValue": true});
             // It fails while the page is being replaced.
-            let answer = self.try_call("Runtime.evaluate", &parameters)?;
-            match &answer["result"]["value"] {
+            let response = self.try_call("Runtime.evaluate", &parameters)?;
+            match &response["result"]["value"] {
                 Value::Bool(true) => Ok(()),
-                _ => Err(answer.to_string()),
+                _ => Err(response.to_string()),
             }
         });
-        if let Err(error) = looked {
+        if let Err(error) = result {
             let text = self.eval("document.body.innerText");
             panic!(
                 "{error}\nthe page: {text}\ncomplaints: {:?}\nfailed requests: {:?}",
@@ -230,7 +231,7 @@ impl Browser {
         }
     }
 
-    /// The text of the first element that a selector finds.
+    /// Returns the text of the first element that matches a selector.
     pub fn text(&mut self, selector: &str) -> String {
         let found = self.eval(&format!(
             "document.querySelector({})?.innerText",
@@ -239,7 +240,7 @@ impl Browser {
         found.as_str().unwrap_or_default().to_owned()
     }
 
-    /// Waits until the first element that a selector finds has a text.
+    /// Waits until the first element that matches a selector contains `text`.
     #[track_caller]
     pub fn shows(&mut self, selector: &str, text: &str) {
         let (element, quoted) = (json!(selector), json!(text));
@@ -315,12 +316,12 @@ impl Browser {
         }
     }
 
-    /// Types text where the focus is.
+    /// Types text into the focused element.
     pub fn write(&mut self, text: &str) {
         self.call("Input.insertText", &json!({ "text": text }));
     }
 
-    /// Replaces what stands in a field.
+    /// Replaces the contents of a field.
     pub fn fill(&mut self, selector: &str, text: &str) {
         self.focus(selector);
         self.eval(&format!(
@@ -334,7 +335,7 @@ impl Browser {
         }
     }
 
-    /// Presses a key by its name and its old key code; `modifiers`: 1 Alt, 2 Ctrl, 4 Meta, 8 Shift.
+    /// Presses a key, given its name and legacy key code. `modifiers`: 1 Alt, 2 Ctrl, 4 Meta, 8 Shift.
     pub fn press(&mut self, key: &str, code: u32, modifiers: u32) {
         let text = if key == "Enter" { "\r" } else { "" };
         for kind in ["keyDown", "keyUp"] {
@@ -344,7 +345,7 @@ impl Browser {
         }
     }
 
-    /// Gives the page another size, and light or dark colours.
+    /// Sets the viewport size and the colour scheme (light or dark).
     pub fn look(&mut self, width: u32, height: u32, scheme: &str) {
         let size =
             json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
@@ -353,22 +354,22 @@ impl Browser {
         self.call("Emulation.setEmulatedMedia", &feature);
     }
 
-    /// Where pictures are kept from now on.
-    pub fn keep_pictures_in(&mut self, folder: PathBuf) {
-        self.pictures = folder;
+    /// Sets the directory for later screenshots.
+    pub fn keep_pictures_in(&mut self, directory: PathBuf) {
+        self.screenshot_directory = directory;
     }
 
-    /// Keeps a picture of the whole page as a PNG file of that name.
+    /// Saves a screenshot of the whole page as a PNG file with this name.
     pub fn picture(&mut self, name: &str) {
-        let file = &self.pictures.join(name);
-        let answer = self.call(
+        let file = &self.screenshot_directory.join(name);
+        let response = self.call(
             "Page.captureScreenshot",
             &json!({"format": "png", "captureBeyondViewport": true}),
         );
-        let text = answer["data"].as_str().unwrap_or_default();
+        let text = response["data"].as_str().unwrap_or_default();
         let bytes = STANDARD
             .decode(text)
-            .unwrap_or_else(|error| panic!("a screenshot that is no base64: {error}"));
+            .unwrap_or_else(|error| panic!("the screenshot is not base64: {error}"));
         let written = file
             .parent()
             .map_or(Ok(()), fs::create_dir_all)
@@ -377,12 +378,12 @@ impl Browser {
         eprintln!("screenshot: {}", file.display());
     }
 
-    /// Errors of scripts, and what the page's policy refused, so far.
+    /// Returns the script errors and content security policy violations so far.
     pub fn complaints(&self) -> &[String] {
         &self.complaints
     }
 
-    /// Addresses that were asked for, so far.
+    /// Returns the URLs requested so far.
     pub fn requests(&self) -> &[String] {
         &self.requests
     }
@@ -390,14 +391,14 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // It may have ended already.
+        // It may have exited already.
         if let Ok(group) = i32::try_from(self.child.id()) {
             let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
         }
         let _ = self.child.wait();
-        // A helper that is still ending may yet write into the profile; then it is removed again.
+        // A helper process that is still exiting may write to the profile, so the removal is retried.
         let profile = self.profile.path().to_owned();
-        let _ = wait::try_until("the end of the browser", Duration::from_secs(5), || {
+        let _ = wait::try_until("the browser to exit", Duration::from_secs(5), || {
             let removed = fs::remove_dir_all(&profile);
             if profile.exists() {
                 removed.map_err(|error| error.to_string())
@@ -408,8 +409,8 @@ impl Drop for Browser {
     }
 }
 
-/// Where a browser that has just been started takes commands: it writes its port into its profile.
-fn devtools(profile: &Path) -> SocketAddr {
+/// Waits for the DevTools address of a new browser, which writes its port into its profile.
+fn devtools_address(profile: &Path) -> SocketAddr {
     let file = profile.join("DevToolsActivePort");
     wait::until("the browser to start", PATIENCE, || {
         let text = fs::read_to_string(&file).map_err(|error| error.to_string())?;
@@ -422,7 +423,7 @@ fn devtools(profile: &Path) -> SocketAddr {
 /// Connects to the page that the browser has opened.
 fn attach(address: SocketAddr) -> WebSocket<TcpStream> {
     let url = wait::until("the browser's page", PATIENCE, || {
-        let pages = list(address)?;
+        let pages = list_pages(address)?;
         let mut pages = pages.as_array().into_iter().flatten();
         let page = pages.find(|page| page["type"] == "page");
         let url = page.and_then(|page| page["webSocketDebuggerUrl"].as_str());
@@ -445,12 +446,12 @@ fn attach(address: SocketAddr) -> WebSocket<TcpStream> {
     }
 }
 
-fn list(address: SocketAddr) -> Result<Value, String> {
+fn list_pages(address: SocketAddr) -> Result<Value, String> {
     let request = http::Request::get("/json/list").header("host", &address.to_string());
-    let asked = http::Connection::open(address, PATIENCE).and_then(|mut connection| {
+    let result = http::Connection::open(address, PATIENCE).and_then(|mut connection| {
         connection.send(&request.encode())?;
         connection.receive(false, PATIENCE)
     });
-    let answer = asked.map_err(|error| error.to_string())?;
-    serde_json::from_slice(&answer.body).map_err(|error| format!("{error}: {}", answer.text()))
+    let response = result.map_err(|error| error.to_string())?;
+    serde_json::from_slice(&response.body).map_err(|error| format!("{error}: {}", response.text()))
 }

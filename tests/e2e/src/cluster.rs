@@ -1,8 +1,8 @@
-//! Clusters of real processes: start, kill, pause, stop, and look at them from outside.
+//! Starts, kills, pauses, stops and observes clusters of real processes.
 //!
-//! Each cluster has a folder of its own with data, keys, and logs. Whatever happens, its processes
-//! end with it: on drop, also while a test panics, and, if the test process itself is killed, by the
-//! kernel (`setpriv --pdeathsig`). Only processes that were started here are ever signalled.
+//! Each cluster has its own directory for data, keys and logs. Its processes never outlive it: they are killed on
+//! drop, including during a panic, and by the kernel if the test process is killed (`setpriv --pdeathsig`). Only
+//! processes that were started here are signalled.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -20,9 +20,9 @@ pub use crate::node::{Node, shown};
 
 /// How long a node may take to be ready. Generous: two cores, unoptimised builds, other tests.
 pub const READY_MAX: Duration = Duration::from_secs(30);
-/// How long nodes may take to join. They join one after another, and each join is work for every partition.
+/// How long nodes may take to join. They join one at a time, and each join involves every partition.
 const JOINED_MAX: Duration = Duration::from_secs(180);
-/// How long a node may take to stop in order (`operations.md` promises 10 s).
+/// How long a graceful shutdown may take (`operations.md` promises 10 s).
 pub const STOP_MAX: Duration = Duration::from_secs(10);
 /// How long an ordinary request may take; above the store's own default deadline of 2 s.
 pub const REQUEST_MAX: Duration = Duration::from_secs(5);
@@ -30,22 +30,22 @@ pub const REQUEST_MAX: Duration = Duration::from_secs(5);
 /// How a node gets its first configuration.
 #[derive(Debug, Clone)]
 pub enum Formation {
-    /// It makes a cluster of its own (`--bootstrap`).
+    /// Creates a new cluster (`--bootstrap`).
     Bootstrap,
-    /// It joins through these peer addresses (`--join`).
+    /// Joins through these peer addresses (`--join`).
     Join(Vec<SocketAddr>),
-    /// Its data folder knows.
+    /// Uses the configuration in its data directory.
     Known,
 }
 
-/// What all nodes of a cluster have in common.
+/// Settings shared by all nodes of a cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// `--durability`.
     pub durability: &'static str,
     /// Further arguments of `torc serve`.
     pub arguments: Vec<String>,
-    /// Variables of the environment of `torc serve`, names and values.
+    /// Environment variables of `torc serve`, as names and values.
     pub environment: Vec<(String, String)>,
     /// Content of a `torc.toml` for all nodes.
     pub config: Option<String>,
@@ -67,8 +67,8 @@ impl Options {
 
 impl Default for Options {
     fn default() -> Self {
-        // Killing a process loses nothing that was written to the operating system, and tests that
-        // do not need an fsync for each write are faster without.
+        // Killing a process loses nothing that has reached the operating system, and tests are faster without an
+        // fsync per write.
         Self {
             durability: "os",
             arguments: Vec::new(),
@@ -79,10 +79,10 @@ impl Default for Options {
     }
 }
 
-/// Several nodes and the folder in which they live.
+/// A set of nodes and their directory.
 #[derive(Debug)]
 pub struct Cluster {
-    folder: Option<TempDir>,
+    directory: Option<TempDir>,
     pki: PathBuf,
     options: Options,
     /// The nodes, in the order in which they were added.
@@ -90,21 +90,21 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// An empty cluster with a certificate authority of its own.
+    /// Creates an empty cluster with its own certificate authority.
     pub fn empty(mut options: Options) -> Self {
-        let folder = TempDir::with_prefix("torc-e2e-")
-            .unwrap_or_else(|error| panic!("make a folder for the cluster: {error}"));
+        let directory = TempDir::with_prefix("torc-e2e-")
+            .unwrap_or_else(|error| panic!("create a directory for the cluster: {error}"));
         if let Some(config) = &options.config {
-            let path = folder.path().join("torc.toml");
+            let path = directory.path().join("torc.toml");
             std::fs::write(&path, config)
                 .unwrap_or_else(|error| panic!("write {}: {error}", path.display()));
             options
                 .arguments
                 .extend(["--config".to_owned(), path.display().to_string()]);
         }
-        let pki = folder.path().join("pki");
+        let pki = directory.path().join("pki");
         let cluster = Self {
-            folder: Some(folder),
+            directory: Some(directory),
             pki,
             options,
             nodes: Vec::new(),
@@ -124,7 +124,7 @@ impl Cluster {
         cluster
     }
 
-    /// A running cluster of `size` nodes; returns when each is ready and knows all members.
+    /// Starts `size` nodes, and waits until each is ready and knows all members.
     pub fn start(size: usize, options: Options) -> Self {
         let mut cluster = Self::empty(options);
         for _ in 0..size {
@@ -139,7 +139,7 @@ impl Cluster {
     /// reach them. Returns when each is ready and knows all members.
     pub fn form(&mut self, peers: &[SocketAddr]) {
         for (number, node) in self.nodes.iter_mut().enumerate() {
-            // The first must be there before the others can join; these may arrive together.
+            // The first node must be ready before the others join. They may join concurrently.
             if number == 0 {
                 node.start(&Formation::Bootstrap);
             } else {
@@ -149,14 +149,14 @@ impl Cluster {
         self.wait_members(self.nodes.len());
     }
 
-    /// The cluster's folder.
+    /// Returns the cluster's directory.
     pub fn folder(&self) -> &Path {
-        self.folder
+        self.directory
             .as_ref()
             .map_or(Path::new("/nonexistent"), TempDir::path)
     }
 
-    /// Where its certificate authority is.
+    /// Returns the directory of the certificate authority.
     pub fn pki(&self) -> &Path {
         &self.pki
     }
@@ -166,14 +166,14 @@ impl Cluster {
         self.pki.clone_from(&other.pki);
     }
 
-    /// Adds a node with new ports and an empty data folder, without starting it.
+    /// Adds a node with new ports and an empty data directory, without starting it.
     pub fn add(&mut self) -> &mut Node {
         let name = format!("node-{}", self.nodes.len() + 1);
         let data = self.folder().join(&name);
         self.add_in(&name, &data)
     }
 
-    /// Like [`Self::add`], with a name and a data folder of one's own.
+    /// Like [`Self::add`], with the given name and data directory.
     pub fn add_in(&mut self, name: &str, data: &Path) -> &mut Node {
         let node = Node {
             name: name.to_owned(),
@@ -198,8 +198,8 @@ impl Cluster {
             .unwrap_or_else(|| panic!("the cluster has no node yet"))
     }
 
-    /// Waits until each running node is ready, counts `size` members in a ring that does not change, and sees
-    /// all that run alive.
+    /// Waits until each running node is ready, has a stable ring of `size` members, and sees all running nodes as
+    /// alive.
     pub fn wait_members(&self, size: usize) {
         for node in self.nodes.iter().filter(|node| node.is_launched()) {
             node.wait_ready_for(JOINED_MAX);
@@ -263,7 +263,7 @@ impl Cluster {
         }
     }
 
-    /// Starts every node that does not run, and waits for all of them.
+    /// Starts every stopped node, and waits for all members.
     pub fn restart_all(&mut self) {
         for node in &mut self.nodes {
             if !node.is_launched() {
@@ -290,8 +290,11 @@ impl Drop for Cluster {
                 node.log_end()
             );
         }
-        if let Some(folder) = self.folder.take() {
-            eprintln!("---- data and logs are kept in {}", folder.keep().display());
+        if let Some(directory) = self.directory.take() {
+            eprintln!(
+                "---- data and logs are kept in {}",
+                directory.keep().display()
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
-//! What clients did and saw: operations with the times between which each must have happened.
+//! Client histories: operations, each with the interval in which it must have taken effect.
 //!
-//! All times come from one clock (one test process), so "returned before the other was invoked" is
-//! a fact and not an estimate. Values of puts are unique within a history: the checker rests on it.
+//! All times come from one clock in one test process, so "returned before the other was invoked" is exact. The
+//! checker relies on every put of a history writing a unique value.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -12,7 +12,7 @@ use std::time::Instant;
 /// A value that a client wrote or read. Puts of one history never write the same value twice.
 pub type Value = Arc<str>;
 
-/// What a client asked for.
+/// The operation that a client requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Call {
     /// Write this value.
@@ -23,7 +23,7 @@ pub enum Call {
     Get,
 }
 
-/// What the client learned.
+/// The result as the client saw it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The write was acknowledged.
@@ -32,39 +32,38 @@ pub enum Outcome {
     Saw(Option<Value>),
     /// It had no effect and never will (for example a 400, or a connection that was refused).
     Refused,
-    /// Nobody knows: a timeout, a 503, a connection that was cut. A write may take effect at any
-    /// time after its invocation, or never.
+    /// A timeout, a 503 or a broken connection. A write may take effect at any time after its invocation, or never.
     Unknown,
 }
 
 /// One operation of one client on one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// Who asked; a client has one operation at a time.
+    /// The client's id. A client has at most one operation in flight.
     pub client: u32,
-    /// Which key.
+    /// The key.
     pub key: Arc<str>,
-    /// What was asked.
+    /// The requested operation.
     pub call: Call,
     /// When it was sent, in nanoseconds since the history began.
     pub invoked_ns: u64,
-    /// When the answer (or the error) was there, in nanoseconds since the history began.
+    /// When the response or error arrived, in nanoseconds since the history began.
     pub returned_ns: u64,
-    /// What came back.
+    /// The result.
     pub outcome: Outcome,
-    /// What else the answer said (the version, say); for people, not for the checker.
+    /// Details of the response, such as the version. The checker ignores them.
     pub note: Option<Arc<str>>,
 }
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |ns: u64| ns as f64 / 1e6;
-        let asked = match &self.call {
+        let call = match &self.call {
             Call::Put(value) => format!("put {value}"),
             Call::Delete => "delete".to_owned(),
             Call::Get => "get".to_owned(),
         };
-        let answer = match &self.outcome {
+        let outcome_text = match &self.outcome {
             Outcome::Written => "acknowledged".to_owned(),
             Outcome::Saw(Some(value)) => format!("saw {value}"),
             Outcome::Saw(None) => "saw nothing".to_owned(),
@@ -73,7 +72,7 @@ impl fmt::Display for Operation {
         };
         write!(
             f,
-            "client {:>3}  [{:>12.3} .. {:>12.3} ms]  {asked:<20} {answer:<20} {}",
+            "client {:>3}  [{:>12.3} .. {:>12.3} ms]  {call:<20} {outcome_text:<20} {}",
             self.client,
             ms(self.invoked_ns),
             ms(self.returned_ns),
@@ -99,26 +98,26 @@ impl Default for Recorder {
 }
 
 impl Recorder {
-    /// A recorder whose clock starts now.
+    /// Creates a recorder whose clock starts now.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Nanoseconds since the recorder was made.
+    /// Returns the nanoseconds since the recorder was created.
     pub fn now_ns(&self) -> u64 {
         self.began.elapsed().as_nanos() as u64
     }
 
-    /// Runs `ask`, which answers with the outcome and a note, and records it with the times around it.
+    /// Runs `send`, which returns the outcome and a note, and records the operation with its start and end times.
     pub fn run(
         &self,
         client: u32,
         key: &Arc<str>,
         call: Call,
-        ask: impl FnOnce() -> (Outcome, Option<Arc<str>>),
+        send: impl FnOnce() -> (Outcome, Option<Arc<str>>),
     ) -> Outcome {
         let invoked_ns = self.now_ns();
-        let (outcome, note) = ask();
+        let (outcome, note) = send();
         let operation = Operation {
             client,
             key: Arc::clone(key),
@@ -135,7 +134,7 @@ impl Recorder {
         outcome
     }
 
-    /// How many operations have returned so far.
+    /// Returns the number of completed operations.
     pub fn len(&self) -> usize {
         self.operations
             .lock()
@@ -143,12 +142,12 @@ impl Recorder {
             .len()
     }
 
-    /// Whether none has returned yet.
+    /// Returns whether no operation has completed yet.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Everything recorded so far, in the order in which it returned.
+    /// Returns the operations so far, in order of completion.
     pub fn operations(&self) -> Vec<Operation> {
         self.operations
             .lock()

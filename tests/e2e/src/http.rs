@@ -1,63 +1,63 @@
-//! A small blocking HTTP/1.1 client that can also send what no proper client would.
+//! A small blocking HTTP/1.1 client that can also send malformed requests.
 //!
-//! It tells apart what a checker of histories must know: a request that certainly reached nobody
-//! from one whose fate is unknown.
+//! It distinguishes a request that was certainly not delivered from one whose outcome is unknown, as the history
+//! checker requires.
 
 use std::fmt::Write as _;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// Most header bytes and body bytes that an answer may have; a test that reads more has found a bug.
-const HEAD_BYTES_MAX: usize = 64 * 1024;
+/// Maximum sizes of a response's header and body. A larger response indicates a bug.
+const HEADER_BYTES_MAX: usize = 64 * 1024;
 const BODY_BYTES_MAX: usize = 80 * 1024 * 1024;
 
-/// Why there is no answer.
+/// The cause of a missing response.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// No connection: the request reached nobody.
+    /// Connecting failed, so the request was not delivered.
     #[error("connect to {address}: {source}")]
     Connect {
-        /// Where to.
+        /// The server's address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The answer did not come in time.
-    #[error("no whole answer within {waited:?}; so far: {so_far:?}")]
+    /// The response timed out.
+    #[error("no complete response within {waited:?}; so far: {so_far:?}")]
     Timeout {
-        /// For how long it was waited.
+        /// The timeout.
         waited: Duration,
-        /// What had arrived.
+        /// The data received so far.
         so_far: String,
     },
-    /// The connection ended before the answer did.
-    #[error("connection closed before the answer was complete; so far: {so_far:?}")]
+    /// The connection closed before the response was complete.
+    #[error("connection closed before the response was complete; so far: {so_far:?}")]
     Closed {
-        /// What had arrived.
+        /// The data received so far.
         so_far: String,
     },
     /// Reading or writing failed.
     #[error("connection failed: {0}")]
     Io(#[from] io::Error),
-    /// The answer is not HTTP.
-    #[error("answer is not HTTP/1.1 ({reason}): {so_far:?}")]
+    /// The response is not HTTP.
+    #[error("response is not HTTP/1.1 ({reason}): {so_far:?}")]
     Malformed {
-        /// What is wrong.
+        /// The defect.
         reason: &'static str,
-        /// What had arrived.
+        /// The data received so far.
         so_far: String,
     },
 }
 
 impl HttpError {
-    /// Whether the request can have had an effect all the same.
+    /// Returns whether the request may have taken effect despite the error.
     pub fn may_have_had_effect(&self) -> bool {
         !matches!(self, Self::Connect { .. })
     }
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
     /// Status code.
@@ -69,7 +69,7 @@ pub struct Response {
 }
 
 impl Response {
-    /// The first field of that name (lower case).
+    /// Returns the first header field with this lower-case name.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
@@ -82,15 +82,15 @@ impl Response {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON; `Null` when it is none.
+    /// Returns the body as JSON, or `Null` if it is not JSON.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or(serde_json::Value::Null)
     }
 
-    /// Checks that this is a problem document (RFC 9457) of this very status.
+    /// Checks that the body is a problem document (RFC 9457) whose status matches the response's.
     ///
     /// # Errors
-    /// What is missing or wrong.
+    /// Describes the missing or wrong part.
     pub fn check_problem(&self) -> Result<serde_json::Value, String> {
         let content_type = self.header("content-type").unwrap_or("(none)");
         if !content_type.starts_with("application/problem+json") {
@@ -207,7 +207,7 @@ impl Request {
     }
 }
 
-/// One connection; reads and writes what it is told.
+/// A connection that sends raw bytes and parses responses.
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
@@ -218,7 +218,7 @@ impl Connection {
     /// Connects.
     ///
     /// # Errors
-    /// When nobody listens or the connection is not made in time.
+    /// If the connection is refused or times out.
     pub fn open(address: SocketAddr, timeout: Duration) -> Result<Self, HttpError> {
         let stream = TcpStream::connect_timeout(&address, timeout)
             .map_err(|source| HttpError::Connect { address, source })?;
@@ -233,37 +233,37 @@ impl Connection {
     /// Sends bytes as they are.
     ///
     /// # Errors
-    /// When the other side has closed, or does not take them in time.
+    /// If the server has closed the connection, or the write times out.
     pub fn send(&mut self, bytes: &[u8]) -> Result<(), HttpError> {
         Ok(self.stream.write_all(bytes)?)
     }
 
-    /// Says that nothing more will be sent.
+    /// Shuts down the sending half of the connection.
     pub fn finish_sending(&self) {
-        // The other side may have gone already, which is what the caller finds out next anyway.
+        // The server may have closed already. The caller's next read reports that.
         let _ = self.stream.shutdown(Shutdown::Write);
     }
 
-    /// Whether the other side has closed (or sent something unasked).
+    /// Returns whether the server has closed the connection or sent unexpected data.
     pub fn is_stale(&self) -> bool {
         let mut byte = [0];
-        let looked = self
+        let peeked = self
             .stream
             .set_nonblocking(true)
             .and_then(|()| self.stream.peek(&mut byte))
             .map_err(|error| error.kind());
         let restored = self.stream.set_nonblocking(false);
-        !self.buffered.is_empty() || looked != Err(io::ErrorKind::WouldBlock) || restored.is_err()
+        !self.buffered.is_empty() || peeked != Err(io::ErrorKind::WouldBlock) || restored.is_err()
     }
 
-    /// Reads one answer. `bodiless` for answers to `HEAD`.
+    /// Reads one response. Set `bodiless` for responses to `HEAD`.
     ///
     /// # Errors
-    /// When it does not come whole, in time, and as HTTP.
+    /// If the response is incomplete, late or not HTTP.
     pub fn receive(&mut self, bodiless: bool, timeout: Duration) -> Result<Response, HttpError> {
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         loop {
-            let (status, headers) = self.receive_head(until, timeout)?;
+            let (status, headers) = self.receive_header(deadline, timeout)?;
             if (100..200).contains(&status) {
                 continue;
             }
@@ -275,28 +275,28 @@ impl Connection {
             if bodiless || matches!(status, 204 | 304) {
                 return Ok(response);
             }
-            response.body = self.receive_body(&response, until, timeout)?;
+            response.body = self.receive_body(&response, deadline, timeout)?;
             return Ok(response);
         }
     }
 
-    /// Reads only the next status line and its header fields, an interim answer (1xx) too.
+    /// Reads only the next status line and its header fields, even those of an interim (1xx) response.
     ///
     /// # Errors
-    /// When it does not come whole, in time, and as HTTP.
+    /// If the header is incomplete, late or not HTTP.
     pub fn receive_status(&mut self, timeout: Duration) -> Result<u16, HttpError> {
-        Ok(self.receive_head(Instant::now() + timeout, timeout)?.0)
+        Ok(self.receive_header(Instant::now() + timeout, timeout)?.0)
     }
 
-    /// Reads whatever comes until the other side closes.
+    /// Reads until the server closes the connection.
     ///
     /// # Errors
     /// When it does not close in time.
     pub fn receive_until_closed(&mut self, timeout: Duration) -> Result<Vec<u8>, HttpError> {
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         loop {
-            match self.fill(until, timeout) {
-                // A reset is a way to close as well.
+            match self.fill(deadline, timeout) {
+                // A reset counts as a close.
                 Ok(0) | Err(HttpError::Io(_)) => return Ok(std::mem::take(&mut self.buffered)),
                 Ok(_) => {}
                 Err(error) => return Err(error),
@@ -304,19 +304,19 @@ impl Connection {
         }
     }
 
-    fn receive_head(
+    fn receive_header(
         &mut self,
-        until: Instant,
+        deadline: Instant,
         timeout: Duration,
     ) -> Result<(u16, Vec<(String, String)>), HttpError> {
         let end = loop {
             if let Some(end) = find(&self.buffered, b"\r\n\r\n") {
                 break end;
             }
-            if self.buffered.len() > HEAD_BYTES_MAX {
-                return Err(self.malformed("head too long"));
+            if self.buffered.len() > HEADER_BYTES_MAX {
+                return Err(self.malformed("header too long"));
             }
-            self.fill_some(until, timeout)?;
+            self.fill_some(deadline, timeout)?;
         };
         let head = String::from_utf8_lossy(&self.buffered[..end]).into_owned();
         let mut lines = head.split("\r\n");
@@ -340,30 +340,34 @@ impl Connection {
     fn receive_body(
         &mut self,
         head: &Response,
-        until: Instant,
+        deadline: Instant,
         timeout: Duration,
     ) -> Result<Vec<u8>, HttpError> {
         if head
             .header("transfer-encoding")
             .is_some_and(|value| value.contains("chunked"))
         {
-            return self.receive_chunks(until, timeout);
+            return self.receive_chunks(deadline, timeout);
         }
         match head.header("content-length").map(str::parse::<usize>) {
-            Some(Ok(length)) if length <= BODY_BYTES_MAX => self.take(length, until, timeout),
+            Some(Ok(length)) if length <= BODY_BYTES_MAX => self.take(length, deadline, timeout),
             Some(_) => Err(self.malformed("bad content-length")),
-            None => self.receive_until_closed(until.saturating_duration_since(Instant::now())),
+            None => self.receive_until_closed(deadline.saturating_duration_since(Instant::now())),
         }
     }
 
-    fn receive_chunks(&mut self, until: Instant, timeout: Duration) -> Result<Vec<u8>, HttpError> {
+    fn receive_chunks(
+        &mut self,
+        deadline: Instant,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, HttpError> {
         let mut body = Vec::new();
         loop {
             let end = loop {
                 if let Some(end) = find(&self.buffered, b"\r\n") {
                     break end;
                 }
-                self.fill_some(until, timeout)?;
+                self.fill_some(deadline, timeout)?;
             };
             let line = String::from_utf8_lossy(&self.buffered[..end]).into_owned();
             let digits = line.split(';').next().unwrap_or_default().trim();
@@ -374,8 +378,8 @@ impl Connection {
                 return Err(self.malformed("body too long"));
             }
             self.buffered.drain(..end + 2);
-            body.extend(self.take(length, until, timeout)?);
-            self.take(2, until, timeout)?;
+            body.extend(self.take(length, deadline, timeout)?);
+            self.take(2, deadline, timeout)?;
             if length == 0 {
                 return Ok(body);
             }
@@ -385,18 +389,18 @@ impl Connection {
     fn take(
         &mut self,
         length: usize,
-        until: Instant,
+        deadline: Instant,
         timeout: Duration,
     ) -> Result<Vec<u8>, HttpError> {
         while self.buffered.len() < length {
-            self.fill_some(until, timeout)?;
+            self.fill_some(deadline, timeout)?;
         }
         let rest = self.buffered.split_off(length);
         Ok(std::mem::replace(&mut self.buffered, rest))
     }
 
-    fn fill_some(&mut self, until: Instant, timeout: Duration) -> Result<(), HttpError> {
-        match self.fill(until, timeout)? {
+    fn fill_some(&mut self, deadline: Instant, timeout: Duration) -> Result<(), HttpError> {
+        match self.fill(deadline, timeout)? {
             0 => Err(HttpError::Closed {
                 so_far: self.so_far(),
             }),
@@ -404,12 +408,12 @@ impl Connection {
         }
     }
 
-    fn fill(&mut self, until: Instant, timeout: Duration) -> Result<usize, HttpError> {
+    fn fill(&mut self, deadline: Instant, timeout: Duration) -> Result<usize, HttpError> {
         let late = |so_far| HttpError::Timeout {
             waited: timeout,
             so_far,
         };
-        let left = until.saturating_duration_since(Instant::now());
+        let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Err(late(self.so_far()));
         }
@@ -446,7 +450,7 @@ fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
         .position(|window| window == needle)
 }
 
-/// A client for one server that keeps its connection.
+/// A keep-alive client for one server.
 #[derive(Debug)]
 pub struct Client {
     address: SocketAddr,
@@ -455,7 +459,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that waits at most `timeout` for each whole answer.
+    /// Creates a client that waits at most `timeout` for each complete response.
     pub fn new(address: SocketAddr, timeout: Duration) -> Self {
         Self {
             address,
@@ -464,17 +468,17 @@ impl Client {
         }
     }
 
-    /// Sends a request and reads the answer. Never sends anything twice.
+    /// Sends a request and reads the response. Never retries.
     ///
     /// # Errors
-    /// When there is no whole answer in time.
+    /// If no complete response arrives in time.
     pub fn send(&mut self, request: &Request) -> Result<Response, HttpError> {
         let mut connection = match self.idle.take().filter(|connection| !connection.is_stale()) {
             Some(connection) => connection,
             None => Connection::open(self.address, self.timeout)?,
         };
-        // A server may answer (413, say) and close before it has read the whole body; the answer
-        // is worth more than the error of the write.
+        // A server may respond (with 413, for example) and close before it has read the whole body. The response then
+        // takes precedence over the write error.
         let sent = connection.send(&request.encode());
         match (
             connection.receive(request.method == "HEAD", self.timeout),
@@ -491,10 +495,10 @@ impl Client {
     }
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 ///
 /// # Errors
-/// When there is no whole answer in time.
+/// If no complete response arrives in time.
 pub fn send(
     address: SocketAddr,
     request: &Request,
@@ -512,8 +516,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// A server that answers its first connection with these bytes and closes.
-    fn answering(bytes: &'static [u8]) -> Connection {
+    /// Connects to a server that sends these bytes and closes.
+    fn connect_to_stub(bytes: &'static [u8]) -> Connection {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen");
         let address = listener.local_addr().expect("an address");
         thread::spawn(move || {
@@ -524,8 +528,8 @@ mod tests {
     }
 
     #[test]
-    fn answers_with_length_in_chunks_and_until_the_end_are_read() {
-        let mut connection = answering(
+    fn reads_sized_chunked_and_close_delimited_bodies() {
+        let mut connection = connect_to_stub(
             b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-A:  b \r\n\r\nhi\
               HTTP/1.1 204 No Content\r\n\r\n\
               HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3;x=y\r\nabc\r\n1\r\nd\r\n0\r\n\r\n\
@@ -556,12 +560,18 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_answer_is_told_apart_from_a_cut_and_a_late_one() {
-        let cut =
-            answering(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf").receive(false, TIMEOUT);
-        assert!(matches!(&cut, Err(HttpError::Closed { .. })), "{cut:?}");
-        let odd = answering(b"+PONG\r\n\r\n").receive(false, TIMEOUT);
-        assert!(matches!(&odd, Err(HttpError::Malformed { .. })), "{odd:?}");
+    fn errors_distinguish_refusal_truncation_and_timeout() {
+        let truncated = connect_to_stub(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf")
+            .receive(false, TIMEOUT);
+        assert!(
+            matches!(&truncated, Err(HttpError::Closed { .. })),
+            "{truncated:?}"
+        );
+        let malformed = connect_to_stub(b"+PONG\r\n\r\n").receive(false, TIMEOUT);
+        assert!(
+            matches!(&malformed, Err(HttpError::Malformed { .. })),
+            "{malformed:?}"
+        );
 
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen");
         let address = listener.local_addr().expect("an address");
@@ -572,36 +582,36 @@ mod tests {
             "{late:?}"
         );
         drop(listener);
-        let refused = send(address, &Request::get("/"), TIMEOUT).expect_err("nobody there");
+        let refused = send(address, &Request::get("/"), TIMEOUT).expect_err("no listener");
         assert!(!refused.may_have_had_effect(), "{refused:?}");
     }
 
     #[test]
     fn a_problem_document_is_checked() {
-        let answer = |content_type: &str, body: &str| Response {
+        let response = |content_type: &str, body: &str| Response {
             status: 400,
             headers: vec![("content-type".into(), content_type.into())],
             body: body.into(),
         };
         let good = r#"{"type":"about:blank","title":"t","status":400,"detail":"d"}"#;
         assert!(
-            answer("application/problem+json", good)
+            response("application/problem+json", good)
                 .check_problem()
                 .is_ok()
         );
-        assert!(answer("application/json", good).check_problem().is_err());
+        assert!(response("application/json", good).check_problem().is_err());
         assert!(
-            answer("application/problem+json", &good.replace("400", "404"))
+            response("application/problem+json", &good.replace("400", "404"))
                 .check_problem()
                 .is_err()
         );
         assert!(
-            answer("application/problem+json", &good.replace("detail", "x"))
+            response("application/problem+json", &good.replace("detail", "x"))
                 .check_problem()
                 .is_err()
         );
         assert!(
-            answer("application/problem+json", "{")
+            response("application/problem+json", "{")
                 .check_problem()
                 .is_err()
         );

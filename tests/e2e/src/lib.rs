@@ -1,9 +1,9 @@
-//! Harness for end-to-end tests: real `torc` processes on loopback, raw HTTP, and a checker that
-//! decides whether what clients saw can be explained by one order of operations.
+//! Harness for end-to-end tests: real `torc` processes on loopback, a raw HTTP client, and a linearizability checker
+//! for client histories.
 //!
-//! Nothing here links a node: the tests see what a user sees (ports, signals, files, logs). Helpers
-//! that cannot go on panic with what they waited for and the end of the node's log, because a test
-//! has nothing better to do with such an error.
+//! Nothing here links a node, so tests see only what a user sees: ports, signals, files and logs. A helper that fails
+//! panics with the condition that it waited for and the end of the node's log, because a test could not recover from
+//! such an error.
 
 pub mod binary;
 pub mod browser;

@@ -1,22 +1,21 @@
 //! Decides whether a history of one register per key is linearizable.
 //!
-//! Sources: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for
-//! linearizability" (2017), whose just-in-time search with memoised configurations this is; Gibbons
-//! and Korach, "Testing shared memories" (1997), for what unique values allow.
+//! Sources: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for linearizability"
+//! (2017), for the just-in-time search with memoised configurations; Gibbons and Korach, "Testing shared memories"
+//! (1997), for the simplifications that unique values allow.
 //!
-//! The search walks over invocations and returns in time order and keeps every *configuration* that
-//! can explain what has returned: which pending operations took effect already, and the value now.
-//! An operation is put into the order no earlier than it must be, when it returns. Because a value
-//! is written once only, three rules keep the set of configurations small without losing an answer:
+//! The search visits invocations and returns in time order, and keeps every *configuration* that explains the results
+//! so far: the set of pending operations that have taken effect, and the current value. An operation is linearized as
+//! late as possible, when it returns. Because each value is written only once, three rules keep the set of
+//! configurations small without losing a solution:
 //!
-//! - a pending read takes effect as soon as the register holds its value (this changes nothing for
-//!   anybody else);
-//! - a value that somebody will still ask for and see cannot be overwritten yet (it never returns);
-//! - a pending put whose reads are all pending too (or that nobody reads) can hide, with its reads,
-//!   directly before any other write, and it never harms to let it.
+//! - a pending read takes effect as soon as the register holds its value, which affects no other operation;
+//! - a value that a later read will see cannot be overwritten yet, because it is never written again;
+//! - a pending put whose reads, if any, are all pending too can always be linearized, with those reads, directly
+//!   before any other write.
 //!
-//! Deletes are not unique; of several that could explain an absence the one that returns first is
-//! used, and those with an unknown outcome last. `laws` compares all this with brute force.
+//! Deletes are not unique. Of several that could explain an absence, the one that returns first is used, and those
+//! with an unknown outcome are used last. `laws` compares the search with brute force.
 
 mod explain;
 mod search;
@@ -32,7 +31,7 @@ use crate::history::Operation;
 
 pub use search::Reason;
 
-/// What was checked, for the report of a run that passed.
+/// Statistics of a successful check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checked {
     /// Distinct keys.
@@ -48,11 +47,11 @@ pub struct Checked {
 pub struct Violation {
     /// The key.
     pub key: Arc<str>,
-    /// What is wrong.
+    /// The kind of violation.
     pub reason: Reason,
-    /// A small part of the history that is already impossible, by time of invocation.
+    /// A small subset of the history that is not linearizable by itself, sorted by invocation time.
     pub operations: Vec<Operation>,
-    /// How many operations the key's whole history has.
+    /// The number of operations in the key's whole history.
     pub of: usize,
 }
 
@@ -79,8 +78,8 @@ impl std::error::Error for Violation {}
 /// the beginning.
 ///
 /// # Errors
-/// The first key, in key order, whose history is impossible, with a shortened counterexample. Also
-/// when the history cannot be judged (two puts of one value, too many operations at a time).
+/// The first key, in key order, whose history is not linearizable, with a shortened counterexample. Also if the
+/// history cannot be checked: two puts of one value, or too many concurrent operations.
 pub fn check(history: &[Operation]) -> Result<Checked, Box<Violation>> {
     let mut by_key: BTreeMap<Arc<str>, Vec<Operation>> = BTreeMap::new();
     for operation in history {
@@ -96,7 +95,7 @@ pub fn check(history: &[Operation]) -> Result<Checked, Box<Violation>> {
     };
     for (key, operations) in by_key {
         match search::search(&operations) {
-            Ok(most) => checked.configurations_max = checked.configurations_max.max(most),
+            Ok(peak) => checked.configurations_max = checked.configurations_max.max(peak),
             Err(reason) => return Err(Box::new(explain::shorten(key, &operations, reason))),
         }
     }

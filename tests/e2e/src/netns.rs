@@ -1,9 +1,9 @@
-//! Nodes in network namespaces of their own, joined by a bridge, with links that can be cut.
+//! Runs each node in its own network namespace, joined by a bridge, with links that can be cut.
 //!
-//! A hub namespace holds the bridge; each node's namespace and this machine's own have one end of a
-//! virtual cable in it. The direction from A to B is cut by a wrong hardware address for B in A's table
-//! of neighbours: the kernel goes on sending, and nobody takes it. That cuts one direction of one pair,
-//! silently, and needs nothing but `ip`. Needs root; whoever has not may ask [`available`] why.
+//! A hub namespace holds the bridge. A veth pair connects it to each node's namespace and to the host's. To cut the
+//! direction from A to B, A's neighbour table gets a wrong MAC address for B: the kernel keeps sending, and no
+//! interface accepts the frames. This silently cuts one direction of one pair, and needs only `ip`. It requires root,
+//! which [`available`] checks.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,24 +11,24 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 /// Networks that may be in use at a time on one machine, by all test processes.
-const NETWORKS: u8 = 64;
-/// A hardware address that no cable has (locally administered).
-const NOBODY: &str = "02:00:00:00:00:01";
-const CABLE: &str = "eth0";
+const NETWORKS_MAX: u8 = 64;
+/// A locally administered MAC address that no interface has.
+const UNUSED_MAC: &str = "02:00:00:00:00:01";
+const INTERFACE: &str = "eth0";
 
-/// The namespaces of one cluster; they go away when it is dropped.
+/// The namespaces of one cluster. They are deleted on drop.
 #[derive(Debug)]
 pub struct Netns {
     number: u8,
     size: usize,
-    /// Held, not read: the lock on it is what reserves the number.
+    /// The lock on this file reserves the number.
     _lock: File,
 }
 
-/// Whether this process may make network namespaces; the reason if not.
+/// Checks that this process can create network namespaces.
 ///
 /// # Errors
-/// What is missing, as a sentence.
+/// Describes the missing privilege or tool.
 pub fn available() -> Result<(), &'static str> {
     static TRIED: OnceLock<Result<(), String>> = OnceLock::new();
     TRIED
@@ -51,13 +51,13 @@ pub fn available() -> Result<(), &'static str> {
 }
 
 impl Netns {
-    /// Lays the network of `size` nodes.
+    /// Creates a network for `size` nodes.
     ///
     /// # Errors
-    /// Which command failed, and what it said.
+    /// The failed command and its error output.
     pub fn lay(size: usize) -> Result<Self, String> {
         let (number, lock) = reserve()?;
-        // What a killed test process left behind under this number.
+        // Deletes namespaces with this number that a killed test process left behind.
         let names: Vec<String> = (0..16).map(|node| name(number, node)).collect();
         for leftover in names.iter().chain([&hub(number)]) {
             if fs::exists(format!("/run/netns/{leftover}")).unwrap_or(false) {
@@ -78,12 +78,21 @@ impl Netns {
         ip(&["netns", "add", &hub])?;
         ip(&["-n", &hub, "link", "add", "br0", "type", "bridge"])?;
         ip(&["-n", &hub, "link", "set", "br0", "up"])?;
-        // A cable into this namespace, over which the tests talk to the nodes.
-        let here = here(self.number);
-        self.plug(
+        // A veth pair to the host's namespace, through which the tests reach the nodes.
+        let host_interface = host_interface(self.number);
+        self.attach(
             "here",
             &[
-                "link", "add", &here, "type", "veth", "peer", "name", "here", "netns", &hub,
+                "link",
+                "add",
+                &host_interface,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "here",
+                "netns",
+                &hub,
             ],
         )?;
         ip(&[
@@ -91,37 +100,37 @@ impl Netns {
             "add",
             &format!("{}/24", self.address(253)),
             "dev",
-            &here,
+            &host_interface,
         ])?;
-        ip(&["link", "set", &here, "up"])?;
+        ip(&["link", "set", &host_interface, "up"])?;
         for node in 0..self.size {
             let name = name(self.number, node);
             let port = format!("port{node}");
             ip(&["netns", "add", &name])?;
-            self.plug(
+            self.attach(
                 &port,
                 &[
-                    "-n", &name, "link", "add", CABLE, "type", "veth", "peer", "name", &port,
+                    "-n", &name, "link", "add", INTERFACE, "type", "veth", "peer", "name", &port,
                     "netns", &hub,
                 ],
             )?;
             let address = format!("{}/24", self.ip(node));
-            ip(&["-n", &name, "addr", "add", &address, "dev", CABLE])?;
-            ip(&["-n", &name, "link", "set", CABLE, "up"])?;
+            ip(&["-n", &name, "addr", "add", &address, "dev", INTERFACE])?;
+            ip(&["-n", &name, "link", "set", INTERFACE, "up"])?;
             ip(&["-n", &name, "link", "set", "lo", "up"])?;
         }
         Ok(())
     }
 
-    /// Makes a cable whose other end is called `port` in the hub, and plugs that into the bridge.
-    fn plug(&self, port: &str, cable: &[&str]) -> Result<(), String> {
+    /// Creates a veth pair whose hub end is named `port`, and attaches that end to the bridge.
+    fn attach(&self, port: &str, create_veth: &[&str]) -> Result<(), String> {
         let hub = hub(self.number);
-        ip(cable)?;
+        ip(create_veth)?;
         ip(&["-n", &hub, "link", "set", port, "master", "br0"])?;
         ip(&["-n", &hub, "link", "set", port, "up"])
     }
 
-    /// What a command line begins with to run in that node's namespace.
+    /// Returns the command prefix that runs a program in this node's namespace.
     pub fn prefix(&self, node: usize) -> Vec<String> {
         let netns = netns_arg(&name(self.number, node));
         vec!["nsenter".to_owned(), netns, "--".to_owned()]
@@ -143,26 +152,26 @@ impl Netns {
     /// Cuts the direction from one node to another.
     ///
     /// # Errors
-    /// Which command failed, and what it said.
+    /// The failed command and its error output.
     pub fn cut(&self, from: usize, to: usize) -> Result<(), String> {
         let (name, to) = (name(self.number, from), self.ip(to).to_string());
-        let entry = ["lladdr", NOBODY, "dev", CABLE, "nud", "permanent"];
+        let entry = ["lladdr", UNUSED_MAC, "dev", INTERFACE, "nud", "permanent"];
         ip(&[&["-n", &name, "neigh", "replace", &to][..], &entry].concat())
     }
 
-    /// Ends what [`Self::cut`] began.
+    /// Undoes [`Self::cut`].
     ///
     /// # Errors
-    /// Which command failed, and what it said.
+    /// The failed command and its error output.
     pub fn mend(&self, from: usize, to: usize) -> Result<(), String> {
         let (name, to) = (name(self.number, from), self.ip(to).to_string());
-        ip(&["-n", &name, "neigh", "del", &to, "dev", CABLE])
+        ip(&["-n", &name, "neigh", "del", &to, "dev", INTERFACE])
     }
 }
 
 impl Drop for Netns {
     fn drop(&mut self) {
-        // The cables go with the namespaces that they end in.
+        // Deleting a namespace also deletes its veth pairs.
         let names = (0..self.size).map(|node| name(self.number, node));
         for name in names.chain([hub(self.number)]) {
             if let Err(error) = ip(&["netns", "del", &name]) {
@@ -180,7 +189,7 @@ fn hub(number: u8) -> String {
     format!("torc-e2e-{number}-hub")
 }
 
-fn here(number: u8) -> String {
+fn host_interface(number: u8) -> String {
     format!("torc-e2e-{number}")
 }
 
@@ -193,23 +202,24 @@ fn ip(arguments: &[&str]) -> Result<(), String> {
 }
 
 fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let shown = || format!("{program} {}", arguments.join(" "));
+    let command_line = || format!("{program} {}", arguments.join(" "));
     let output = Command::new(program)
         .args(arguments)
         .output()
-        .map_err(|error| format!("run {}: {error}", shown()))?;
+        .map_err(|error| format!("run {}: {error}", command_line()))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(format!("{}: {}: {said}", shown(), output.status))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    Err(format!("{}: {}: {stderr}", command_line(), output.status))
 }
 
 fn reserve() -> Result<(u8, File), String> {
-    let folder = std::env::temp_dir().join("torc-e2e-netns");
-    fs::create_dir_all(&folder).map_err(|error| format!("create {}: {error}", folder.display()))?;
-    for number in 1..=NETWORKS {
-        let path = folder.join(number.to_string());
+    let directory = std::env::temp_dir().join("torc-e2e-netns");
+    fs::create_dir_all(&directory)
+        .map_err(|error| format!("create {}: {error}", directory.display()))?;
+    for number in 1..=NETWORKS_MAX {
+        let path = directory.join(number.to_string());
         let mut options = OpenOptions::new();
         let file = options.create(true).truncate(false).write(true).open(&path);
         let file = file.map_err(|error| format!("open {}: {error}", path.display()))?;
@@ -221,5 +231,5 @@ fn reserve() -> Result<(u8, File), String> {
             }
         }
     }
-    Err(format!("all {NETWORKS} test networks are in use"))
+    Err(format!("all {NETWORKS_MAX} test networks are in use"))
 }

@@ -1,4 +1,4 @@
-//! One node: a process, its folder, and what can be seen of it from outside.
+//! Controls and observes one node's process and directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use crate::wait;
 /// Lines of each log that a failed test shows.
 const LOG_LINES_SHOWN: usize = 60;
 
-/// One process and its folder.
+/// One process and its directory.
 #[derive(Debug)]
 pub struct Node {
     /// `--name`.
@@ -32,11 +32,11 @@ pub struct Node {
     pub admin: SocketAddr,
     /// Peer listener (UDP).
     pub peer: SocketAddr,
-    /// Further arguments of `torc serve` and its durability; used from the next start on.
+    /// Durability and further arguments of `torc serve`. Changes apply at the next start.
     pub options: Options,
-    /// What its command line begins with, for example to run it in a network namespace.
+    /// A command prefix, for example to run the node in a network namespace.
     pub prefix: Vec<String>,
-    /// Another binary than the tested one; used from the next start on.
+    /// A binary to run instead of the tested one. Changes apply at the next start.
     pub binary: Option<PathBuf>,
     pub(crate) log: PathBuf,
     pub(crate) pki: PathBuf,
@@ -47,7 +47,7 @@ impl Node {
     /// Starts the process; does not wait until it serves.
     #[track_caller]
     pub fn launch(&mut self, formation: &Formation) {
-        assert!(!self.is_launched(), "{} runs already", self.name);
+        assert!(!self.is_launched(), "{} is already running", self.name);
         let binary = self.binary.as_deref().unwrap_or(crate::binary::torc());
         let mut command = command(
             &self.prefix,
@@ -98,7 +98,7 @@ impl Node {
         self.child.is_some()
     }
 
-    /// Whether a started process has ended by itself; [`Self::wait_exit`] then knows how.
+    /// Returns whether the process has exited. [`Self::wait_exit`] then returns its status.
     pub fn has_ended(&mut self) -> bool {
         self.child
             .as_mut()
@@ -110,29 +110,29 @@ impl Node {
     pub fn pid(&self) -> u32 {
         self.child
             .as_ref()
-            .map_or_else(|| panic!("{} does not run", self.name), Child::id)
+            .map_or_else(|| panic!("{} is not running", self.name), Child::id)
     }
 
-    /// What its process holds now. Panics when it has ended.
+    /// Returns the process's current resource usage. Panics if it has exited.
     #[track_caller]
     pub fn usage(&self) -> Usage {
         let usage = Usage::of(self.pid())
             .ok()
             .filter(|usage| usage.resident > 0);
-        usage.unwrap_or_else(|| panic!("{} has ended", self.name))
+        usage.unwrap_or_else(|| panic!("{} has exited", self.name))
     }
 
-    /// Waits until `/health/ready` answers 200.
+    /// Waits until `/health/ready` returns 200.
     #[track_caller]
     pub fn wait_ready(&self) {
         self.wait_ready_for(READY_MAX);
     }
 
-    /// The same, for a node that has to wait for others first.
+    /// Like [`Self::wait_ready`], with a timeout for a node that must wait for others first.
     #[track_caller]
-    pub fn wait_ready_for(&self, most: Duration) {
+    pub fn wait_ready_for(&self, timeout: Duration) {
         let what = format!("{} to be ready", self.name);
-        wait::until(&what, most, || {
+        wait::until(&what, timeout, || {
             match self.ask(&Request::get("/health/ready")) {
                 Ok(response) if response.status == 200 => Ok(()),
                 Ok(response) => Err(format!("{} {}", response.status, response.text())),
@@ -151,7 +151,7 @@ impl Node {
         }
     }
 
-    /// SIGKILL, and waits until it is gone. Works on a paused process too.
+    /// Sends SIGKILL and waits for the process to exit. Also works on a paused process.
     pub fn kill(&mut self) {
         if self.is_launched() {
             self.signal(Signal::SIGKILL);
@@ -169,7 +169,7 @@ impl Node {
         self.signal(Signal::SIGCONT);
     }
 
-    /// SIGTERM; the process must end with success within [`STOP_MAX`].
+    /// Sends SIGTERM. The process must exit successfully within [`STOP_MAX`].
     #[track_caller]
     pub fn stop(&mut self) {
         self.signal(Signal::SIGTERM);
@@ -181,11 +181,11 @@ impl Node {
         );
     }
 
-    /// Waits until the process ends by itself.
+    /// Waits for the process to exit.
     #[track_caller]
     pub fn wait_exit(&mut self, deadline: Duration) -> ExitStatus {
         let Some(mut child) = self.child.take() else {
-            panic!("{} does not run", self.name)
+            panic!("{} is not running", self.name)
         };
         let began = Instant::now();
         loop {
@@ -194,20 +194,20 @@ impl Node {
                 Ok(None) if began.elapsed() < deadline => thread::sleep(Duration::from_millis(5)),
                 Ok(None) => {
                     self.child = Some(child);
-                    panic!("{} did not end within {deadline:?}", self.name);
+                    panic!("{} did not exit within {deadline:?}", self.name);
                 }
                 Err(error) => panic!("wait for {}: {error}", self.name),
             }
         }
     }
 
-    /// Everything that it logged, over all its lives; nothing before its first.
+    /// Returns the log of all runs, which is empty before the first.
     pub fn log(&self) -> String {
         let bytes = fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// What it logged after the first `before` bytes.
+    /// Returns the log after its first `before` bytes.
     pub fn log_since(&self, before: usize) -> String {
         self.log().get(before..).unwrap_or_default().to_owned()
     }
@@ -219,18 +219,18 @@ impl Node {
         lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
     }
 
-    /// One request to the data listener.
+    /// Sends a request to the data listener.
     ///
     /// # Errors
-    /// When there is no answer, as text.
+    /// If there is no response.
     pub fn ask(&self, request: &Request) -> Result<Response, String> {
         http::send(self.http, request, self.options.request_max).map_err(|error| error.to_string())
     }
 
-    /// One request to the admin listener.
+    /// Sends a request to the admin listener.
     ///
     /// # Errors
-    /// When there is no answer, as text.
+    /// If there is no response.
     pub fn ask_admin(&self, request: &Request) -> Result<Response, String> {
         http::send(self.admin, request, REQUEST_MAX).map_err(|error| error.to_string())
     }
@@ -257,7 +257,7 @@ impl Node {
     /// Names of the members that this node knows.
     ///
     /// # Errors
-    /// When the admin listener does not answer as it should, as text.
+    /// If the admin listener's response is missing or invalid.
     pub fn members(&self) -> Result<Vec<String>, String> {
         let response = self.ask_admin(&Request::get("/ring"))?;
         let ring = response.json();
@@ -284,13 +284,13 @@ impl Node {
     /// Sum of all series of a metric whose labels contain `labels`; `None` when there are none.
     ///
     /// # Errors
-    /// When the metrics cannot be read, as text.
+    /// If the metrics cannot be read.
     pub fn metric(&self, name: &str, labels: &[(&str, &str)]) -> Result<Option<f64>, String> {
         let response = self.ask_admin(&Request::get("/metrics"))?;
         if response.status != 200 {
-            return Err(format!("/metrics answered {}", response.status));
+            return Err(format!("/metrics returned {}", response.status));
         }
-        Ok(sum_of(&response.text(), name, labels))
+        Ok(sum_series(&response.text(), name, labels))
     }
 
     /// Waits until a metric (0 while it has no series) satisfies a condition.
@@ -305,7 +305,7 @@ impl Node {
     }
 }
 
-/// An answer or the lack of one, for messages.
+/// Formats a response or an error for a message.
 pub fn shown(result: Result<Response, String>) -> String {
     match result {
         Ok(response) => format!("{} {}", response.status, response.text()),
@@ -314,7 +314,7 @@ pub fn shown(result: Result<Response, String>) -> String {
 }
 
 /// Sum of the series of a metric in the Prometheus text format.
-fn sum_of(text: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
+fn sum_series(text: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
     let wanted: Vec<_> = labels
         .iter()
         .map(|(key, value)| format!("{key}=\"{value}\""))
@@ -343,15 +343,15 @@ fn open_log(path: &Path) -> (Stdio, Stdio) {
 
 #[cfg(test)]
 mod tests {
-    use super::sum_of;
+    use super::sum_series;
 
     #[test]
     fn a_metric_is_read_with_and_without_labels() {
         let text = "# TYPE torc_a gauge\ntorc_a 3\ntorc_ab 9\ntorc_b{x=\"1\",y=\"2\"} 4\ntorc_b{x=\"1\",y=\"3\"} 5.5 1700\n";
-        assert_eq!(sum_of(text, "torc_a", &[]), Some(3.0));
-        assert_eq!(sum_of(text, "torc_b", &[]), Some(9.5));
-        assert_eq!(sum_of(text, "torc_b", &[("y", "2")]), Some(4.0));
-        assert_eq!(sum_of(text, "torc_b", &[("x", "2")]), None);
-        assert_eq!(sum_of(text, "torc_c", &[]), None);
+        assert_eq!(sum_series(text, "torc_a", &[]), Some(3.0));
+        assert_eq!(sum_series(text, "torc_b", &[]), Some(9.5));
+        assert_eq!(sum_series(text, "torc_b", &[("y", "2")]), Some(4.0));
+        assert_eq!(sum_series(text, "torc_b", &[("x", "2")]), None);
+        assert_eq!(sum_series(text, "torc_c", &[]), None);
     }
 }

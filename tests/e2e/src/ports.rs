@@ -1,29 +1,28 @@
-//! Ports that stay ours: a node that is killed and started again must get its old ports back.
+//! Reserves ports, so that a restarted node can bind its old ones again.
 //!
-//! A port found by binding port 0 lies in the range from which the kernel also takes the ports of
-//! outgoing connections, so a client of this very test could take it while the node is down. Ports
-//! are therefore taken from below that range, in blocks; a lock on a file keeps other test processes
-//! out of the block for as long as this process lives.
+//! A port found by binding port 0 lies in the ephemeral range, so one of the test's own clients could take it while
+//! the node is down. Ports are therefore allocated below that range, in blocks. A file lock keeps other test
+//! processes out of a block until this process exits.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
-const FIRST: u16 = 12_000;
+const FIRST_PORT: u16 = 12_000;
 /// The blocks end at 20,000: the demos of `cli/tests` use fixed ports above that.
 const BLOCKS: u16 = 40;
-const BLOCK: u16 = 200;
+const PORTS_PER_BLOCK: u16 = 200;
 
 struct Block {
     next: u16,
     end: u16,
-    /// Held, not read: the lock on it is what reserves the block.
+    /// The lock on this file reserves the block.
     _lock: File,
 }
 
 static BLOCK_IN_USE: Mutex<Option<Block>> = Mutex::new(None);
 
-/// A loopback address whose port is free for TCP and UDP now and that nobody else will be given.
+/// Returns a loopback address whose port is free for TCP and UDP, and is given to no other caller.
 pub fn free() -> SocketAddr {
     let mut held = BLOCK_IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
@@ -42,13 +41,13 @@ pub fn free() -> SocketAddr {
 }
 
 fn reserve() -> Block {
-    let folder = std::env::temp_dir().join("torc-e2e-ports");
-    fs::create_dir_all(&folder)
-        .unwrap_or_else(|error| panic!("create {}: {error}", folder.display()));
-    // Different processes begin at different blocks, so that a port is not used again at once.
+    let directory = std::env::temp_dir().join("torc-e2e-ports");
+    fs::create_dir_all(&directory)
+        .unwrap_or_else(|error| panic!("create {}: {error}", directory.display()));
+    // Processes start at different blocks, so that a port is not reused immediately.
     let begin = (std::process::id() % u32::from(BLOCKS)) as u16;
     for block in (0..BLOCKS).map(|offset| (begin + offset) % BLOCKS) {
-        let path = folder.join(block.to_string());
+        let path = directory.join(block.to_string());
         let file = OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -57,10 +56,10 @@ fn reserve() -> Block {
             .unwrap_or_else(|error| panic!("open {}: {error}", path.display()));
         match file.try_lock() {
             Ok(()) => {
-                let next = FIRST + block * BLOCK;
+                let next = FIRST_PORT + block * PORTS_PER_BLOCK;
                 return Block {
                     next,
-                    end: next + BLOCK,
+                    end: next + PORTS_PER_BLOCK,
                     _lock: file,
                 };
             }

@@ -1,12 +1,12 @@
-//! What a disk may hold after a power cut: rebuilt from the journal of what a process changed.
+//! Rebuilds a possible state of a disk after a power cut, from the journal of a process's changes.
 //!
-//! The model is what POSIX promises, and no file system in particular. An fsync of a file makes its content
-//! durable as it was when the fsync was called, but not its name; an fsync of a folder makes durable which
-//! names it holds. Everything later may have reached the disk or not: of a file's changes a prefix has; of
-//! those after that, single pages have too, or pieces of them, or only the length (and then zeros are
-//! read). Of the changes of a folder's names a prefix has. The dice decide, so each cut is another one.
+//! The model follows POSIX, not a particular file system. An fsync of a file persists its contents as of the call,
+//! but not its name. An fsync of a directory persists its entries. Later changes may or may not reach the disk. A
+//! prefix of a file's changes survives; of the rest, single pages may survive, or parts of them, or only the length
+//! (the data then reads as zeros). A prefix of a directory's changes survives. These choices are random, so every cut
+//! differs.
 //!
-//! Sources: Pillai et al., "All file systems are not created equal" (2014), for what is allowed to happen.
+//! Source for the allowed outcomes: Pillai et al., "All file systems are not created equal" (2014).
 
 mod journal;
 
@@ -22,63 +22,63 @@ use crate::workload::Random;
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 
-/// A file or folder of the model, whatever it is called.
-type Object = usize;
+/// The index of a file in the model, independent of its names.
+type FileId = usize;
 
-/// A disk: what its objects hold for certain, and what was changed since.
+/// A disk's durable state, and the changes that have not been synced.
 #[derive(Debug, Clone, Default)]
 pub struct Disk {
     files: Vec<File>,
-    folders: BTreeMap<String, Folder>,
-    /// The object that an inode number stands for now.
-    inodes: BTreeMap<u64, Object>,
+    directories: BTreeMap<String, Directory>,
+    /// The file that each inode number currently refers to.
+    inodes: BTreeMap<u64, FileId>,
 }
 
 #[derive(Debug, Clone, Default)]
 struct File {
     synced: Vec<u8>,
-    pending: Vec<(u64, Content)>,
+    pending: Vec<(u64, FileChange)>,
 }
 
 #[derive(Debug, Clone)]
-enum Content {
+enum FileChange {
     Write { offset: usize, data: Vec<u8> },
     Length(usize),
 }
 
 #[derive(Debug, Clone, Default)]
-struct Folder {
-    synced: Names,
-    pending: Vec<(u64, Naming)>,
+struct Directory {
+    synced: DirEntries,
+    pending: Vec<(u64, EntryChange)>,
 }
 
-type Names = BTreeMap<String, Named>;
+type DirEntries = BTreeMap<String, DirEntry>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Named {
-    File(Object),
-    Folder,
+enum DirEntry {
+    File(FileId),
+    Directory,
 }
 
 #[derive(Debug, Clone)]
-enum Naming {
-    Set(String, Named),
+enum EntryChange {
+    Set(String, DirEntry),
     Remove(String),
 }
 
-/// What a cut did, for the report.
+/// Counts of the changes that a power cut lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Changes of contents that did not reach the disk.
+    /// Changes to file contents that did not reach the disk.
     pub contents: u64,
-    /// Writes of which a piece did.
+    /// Writes that reached the disk in part.
     pub torn: u64,
-    /// Changes of names that did not reach the disk.
+    /// Changes to directory entries that did not reach the disk.
     pub names: u64,
 }
 
 impl Lost {
-    /// Adds another cut's.
+    /// Adds the counts of another cut.
     pub fn add(&mut self, other: Self) {
         self.contents += other.contents;
         self.torn += other.torn;
@@ -87,36 +87,37 @@ impl Lost {
 }
 
 impl Disk {
-    /// The disk that holds what is in `root` now, all of it durable.
+    /// Loads the current contents of `root`, all marked as durable.
     ///
     /// # Errors
-    /// When something in there cannot be read.
+    /// If a file or directory cannot be read.
     pub fn of(root: &Path) -> io::Result<Self> {
         let mut disk = Self::default();
-        disk.take_in(root, "")?;
+        disk.load_directory(root, "")?;
         Ok(disk)
     }
 
-    fn take_in(&mut self, root: &Path, folder: &str) -> io::Result<()> {
-        self.folders.insert(folder.to_owned(), Folder::default());
-        for found in fs::read_dir(within(root, folder))? {
+    fn load_directory(&mut self, root: &Path, directory: &str) -> io::Result<()> {
+        self.directories
+            .insert(directory.to_owned(), Directory::default());
+        for found in fs::read_dir(join_under(root, directory))? {
             let found = found?;
             let name = found.file_name().to_string_lossy().into_owned();
             let named = if found.file_type()?.is_dir() {
-                self.take_in(root, &format!("{folder}/{name}"))?;
-                Named::Folder
+                self.load_directory(root, &format!("{directory}/{name}"))?;
+                DirEntry::Directory
             } else {
-                let object = self.new_file(fs::read(found.path())?);
+                let file_id = self.new_file(fs::read(found.path())?);
                 self.inodes
-                    .insert(std::os::unix::fs::DirEntryExt::ino(&found), object);
-                Named::File(object)
+                    .insert(std::os::unix::fs::DirEntryExt::ino(&found), file_id);
+                DirEntry::File(file_id)
             };
-            self.folder(folder).synced.insert(name, named);
+            self.directory(directory).synced.insert(name, named);
         }
         Ok(())
     }
 
-    fn new_file(&mut self, synced: Vec<u8>) -> Object {
+    fn new_file(&mut self, synced: Vec<u8>) -> FileId {
         self.files.push(File {
             synced,
             pending: Vec::new(),
@@ -124,19 +125,19 @@ impl Disk {
         self.files.len() - 1
     }
 
-    fn folder(&mut self, path: &str) -> &mut Folder {
-        self.folders.entry(path.to_owned()).or_default()
+    fn directory(&mut self, path: &str) -> &mut Directory {
+        self.directories.entry(path.to_owned()).or_default()
     }
 
-    /// Follows the journal. Panics where it speaks of something that never was: then the shim has missed
-    /// a change, and what follows from the journal would be worth nothing.
+    /// Replays the journal. Panics if it refers to an unknown file: the shim has then missed a change, and the result
+    /// would be meaningless.
     pub fn follow(&mut self, journal: &[Entry]) {
         for entry in journal {
-            self.follow_one(entry);
+            self.replay(entry);
         }
     }
 
-    fn follow_one(
+    fn replay(
         &mut self,
         Entry {
             number,
@@ -146,18 +147,18 @@ impl Disk {
     ) {
         match change {
             Change::Create { path } => {
-                let object = self.new_file(Vec::new());
-                self.inodes.insert(*inode, object);
-                self.name(*number, path, Some(Named::File(object)));
+                let file_id = self.new_file(Vec::new());
+                self.inodes.insert(*inode, file_id);
+                self.name(*number, path, Some(DirEntry::File(file_id)));
             }
             Change::Write { offset, data } => {
                 let (offset, data) = (*offset as usize, data.clone());
                 self.file(*inode)
                     .pending
-                    .push((*number, Content::Write { offset, data }));
+                    .push((*number, FileChange::Write { offset, data }));
             }
             Change::Truncate { len } => {
-                let length = Content::Length(*len as usize);
+                let length = FileChange::Length(*len as usize);
                 self.file(*inode).pending.push((*number, length));
             }
             Change::SyncFile => {
@@ -172,21 +173,21 @@ impl Disk {
                 }
             }
             Change::SyncFolder { path } => {
-                let folder = self.folder(path);
-                let covered = folder
+                let directory = self.directory(path);
+                let covered = directory
                     .pending
                     .iter()
                     .take_while(|(at, _)| at <= number)
                     .count();
-                for (_, naming) in folder.pending.drain(..covered) {
-                    naming.apply(&mut folder.synced);
+                for (_, entry_change) in directory.pending.drain(..covered) {
+                    entry_change.apply(&mut directory.synced);
                 }
             }
             Change::Rename { from, to } => {
                 let named = self.named(from);
-                if named == Named::Folder {
-                    let moved = self.folders.remove(from).unwrap_or_default();
-                    self.folders.insert(to.clone(), moved);
+                if named == DirEntry::Directory {
+                    let moved = self.directories.remove(from).unwrap_or_default();
+                    self.directories.insert(to.clone(), moved);
                 }
                 self.name(*number, to, Some(named));
                 self.name(*number, from, None);
@@ -199,106 +200,112 @@ impl Disk {
                 self.name(*number, path, None);
             }
             Change::MakeFolder { path } => {
-                self.folders.insert(path.clone(), Folder::default());
-                self.name(*number, path, Some(Named::Folder));
+                self.directories.insert(path.clone(), Directory::default());
+                self.name(*number, path, Some(DirEntry::Directory));
             }
         }
     }
 
     fn file(&mut self, inode: u64) -> &mut File {
-        let object = self.inodes.get(&inode);
-        let object = object
+        let file_id = self.inodes.get(&inode);
+        let file_id = file_id
             .unwrap_or_else(|| panic!("the journal changes inode {inode}, which it never opened"));
-        &mut self.files[*object]
+        &mut self.files[*file_id]
     }
 
-    fn named(&self, path: &str) -> Named {
-        let (folder, name) = split(path);
+    fn named(&self, path: &str) -> DirEntry {
+        let (directory, name) = split(path);
         let names = self
-            .folders
-            .get(folder)
-            .map(Folder::now)
+            .directories
+            .get(directory)
+            .map(Directory::now)
             .unwrap_or_default();
         *names
             .get(name)
-            .unwrap_or_else(|| panic!("the journal moves {path}, which it never made"))
+            .unwrap_or_else(|| panic!("the journal moves {path}, which it never created"))
     }
 
-    fn name(&mut self, number: u64, path: &str, named: Option<Named>) {
-        let (folder, name) = split(path);
-        let naming = match named {
-            Some(named) => Naming::Set(name.to_owned(), named),
-            None => Naming::Remove(name.to_owned()),
+    fn name(&mut self, number: u64, path: &str, named: Option<DirEntry>) {
+        let (directory, name) = split(path);
+        let entry_change = match named {
+            Some(named) => EntryChange::Set(name.to_owned(), named),
+            None => EntryChange::Remove(name.to_owned()),
         };
-        self.folder(folder).pending.push((number, naming));
+        self.directory(directory)
+            .pending
+            .push((number, entry_change));
     }
 
-    /// Everything has reached the disk, as when a process is killed and the machine goes on.
+    /// Persists all pending changes, as when a process is killed but the machine keeps running.
     pub fn settle(&mut self) {
         for file in &mut self.files {
             for (_, content) in file.pending.drain(..) {
                 content.apply(&mut file.synced);
             }
         }
-        for folder in self.folders.values_mut() {
-            for (_, naming) in folder.pending.drain(..) {
-                naming.apply(&mut folder.synced);
+        for directory in self.directories.values_mut() {
+            for (_, entry_change) in directory.pending.drain(..) {
+                entry_change.apply(&mut directory.synced);
             }
         }
     }
 
-    /// The power fails: of what is not durable, some has reached the disk.
+    /// Simulates a power cut: a random part of the pending changes reaches the disk.
     pub fn cut(&mut self, random: &mut Random) -> Lost {
         let mut lost = Lost::default();
         for file in &mut self.files {
             lost.add(file.cut(random));
         }
-        for folder in self.folders.values_mut() {
-            let kept = random.below(folder.pending.len() + 1);
-            lost.names += (folder.pending.len() - kept) as u64;
-            for (_, naming) in folder.pending.drain(..).take(kept) {
-                naming.apply(&mut folder.synced);
+        for directory in self.directories.values_mut() {
+            let kept = random.below(directory.pending.len() + 1);
+            lost.names += (directory.pending.len() - kept) as u64;
+            for (_, entry_change) in directory.pending.drain(..).take(kept) {
+                entry_change.apply(&mut directory.synced);
             }
         }
         lost
     }
 
-    /// Writes what is durable into `root`, which must not exist yet.
+    /// Writes the durable state into `root`, which must not exist yet.
     ///
     /// # Errors
     /// When it cannot be written.
     pub fn write_to(&self, root: &Path) -> io::Result<()> {
-        self.write_folder(root, "")
+        self.write_directory(root, "")
     }
 
-    fn write_folder(&self, root: &Path, folder: &str) -> io::Result<()> {
-        let path = within(root, folder);
+    fn write_directory(&self, root: &Path, directory: &str) -> io::Result<()> {
+        let path = join_under(root, directory);
         fs::create_dir(&path)?;
-        let Some(known) = self.folders.get(folder) else {
+        let Some(known) = self.directories.get(directory) else {
             return Ok(());
         };
         for (name, named) in &known.synced {
             match named {
-                Named::File(object) => fs::write(path.join(name), &self.files[*object].synced)?,
-                Named::Folder => self.write_folder(root, &format!("{folder}/{name}"))?,
+                DirEntry::File(file_id) => {
+                    fs::write(path.join(name), &self.files[*file_id].synced)?;
+                }
+                DirEntry::Directory => {
+                    self.write_directory(root, &format!("{directory}/{name}"))?;
+                }
             }
         }
         Ok(())
     }
 
-    /// Where this disk (settled) and what is in `root` differ, as sentences; none if the journal tells all.
+    /// Describes each difference between this settled disk and `root`. There are none if the journal is complete.
     ///
     /// # Errors
-    /// When something in there cannot be read.
+    /// If a file or directory cannot be read.
     pub fn differences(&self, root: &Path) -> io::Result<Vec<String>> {
-        let (mut ours, mut theirs) = (BTreeMap::new(), BTreeMap::new());
-        self.list("", &mut ours);
+        let (mut modelled, mut on_disk) = (BTreeMap::new(), BTreeMap::new());
+        self.list("", &mut modelled);
         let real = Self::of(root)?;
-        real.list("", &mut theirs);
+        real.list("", &mut on_disk);
         let mut found = Vec::new();
-        for (path, bytes) in &ours {
-            match theirs.get(path) {
-                None => found.push(format!("{path} is in the journal alone")),
+        for (path, bytes) in &modelled {
+            match on_disk.get(path) {
+                None => found.push(format!("{path} is only in the journal")),
                 Some(real) if real != bytes => {
                     let at = real.iter().zip(bytes).take_while(|(a, b)| a == b).count();
                     let (here, there) = (bytes.len(), real.len());
@@ -307,39 +314,39 @@ impl Disk {
                 Some(_) => {}
             }
         }
-        let alone = theirs.keys().filter(|path| !ours.contains_key(*path));
-        found.extend(alone.map(|path| format!("{path} is on disk alone")));
+        let only_on_disk = on_disk.keys().filter(|path| !modelled.contains_key(*path));
+        found.extend(only_on_disk.map(|path| format!("{path} is only on disk")));
         Ok(found)
     }
 
-    fn list(&self, folder: &str, into: &mut BTreeMap<String, Vec<u8>>) {
-        let Some(known) = self.folders.get(folder) else {
+    fn list(&self, directory: &str, into: &mut BTreeMap<String, Vec<u8>>) {
+        let Some(known) = self.directories.get(directory) else {
             return;
         };
         for (name, named) in &known.synced {
-            let path = format!("{folder}/{name}");
+            let path = format!("{directory}/{name}");
             match named {
-                Named::File(object) => {
-                    into.insert(path, self.files[*object].synced.clone());
+                DirEntry::File(file_id) => {
+                    into.insert(path, self.files[*file_id].synced.clone());
                 }
-                Named::Folder => self.list(&path, into),
+                DirEntry::Directory => self.list(&path, into),
             }
         }
     }
 }
 
-impl Folder {
-    fn now(&self) -> Names {
+impl Directory {
+    fn now(&self) -> DirEntries {
         let mut names = self.synced.clone();
-        for (_, naming) in &self.pending {
-            naming.clone().apply(&mut names);
+        for (_, entry_change) in &self.pending {
+            entry_change.clone().apply(&mut names);
         }
         names
     }
 }
 
-impl Naming {
-    fn apply(self, names: &mut Names) {
+impl EntryChange {
+    fn apply(self, names: &mut DirEntries) {
         match self {
             Self::Set(name, named) => {
                 names.insert(name, named);
@@ -351,7 +358,7 @@ impl Naming {
     }
 }
 
-impl Content {
+impl FileChange {
     fn apply(self, bytes: &mut Vec<u8>) {
         match self {
             Self::Write { offset, data } => write_at(bytes, offset, &data),
@@ -376,22 +383,22 @@ impl File {
         for (_, content) in pending.by_ref().take(kept) {
             content.apply(&mut self.synced);
         }
-        // Half of the cuts are clean; in the others single pages have made it out of turn.
-        let untidy = random.below(2) == 0;
+        // Half of the cuts are clean. In the others, single pages reach the disk out of order.
+        let is_torn = random.below(2) == 0;
         for (_, content) in pending {
             lost.contents += 1;
-            if !untidy {
+            if !is_torn {
                 continue;
             }
             match content {
-                Content::Write { offset, data } => {
+                FileChange::Write { offset, data } => {
                     lost.torn += u64::from(self.keep_pieces(offset, &data, random));
                 }
-                // Only the length, not the data: zeros are read.
-                Content::Length(len) if len > self.synced.len() && random.below(2) == 0 => {
+                // The length persists without the data, which reads as zeros.
+                FileChange::Length(len) if len > self.synced.len() && random.below(2) == 0 => {
                     self.synced.resize(len, 0);
                 }
-                Content::Length(_) => {}
+                FileChange::Length(_) => {}
             }
         }
         lost
@@ -434,8 +441,8 @@ fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-fn within(root: &Path, folder: &str) -> PathBuf {
-    root.join(folder.trim_start_matches('/'))
+fn join_under(root: &Path, directory: &str) -> PathBuf {
+    root.join(directory.trim_start_matches('/'))
 }
 
 #[cfg(test)]

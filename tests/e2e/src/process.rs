@@ -10,8 +10,7 @@ use std::thread;
 
 use crate::binary;
 
-/// A command that runs the tested binary, untouched by the caller's settings. `home` is where it
-/// may keep what it keeps per user.
+/// Returns a command for the tested binary that ignores the caller's settings. Per-user files go to `home`.
 pub fn torc(home: &Path) -> Command {
     torc_behind(&[], home)
 }
@@ -21,15 +20,15 @@ pub fn torc_at(program: &Path, home: &Path) -> Command {
     command(&[], program, home)
 }
 
-/// Like [`torc`], run by the command that `prefix` begins (which must become what it runs, as `nsenter`
-/// does, so that signals reach it).
+/// Like [`torc`], wrapped in the command `prefix`. The wrapper must exec its argument, as `nsenter` does, so that
+/// signals reach the binary.
 pub fn torc_behind(prefix: &[String], home: &Path) -> Command {
     command(prefix, binary::torc(), home)
 }
 
 pub(crate) fn command(prefix: &[String], program: &Path, home: &Path) -> Command {
     let mut words: Vec<OsString> = prefix.iter().map(OsString::from).collect();
-    if die_with_parent() {
+    if supports_pdeathsig() {
         words.extend(["setpriv", "--pdeathsig", "KILL", "--"].map(OsString::from));
     }
     words.push(program.into());
@@ -47,9 +46,9 @@ pub(crate) fn command(prefix: &[String], program: &Path, home: &Path) -> Command
     command
 }
 
-/// A command whose process the kernel ends with ours, where it can.
+/// Returns a command whose process the kernel kills when this one exits, if the system supports that.
 pub fn bound(program: &Path) -> Command {
-    if !die_with_parent() {
+    if !supports_pdeathsig() {
         return Command::new(program);
     }
     let mut command = Command::new("setpriv");
@@ -57,7 +56,7 @@ pub fn bound(program: &Path) -> Command {
     command
 }
 
-fn die_with_parent() -> bool {
+fn supports_pdeathsig() -> bool {
     static WORKS: OnceLock<bool> = OnceLock::new();
     *WORKS.get_or_init(|| {
         let tried = Command::new("setpriv")
@@ -67,31 +66,31 @@ fn die_with_parent() -> bool {
     })
 }
 
-type Spawning = (Command, mpsc::Sender<io::Result<Child>>);
+type SpawnRequest = (Command, mpsc::Sender<io::Result<Child>>);
 
 /// Starts a process from a thread that lives as long as this process: `--pdeathsig` watches the
 /// thread that started the child, and the threads of tests end early.
 pub fn spawn(command: Command) -> Child {
-    static SPAWNER: OnceLock<Mutex<mpsc::Sender<Spawning>>> = OnceLock::new();
-    let shown = format!("{command:?}");
+    static SPAWNER: OnceLock<Mutex<mpsc::Sender<SpawnRequest>>> = OnceLock::new();
+    let command_line = format!("{command:?}");
     let spawner = SPAWNER.get_or_init(|| {
-        let (sender, receiver) = mpsc::channel::<Spawning>();
+        let (sender, receiver) = mpsc::channel::<SpawnRequest>();
         thread::spawn(move || {
             for (mut command, reply) in receiver {
-                // The test that asked may have panicked meanwhile; then nobody wants the answer.
+                // The requesting test may have panicked and dropped the receiver.
                 let _ = reply.send(command.spawn());
             }
         });
         Mutex::new(sender)
     });
-    let (reply, answer) = mpsc::channel();
+    let (reply, result) = mpsc::channel();
     let sent = spawner
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .send((command, reply));
-    match (sent, answer.recv()) {
+    match (sent, result.recv()) {
         (Ok(()), Ok(Ok(child))) => child,
-        (_, Ok(Err(error))) => panic!("start {shown}: {error}"),
-        (_, Err(_)) | (Err(_), _) => panic!("start {shown}: the spawning thread is gone"),
+        (_, Ok(Err(error))) => panic!("start {command_line}: {error}"),
+        (_, Err(_)) | (Err(_), _) => panic!("start {command_line}: the spawning thread is gone"),
     }
 }

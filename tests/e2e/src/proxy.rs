@@ -1,10 +1,10 @@
-//! A bad network in user space: a UDP proxy in front of each node's peer port that delays, loses,
-//! duplicates, reorders and cuts, each direction of each pair of nodes on its own.
+//! An unreliable network in user space. A UDP proxy in front of each node's peer port delays, drops, duplicates and
+//! reorders datagrams, or cuts the link, separately for each direction of each pair of nodes.
 //!
-//! Every node advertises the address of its proxy. What node `i` sends to node `j` therefore reaches
-//! proxy `j`, which knows `i` by the port that it sends from, and goes on to `j` from a socket that
-//! stands for `i`; answers take the same way back. Nobody but the proxies talks to a node. What a
-//! datagram meets is drawn from the proxy's seed, but threads race: a seed repeats the odds, not the run.
+//! Every node advertises its proxy's address. A datagram from node `i` to node `j` therefore reaches proxy `j`, which
+//! identifies `i` by the source port and forwards it to `j` from a socket that represents `i`. Replies take the same
+//! path back, so nodes receive only from proxies. Faults are drawn from the seed, but threads race, so a seed does
+//! not reproduce a run exactly.
 
 use std::collections::BinaryHeap;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -17,41 +17,41 @@ use std::{cmp, io};
 use crate::ports;
 use crate::workload::Random;
 
-/// Datagrams that wait for their time; beyond this they are lost, as in a full router.
-const WAITING_MAX: usize = 20_000;
-/// How often a thread without traffic looks whether it should end.
-const LOOK: Duration = Duration::from_millis(100);
+/// Maximum number of delayed datagrams. Further ones are dropped, as in a full router.
+const DELAYED_MAX: usize = 20_000;
+/// How often an idle thread checks whether it should exit.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DATAGRAM_MAX: usize = 65_536;
 /// Bytes of IPv4 and UDP headers.
 const HEADER_BYTES: u64 = 28;
 
-/// What one direction between two nodes does to datagrams.
+/// The faults of one direction between two nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Link {
-    /// Nothing passes.
+    /// Drops all datagrams.
     pub cut: bool,
     /// Of 1,000 datagrams, this many are lost.
     pub lost: u32,
     /// Of 1,000 datagrams, this many arrive twice.
     pub doubled: u32,
-    /// Each datagram waits for at least this long, in microseconds.
+    /// Minimum delay of each datagram, in microseconds.
     pub delay_us: u64,
-    /// And up to this much longer, each on its own: later ones overtake.
+    /// Maximum additional random delay, in microseconds. It reorders datagrams.
     pub jitter_us: u64,
 }
 
-/// What has been done to datagrams so far.
+/// Counts of datagrams by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Passed {
-    /// Sent on, doubles included.
+    /// Forwarded, including duplicates.
     pub forwarded: u64,
-    /// Lost by the dice or by a full queue.
+    /// Dropped at random or by a full queue.
     pub lost: u64,
     /// Sent twice.
     pub doubled: u64,
-    /// Sent on after one that had arrived later.
+    /// Forwarded after one that had arrived later.
     pub overtaken: u64,
-    /// Stopped by a cut.
+    /// Dropped by a cut link.
     pub cut: u64,
 }
 
@@ -70,7 +70,7 @@ struct Shared {
     /// Bytes sent into each link.
     bytes: Vec<AtomicU64>,
     random: Mutex<Random>,
-    waiting: Mutex<Waiting>,
+    queue: Mutex<DelayQueue>,
     arrived: Condvar,
     stop: AtomicBool,
     counts: Counts,
@@ -86,12 +86,12 @@ struct Counts {
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct DelayQueue {
     heap: BinaryHeap<Datagram>,
     next: u64,
 }
 
-/// A datagram that waits; the greatest one is due first.
+/// A delayed datagram. The one that is due first compares as the greatest.
 #[derive(Debug)]
 struct Datagram {
     due: Instant,
@@ -122,7 +122,7 @@ impl Ord for Datagram {
 }
 
 impl Network {
-    /// Starts the proxies of nodes that listen at `nodes`; nothing is wrong with any link yet.
+    /// Starts proxies for the nodes that listen at `nodes`. All links start without faults.
     pub fn start(nodes: &[SocketAddr], seed: u64) -> Self {
         let size = nodes.len();
         let shared = Arc::new(Shared {
@@ -130,7 +130,7 @@ impl Network {
             links: Mutex::new(vec![Link::default(); size * size]),
             bytes: (0..size * size).map(|_| AtomicU64::new(0)).collect(),
             random: Mutex::new(Random(seed)),
-            waiting: Mutex::default(),
+            queue: Mutex::default(),
             arrived: Condvar::new(),
             stop: AtomicBool::new(false),
             counts: Counts::default(),
@@ -148,12 +148,12 @@ impl Network {
 
     fn start_front(&mut self, to: usize) {
         let address = ports::free();
-        let front = Arc::new(bound(address));
+        let front = Arc::new(bind_socket(address));
         self.fronts.push(address);
-        let standing_for: Vec<Arc<UdpSocket>> = (0..self.shared.nodes.len())
-            .map(|_| Arc::new(bound((Ipv4Addr::LOCALHOST, 0).into())))
+        let source_sockets: Vec<Arc<UdpSocket>> = (0..self.shared.nodes.len())
+            .map(|_| Arc::new(bind_socket((Ipv4Addr::LOCALHOST, 0).into())))
             .collect();
-        for (from, socket) in standing_for
+        for (from, socket) in source_sockets
             .iter()
             .enumerate()
             .filter(|(from, _)| *from != to)
@@ -163,7 +163,7 @@ impl Network {
                 Arc::clone(socket),
                 Arc::clone(&front),
             );
-            // Answers: `to` speaks to the socket that stands for `from`.
+            // Replies: `to` sends to the socket that represents `from`.
             self.threads.push(thread::spawn(move || {
                 shared.receive(&socket, |source| {
                     (source == shared.nodes[to]).then(|| (to, from, Arc::clone(&front)))
@@ -174,12 +174,12 @@ impl Network {
         self.threads.push(thread::spawn(move || {
             shared.receive(&front, |source| {
                 let from = shared.nodes.iter().position(|node| *node == source)?;
-                (from != to).then(|| (from, to, Arc::clone(&standing_for[from])))
+                (from != to).then(|| (from, to, Arc::clone(&source_sockets[from])))
             });
         }));
     }
 
-    /// Where the proxy of that node listens; the node has to advertise this address.
+    /// Returns the address of a node's proxy, which the node must advertise.
     pub fn front(&self, node: usize) -> SocketAddr {
         self.fronts[node]
     }
@@ -200,7 +200,7 @@ impl Network {
         self.shared.bytes[from * self.fronts.len() + to].load(Ordering::Relaxed)
     }
 
-    /// What has been done so far, over all links.
+    /// Returns the counts so far, over all links.
     pub fn passed(&self) -> Passed {
         let counts = &self.shared.counts;
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -218,15 +218,15 @@ impl Drop for Network {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            // A thread that panicked has said so already.
+            // A thread that panicked has already printed its message.
             let _ = thread.join();
         }
     }
 }
 
 impl Shared {
-    /// Takes datagrams from `socket` until the network stops. `route` knows which nodes one is from and
-    /// for, and the socket that it goes on from; what it does not know comes from no node.
+    /// Receives datagrams from `socket` until the network stops. `route` maps a source address to the sending node,
+    /// the receiving node and the socket to forward from. It returns `None` if the source is not a node.
     fn receive(
         &self,
         socket: &UdpSocket,
@@ -234,16 +234,16 @@ impl Shared {
     ) {
         let mut buffer = vec![0; DATAGRAM_MAX];
         while !self.stop.load(Ordering::Relaxed) {
-            // Refusals of a port whose node is dead come back as errors: as good as nothing received.
+            // A dead node's port causes ICMP errors, which are ignored.
             if let Ok((len, source)) = socket.recv_from(&mut buffer)
                 && let Some((from, to, via)) = route(source)
             {
-                self.pass(from, to, &buffer[..len], &via);
+                self.forward(from, to, &buffer[..len], &via);
             }
         }
     }
 
-    fn pass(&self, from: usize, to: usize, bytes: &[u8], via: &Arc<UdpSocket>) {
+    fn forward(&self, from: usize, to: usize, bytes: &[u8], via: &Arc<UdpSocket>) {
         let at = from * self.nodes.len() + to;
         self.bytes[at].fetch_add(bytes.len() as u64 + HEADER_BYTES, Ordering::Relaxed);
         let link = lock(&self.links)[at];
@@ -254,8 +254,8 @@ impl Shared {
         let (lost, doubled, waits) = {
             let mut random = lock(&self.random);
             let mut wait = || {
-                let more = random.below(link.jitter_us as usize + 1) as u64;
-                Duration::from_micros(link.delay_us + more)
+                let jitter = random.below(link.jitter_us as usize + 1) as u64;
+                Duration::from_micros(link.delay_us + jitter)
             };
             let waits = [wait(), wait()];
             let lost = (random.below(1_000) as u32) < link.lost;
@@ -273,51 +273,51 @@ impl Shared {
             if wait.is_zero() {
                 self.send(via, bytes, self.nodes[to]);
             } else {
-                self.wait(Instant::now() + *wait, bytes, via, self.nodes[to]);
+                self.delay(Instant::now() + *wait, bytes, via, self.nodes[to]);
             }
         }
     }
 
-    fn wait(&self, due: Instant, bytes: &[u8], via: &Arc<UdpSocket>, to: SocketAddr) {
-        let mut waiting = lock(&self.waiting);
-        if waiting.heap.len() >= WAITING_MAX {
-            drop(waiting);
+    fn delay(&self, due: Instant, bytes: &[u8], via: &Arc<UdpSocket>, to: SocketAddr) {
+        let mut queue = lock(&self.queue);
+        if queue.heap.len() >= DELAYED_MAX {
+            drop(queue);
             self.counts.lost.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let number = waiting.next;
-        waiting.next += 1;
-        waiting.heap.push(Datagram {
+        let number = queue.next;
+        queue.next += 1;
+        queue.heap.push(Datagram {
             due,
             number,
             bytes: bytes.to_vec(),
             from: Arc::clone(via),
             to,
         });
-        drop(waiting);
+        drop(queue);
         self.arrived.notify_one();
     }
 
-    /// Sends what waited when its time has come.
+    /// Sends delayed datagrams when they are due.
     fn deliver(&self) {
         let mut newest_sent = 0;
         while !self.stop.load(Ordering::Relaxed) {
-            let waiting = lock(&self.waiting);
+            let queue = lock(&self.queue);
             let now = Instant::now();
-            let due = waiting.heap.peek().map(|first| first.due);
-            let mut waiting = match due {
-                Some(due) if due <= now => waiting,
+            let due = queue.heap.peek().map(|first| first.due);
+            let mut queue = match due {
+                Some(due) if due <= now => queue,
                 _ => {
-                    let pause = due.map_or(LOOK, |due| (due - now).min(LOOK));
-                    let woken = self.arrived.wait_timeout(waiting, pause);
+                    let pause = due.map_or(POLL_INTERVAL, |due| (due - now).min(POLL_INTERVAL));
+                    let woken = self.arrived.wait_timeout(queue, pause);
                     drop(woken);
                     continue;
                 }
             };
-            let Some(datagram) = waiting.heap.pop() else {
+            let Some(datagram) = queue.heap.pop() else {
                 continue;
             };
-            drop(waiting);
+            drop(queue);
             if datagram.number < newest_sent {
                 self.counts.overtaken.fetch_add(1, Ordering::Relaxed);
             }
@@ -327,18 +327,18 @@ impl Shared {
     }
 
     fn send(&self, from: &UdpSocket, bytes: &[u8], to: SocketAddr) {
-        // A dead node's port refuses; that is what a network is like.
+        // Sending to a dead node's port may fail, as on a real network.
         if from.send_to(bytes, to).is_ok() {
             self.counts.forwarded.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-fn bound(address: SocketAddr) -> UdpSocket {
+fn bind_socket(address: SocketAddr) -> UdpSocket {
     let open = || -> io::Result<UdpSocket> {
         let socket = UdpSocket::bind(address)?;
-        socket.set_read_timeout(Some(LOOK))?;
-        // Or a burst would be lost whenever this thread waits for a CPU.
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
+        // With a smaller buffer, a burst would be lost whenever this thread waits for a CPU.
         socket2::SockRef::from(&socket).set_recv_buffer_size(4 << 20)?;
         Ok(socket)
     };
@@ -354,13 +354,13 @@ mod tests {
     use super::*;
 
     fn pair() -> (Network, [UdpSocket; 2]) {
-        let sockets = [(); 2].map(|()| bound(ports::free()));
+        let sockets = [(); 2].map(|()| bind_socket(ports::free()));
         let nodes = [0, 1].map(|at: usize| sockets[at].local_addr().expect("bound"));
         (Network::start(&nodes, 7), sockets)
     }
 
-    /// How many of `count` datagrams from node 0 arrive at node 1, and whether in order.
-    fn arriving(network: &Network, sockets: &[UdpSocket; 2], count: u32) -> (u32, bool) {
+    /// Sends `count` datagrams from node 0 to node 1. Returns how many arrived, and whether in order.
+    fn send_and_count(network: &Network, sockets: &[UdpSocket; 2], count: u32) -> (u32, bool) {
         let before = network.passed();
         for number in 0..count {
             sockets[0]
@@ -369,13 +369,13 @@ mod tests {
         }
         let handled = || {
             let now = network.passed();
-            let fates = [
+            let outcomes = [
                 now.forwarded - before.forwarded,
                 now.lost - before.lost,
                 now.cut - before.cut,
             ];
-            // What is sent twice is one that was handled; its second sending is counted last.
-            (fates.iter().sum::<u64>() + before.doubled).saturating_sub(now.doubled)
+            // A duplicated datagram counts as one. Its second copy is counted last.
+            (outcomes.iter().sum::<u64>() + before.doubled).saturating_sub(now.doubled)
         };
         crate::wait::until(
             "the proxy to handle it all",
@@ -397,9 +397,9 @@ mod tests {
     }
 
     #[test]
-    fn what_one_node_sends_arrives_at_the_other_and_answers_come_back_the_same_way() {
+    fn datagrams_and_replies_are_forwarded() {
         let (network, sockets) = pair();
-        assert_eq!(arriving(&network, &sockets, 50), (50, true));
+        assert_eq!(send_and_count(&network, &sockets, 50), (50, true));
         sockets[0].send_to(b"ping", network.front(1)).expect("send");
         let mut buffer = [0; 16];
         let (len, from) = sockets[1].recv_from(&mut buffer).expect("the ping");
@@ -417,18 +417,18 @@ mod tests {
             ..Link::default()
         };
         network.set(0, 1, cut);
-        assert_eq!(arriving(&network, &sockets, 20), (0, true));
+        assert_eq!(send_and_count(&network, &sockets, 20), (0, true));
         sockets[1].send_to(b"back", network.front(0)).expect("send");
         let mut buffer = [0; 16];
         sockets[0]
             .recv_from(&mut buffer)
             .expect("the other direction");
         network.set_all(Link::default());
-        assert_eq!(arriving(&network, &sockets, 20), (20, true));
+        assert_eq!(send_and_count(&network, &sockets, 20), (20, true));
     }
 
     #[test]
-    fn datagrams_are_lost_doubled_and_overtaken_at_the_odds_that_were_set() {
+    fn faults_occur_at_the_configured_rates() {
         let (network, sockets) = pair();
         let bad = Link {
             lost: 300,
@@ -440,7 +440,7 @@ mod tests {
         network.set(0, 1, bad);
         let mut seen = 0;
         for _ in 0..10 {
-            let (arrived, _) = arriving(&network, &sockets, 100);
+            let (arrived, _) = send_and_count(&network, &sockets, 100);
             seen += u64::from(arrived);
         }
         let passed = network.passed();

@@ -1,9 +1,8 @@
 //! Side services as real processes: Nginx, Redis with replicas and sentinels, RabbitMQ, Prometheus, and torc's
-//! own workers and autoscaler. Each has
-//! a folder of its own, free ports, and ends with the test.
+//! workers and autoscaler. Each has its own directory and ports, and exits with the test.
 //!
-//! The programs are those of the system's packages (`scripts/services.sh` installs them); none of the
-//! system's own instances is touched.
+//! The programs come from the system's packages, which `scripts/services.sh` installs. The system's own instances are
+//! not touched.
 
 pub mod beside;
 pub mod nginx;
@@ -21,7 +20,7 @@ use nix::unistd::Pid;
 
 use crate::process::{bound, spawn};
 
-/// How long a service may take to be there. Generous: Erlang starts slowly on a busy machine.
+/// How long a service may take to start. Generous, because Erlang starts slowly on a busy machine.
 pub const SERVICE_MAX: Duration = Duration::from_secs(180);
 
 /// Lines of its log that a failed test shows.
@@ -36,9 +35,9 @@ pub struct Service {
 }
 
 impl Service {
-    /// Starts it; its output goes to a file in the folder.
-    pub fn start(name: &str, folder: &Path, command: &Command) -> Self {
-        let log = folder.join(format!("{name}.log"));
+    /// Starts the command, with its output in a log file in `directory`.
+    pub fn start(name: &str, directory: &Path, command: &Command) -> Self {
+        let log = directory.join(format!("{name}.log"));
         let open = || {
             fs::OpenOptions::new()
                 .create(true)
@@ -46,8 +45,8 @@ impl Service {
                 .open(&log)
                 .unwrap_or_else(|error| panic!("open {}: {error}", log.display()))
         };
-        // Where its output goes is not copied, so it is said last.
-        let mut command = under_watch(command);
+        // The copy does not inherit redirections, so they are set afterwards.
+        let mut command = with_pdeathsig(command);
         command.stdin(Stdio::null()).stdout(open()).stderr(open());
         Self {
             name: name.to_owned(),
@@ -66,22 +65,22 @@ impl Service {
         }
     }
 
-    /// SIGKILL, and waits until it is gone. Processes that it has started go with it: a master that is killed
-    /// cannot end its workers.
+    /// Sends SIGKILL and waits for the process to exit. Also kills its children, because a killed master cannot stop
+    /// its workers.
     pub fn kill(&mut self) {
         let children = self.child.as_ref().map_or_else(Vec::new, children);
-        self.end(Signal::SIGKILL);
+        self.terminate(Signal::SIGKILL);
         for child in children {
             let _ = kill(child, Signal::SIGKILL);
         }
     }
 
-    /// SIGTERM, and waits until it is gone.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self) {
-        self.end(Signal::SIGTERM);
+        self.terminate(Signal::SIGTERM);
     }
 
-    fn end(&mut self, signal: Signal) {
+    fn terminate(&mut self, signal: Signal) {
         self.signal(signal);
         let Some(mut child) = self.child.take() else {
             return;
@@ -89,19 +88,19 @@ impl Service {
         let began = Instant::now();
         while let Ok(None) = child.try_wait() {
             if began.elapsed() > SERVICE_MAX {
-                // Nobody must wait for ever for what does not heed a signal.
+                // The process is ignoring the signal.
                 let _ = child.kill();
             }
             thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Everything that it wrote.
+    /// Returns the whole log.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// The last lines that it wrote.
+    /// Returns the last lines of the log.
     pub fn log_end(&self) -> String {
         let text = self.log();
         let lines: Vec<_> = text.lines().collect();
@@ -118,9 +117,9 @@ impl Drop for Service {
     }
 }
 
-/// What a process has started itself.
-pub(crate) fn children(of: &Child) -> Vec<Pid> {
-    let id = of.id();
+/// Returns the direct children of a process.
+pub(crate) fn children(parent: &Child) -> Vec<Pid> {
+    let id = parent.id();
     let listed = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap_or_default();
     listed
         .split_whitespace()
@@ -128,26 +127,26 @@ pub(crate) fn children(of: &Child) -> Vec<Pid> {
         .collect()
 }
 
-/// The same command, ended by the kernel when this process ends, where the system can do that.
-fn under_watch(command: &Command) -> Command {
-    let mut watched = bound(Path::new(command.get_program()));
-    watched.args(command.get_args());
+/// Copies a command so that the kernel kills its process when this one exits, if the system supports that.
+fn with_pdeathsig(command: &Command) -> Command {
+    let mut copy = bound(Path::new(command.get_program()));
+    copy.args(command.get_args());
     for (name, value) in command.get_envs() {
         match value {
-            Some(value) => watched.env(name, value),
-            None => watched.env_remove(name),
+            Some(value) => copy.env(name, value),
+            None => copy.env_remove(name),
         };
     }
-    if let Some(folder) = command.get_current_dir() {
-        watched.current_dir(folder);
+    if let Some(directory) = command.get_current_dir() {
+        copy.current_dir(directory);
     }
-    watched
+    copy
 }
 
-/// The program of that name; daemons lie in sbin, which is not on everybody's path.
+/// Finds a program by name. Also searches sbin, which holds daemons and is not on every user's path.
 ///
 /// # Panics
-/// When it is not installed: `scripts/services.sh` does that, and `make test` runs it.
+/// If it is not installed. `scripts/services.sh` installs it, and `make test` runs that script.
 #[track_caller]
 pub fn program(name: &str) -> PathBuf {
     find(name).unwrap_or_else(|| panic!("{name} is not installed: run scripts/services.sh"))
@@ -155,14 +154,14 @@ pub fn program(name: &str) -> PathBuf {
 
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let more = ["/usr/local/sbin", "/usr/sbin", "/sbin"].map(PathBuf::from);
+    let sbin = ["/usr/local/sbin", "/usr/sbin", "/sbin"].map(PathBuf::from);
     std::env::split_paths(&path)
-        .chain(more)
-        .map(|folder| folder.join(name))
+        .chain(sbin)
+        .map(|directory| directory.join(name))
         .find(|path| path.is_file())
 }
 
-/// The folder of the platform's configuration files.
+/// The directory of the platform's configuration files.
 pub fn docker() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docker")
 }

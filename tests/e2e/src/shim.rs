@@ -1,6 +1,5 @@
-//! The library that stands between a node and its kernel (`shim/shim.c`): it moves the node's wall clock,
-//! and keeps a journal of what the node changes on disk. Compiled here, once per process, with the
-//! system's C compiler.
+//! Builds the library that intercepts a node's system calls (`shim/shim.c`). It shifts the node's wall clock and
+//! journals its changes on disk. It is compiled once per process, with the system's C compiler.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -36,9 +35,12 @@ fn build(code: &str) -> PathBuf {
 }
 
 fn compile(code: &str, library: &Path) {
-    let folder = TempDir::with_prefix("torc-e2e-shim-")
-        .unwrap_or_else(|error| panic!("make a folder for the shim: {error}"));
-    let (source, fresh) = (folder.path().join("shim.c"), folder.path().join("shim.so"));
+    let directory = TempDir::with_prefix("torc-e2e-shim-")
+        .unwrap_or_else(|error| panic!("create a directory for the shim: {error}"));
+    let (source, fresh) = (
+        directory.path().join("shim.c"),
+        directory.path().join("shim.so"),
+    );
     fs::write(&source, code).unwrap_or_else(|error| panic!("write {}: {error}", source.display()));
     let mut command = Command::new("gcc");
     command.args(["-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-o"]);
@@ -46,9 +48,9 @@ fn compile(code: &str, library: &Path) {
     let output = command
         .output()
         .unwrap_or_else(|error| panic!("run {command:?}: {error}"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {said}");
-    // Whole or not at all: another process may look for it meanwhile.
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {stderr}");
+    // An atomic rename, because another process may look for the library meanwhile.
     fs::rename(&fresh, library)
         .unwrap_or_else(|error| panic!("put {} into place: {error}", library.display()));
 }
@@ -82,7 +84,7 @@ pub fn hanging_disk(hang: Hang, switch: &Path) -> [(String, String); 2] {
     ]
 }
 
-/// A wall clock that can be put wrong while a node runs.
+/// A wall clock whose offset can be changed while a node runs.
 #[derive(Debug)]
 pub struct Clock {
     path: PathBuf,
@@ -90,7 +92,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that is right, kept in this file.
+    /// Creates a clock with no offset, stored in this file.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -100,7 +102,7 @@ impl Clock {
         Ok(Self { path, file })
     }
 
-    /// What a node needs in its environment to follow this clock.
+    /// Returns the environment in which a node follows this clock.
     pub fn environment(&self) -> [(String, String); 2] {
         [
             ("LD_PRELOAD".to_owned(), library().display().to_string()),
@@ -108,7 +110,7 @@ impl Clock {
         ]
     }
 
-    /// Puts the clock off by that much from now on.
+    /// Sets the clock's offset, in milliseconds.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -124,9 +126,9 @@ mod tests {
     use std::time::{SystemTime, UNIX_EPOCH};
 
     #[test]
-    fn a_process_behind_the_shim_sees_the_clock_that_was_set() {
-        let folder = TempDir::new().expect("a folder");
-        let clock = Clock::in_file(folder.path().join("clock")).expect("a clock");
+    fn shim_shifts_the_wall_clock() {
+        let directory = TempDir::new().expect("a directory");
+        let clock = Clock::in_file(directory.path().join("clock")).expect("a clock");
         clock.set_ms(-3_600_000).expect("set");
         let mut command = Command::new("date");
         let output = command.arg("+%s").envs(clock.environment()).output();

@@ -1,4 +1,4 @@
-//! A small file system of its own, to run a node out of disk without harming the machine.
+//! A small private file system, on which a node can run out of disk space without harming the machine.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -14,7 +14,7 @@ use crate::wait;
 /// A mounted tmpfs; unmounted when it is dropped.
 #[derive(Debug)]
 pub struct Tmpfs {
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Tmpfs {
@@ -26,15 +26,15 @@ impl Tmpfs {
     }
 
     fn try_mount(mebibytes: u32) -> Result<Self, String> {
-        let folder = TempDir::with_prefix("torc-e2e-disk-")
-            .unwrap_or_else(|error| panic!("make a folder to mount on: {error}"));
+        let directory = TempDir::with_prefix("torc-e2e-disk-")
+            .unwrap_or_else(|error| panic!("create a directory to mount on: {error}"));
         let output = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={mebibytes}m"), "tmpfs"])
-            .arg(folder.path())
+            .arg(directory.path())
             .output()
             .unwrap_or_else(|error| panic!("run mount: {error}"));
         if output.status.success() {
-            return Ok(Self { folder });
+            return Ok(Self { directory });
         }
         Err(format!(
             "a full disk needs root to mount a tmpfs: {}",
@@ -42,18 +42,18 @@ impl Tmpfs {
         ))
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
-    /// Puts a file of that size on it and answers with its path; deleting it makes room again.
+    /// Creates a file of this size and returns its path. Deleting it frees the space again.
     pub fn ballast(&self, bytes: u64) -> PathBuf {
         self.grow("ballast", bytes)
     }
 
-    /// Takes all room but `leave` bytes away, again and again until `is_enough`: a store that is full
-    /// may find room by compaction. Answers with the file that took it.
+    /// Fills all but `leave` bytes, repeatedly until `is_enough` succeeds, because a full store may free space by
+    /// compaction. Returns the path of the filler file.
     #[track_caller]
     pub fn squeeze(
         &self,
@@ -67,19 +67,19 @@ impl Tmpfs {
             }
             is_enough()
         });
-        self.folder.path().join("squeeze")
+        self.directory.path().join("squeeze")
     }
 
     /// Free bytes.
     pub fn free(&self) -> u64 {
-        let path = self.folder.path();
-        let known =
+        let path = self.directory.path();
+        let stats =
             statvfs(path).unwrap_or_else(|error| panic!("statvfs {}: {error}", path.display()));
-        known.blocks_available() * known.fragment_size()
+        stats.blocks_available() * stats.fragment_size()
     }
 
     fn grow(&self, name: &str, bytes: u64) -> PathBuf {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         let block = vec![1_u8; 64 * 1024];
         let grown = File::options()
             .create(true)
@@ -92,7 +92,7 @@ impl Tmpfs {
                 }
                 Ok(())
             });
-        // The store may have been quicker; then there is no room to take.
+        // The store may have used up the space first.
         match grown {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => {
                 panic!("write {}: {error}", path.display())
@@ -107,10 +107,10 @@ impl Drop for Tmpfs {
         // Lazy, because a node that is being killed may still have files open.
         let unmounted = Command::new("umount")
             .arg("--lazy")
-            .arg(self.folder.path())
+            .arg(self.directory.path())
             .status();
         if !unmounted.is_ok_and(|status| status.success()) {
-            eprintln!("could not unmount {}", self.folder.path().display());
+            eprintln!("could not unmount {}", self.directory.path().display());
         }
     }
 }

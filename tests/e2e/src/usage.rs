@@ -1,14 +1,14 @@
-//! What a process holds, as Linux counts it.
+//! A process's resource usage, as reported by Linux.
 
 use std::fs;
 use std::io;
 
-/// What a process holds at one moment.
+/// A snapshot of a process's resource usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
     /// Resident memory in bytes, pages of mapped files included.
     pub resident: u64,
-    /// The most that it was since the process began, in bytes.
+    /// Peak resident memory since the process started, in bytes.
     pub peak: u64,
     /// Resident memory in bytes that belongs to no file: heap and stacks.
     pub anonymous: u64,
@@ -19,10 +19,10 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// What the process with that id holds now (proc(5): `status`, `fd`).
+    /// Reads the current usage of a process (proc(5): `status`, `fd`).
     ///
     /// # Errors
-    /// When it has ended, or belongs to somebody else.
+    /// If the process has exited, or belongs to another user.
     pub fn of(pid: u32) -> io::Result<Self> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let number = |name: &str| -> u64 {
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_takes_more_is_seen_to_hold_more() {
+    fn usage_reflects_an_allocation() {
         let me = std::process::id();
         let before = Usage::of(me).expect("this process runs");
         let held = vec![1_u8; 64 << 20];

@@ -4,50 +4,50 @@ use std::fmt;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Pause between two looks; short against every deadline used, long enough to leave the CPU alone.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// Pause between two checks: short compared with every timeout, but long enough to use little CPU.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause between two expensive checks.
-const SLOW_PAUSE: Duration = Duration::from_millis(200);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A condition did not come true in time.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("waited {waited:?} for {what}; last seen: {last}")]
 pub struct TimedOut {
-    /// What was waited for.
+    /// A description of the condition.
     pub what: String,
-    /// For how long.
+    /// The time spent waiting.
     pub waited: Duration,
-    /// What the last look showed instead.
+    /// The error of the last check.
     pub last: String,
 }
 
-/// Looks until `look` answers `Ok`. Its error says what it saw instead.
+/// Polls `check` until it returns `Ok`. Its error describes the state that it saw instead.
 ///
 /// # Errors
-/// When the deadline passes; carries the last thing seen.
+/// On timeout, with the error of the last check.
 pub fn try_until<T, E: fmt::Display>(
     what: &str,
-    deadline: Duration,
-    look: impl FnMut() -> Result<T, E>,
+    timeout: Duration,
+    check: impl FnMut() -> Result<T, E>,
 ) -> Result<T, TimedOut> {
-    try_every(LOOK_AGAIN, what, deadline, look)
+    try_every(POLL_INTERVAL, what, timeout, check)
 }
 
-/// The same with another pause between two looks, for what takes long and is measured meanwhile.
+/// Like [`try_until`], with a given pause between checks, so that polling does not disturb a long measurement.
 ///
 /// # Errors
-/// When the deadline passes; carries the last thing seen.
+/// On timeout, with the error of the last check.
 pub fn try_every<T, E: fmt::Display>(
     pause: Duration,
     what: &str,
-    deadline: Duration,
-    mut look: impl FnMut() -> Result<T, E>,
+    timeout: Duration,
+    mut check: impl FnMut() -> Result<T, E>,
 ) -> Result<T, TimedOut> {
     let began = Instant::now();
     loop {
-        match look() {
+        match check() {
             Ok(found) => return Ok(found),
-            Err(seen) if began.elapsed() >= deadline => {
+            Err(seen) if began.elapsed() >= timeout => {
                 let (what, last) = (what.to_owned(), seen.to_string());
                 return Err(TimedOut {
                     what,
@@ -60,14 +60,14 @@ pub fn try_every<T, E: fmt::Display>(
     }
 }
 
-/// Like [`try_until`], but a deadline that passes fails the test.
+/// Like [`try_until`], but a timeout fails the test.
 #[track_caller]
 pub fn until<T, E: fmt::Display>(
     what: &str,
-    deadline: Duration,
-    look: impl FnMut() -> Result<T, E>,
+    timeout: Duration,
+    check: impl FnMut() -> Result<T, E>,
 ) -> T {
-    match try_until(what, deadline, look) {
+    match try_until(what, timeout, check) {
         Ok(found) => found,
         Err(timed_out) => panic!("{timed_out}"),
     }
@@ -78,10 +78,10 @@ pub fn until<T, E: fmt::Display>(
 #[track_caller]
 pub fn slowly_until<T, E: fmt::Display>(
     what: &str,
-    deadline: Duration,
-    look: impl FnMut() -> Result<T, E>,
+    timeout: Duration,
+    check: impl FnMut() -> Result<T, E>,
 ) -> T {
-    match try_every(SLOW_PAUSE, what, deadline, look) {
+    match try_every(SLOW_POLL_INTERVAL, what, timeout, check) {
         Ok(found) => found,
         Err(timed_out) => panic!("{timed_out}"),
     }

@@ -1,4 +1,4 @@
-//! Clients that put, get and delete over several nodes at a time and record what they saw.
+//! Concurrent clients that put, get and delete through several nodes, and record their history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,15 +13,15 @@ use crate::node::Node;
 
 /// Failures that are kept for the report; later ones are only counted.
 const FAILURES_KEPT: usize = 1_000;
-/// Pause after a failure, so that a node that refuses connections is not asked in a busy loop.
-const AFTER_FAILURE: Duration = Duration::from_millis(20);
+/// Pause after a failure, to avoid a busy loop against a node that refuses connections.
+const FAILURE_BACKOFF: Duration = Duration::from_millis(20);
 
-/// What the clients do.
+/// The parameters of a workload.
 #[derive(Debug, Clone)]
 pub struct Mix {
     /// Clients, each a thread with one request at a time.
     pub clients: u32,
-    /// Operations that one client makes at most.
+    /// Maximum number of operations per client.
     pub operations_max: usize,
     /// The bucket of the keys.
     pub bucket: &'static str,
@@ -37,15 +37,15 @@ pub struct Mix {
     pub get_query: &'static str,
     /// Query of puts and deletes.
     pub put_query: &'static str,
-    /// How long a client waits for an answer.
+    /// Timeout of each request.
     pub timeout: Duration,
     /// Pause between two operations of a client; zero for none.
     pub pace: Duration,
-    /// Operations a second that are due, of all clients together, however long each takes; 0 for as many as are
-    /// answered. One that is due while its client still waits is sent late, and counts as slow ([`Seen::waits`]).
+    /// Target operations per second of all clients together, regardless of latency; 0 for no limit. An operation that
+    /// is due while its client is still waiting is sent late, and the delay counts as latency ([`Seen::waits`]).
     pub rate: u32,
-    /// Whether the nodes' clocks agree. Without that, a write may be told that a newer version was there
-    /// already although every earlier write had returned: nobody need ever see it then.
+    /// Whether the nodes' clocks agree. If they do not, a write may be superseded even though all earlier writes had
+    /// returned, and may then never be visible.
     pub one_clock: bool,
 }
 
@@ -77,19 +77,19 @@ impl Mix {
     }
 }
 
-/// What a load does besides its [`Mix`].
+/// Options of a load beyond its [`Mix`].
 #[derive(Debug, Clone, Default)]
 pub struct Extras {
     /// Each key is put once before anything else.
     pub fill: bool,
-    /// Half of all operations go to the first so many keys; 0 for none in particular.
+    /// Half of all operations go to the first `hot` keys; 0 for a uniform distribution.
     pub hot: u32,
-    /// Values are filled up to so many bytes; 0 for none.
+    /// Values are padded to this many bytes; 0 for no padding.
     pub value_bytes: usize,
 }
 
-/// What values are filled up with.
-const FILLER: char = '.';
+/// The character that pads values.
+const PADDING: char = '.';
 
 /// A request that did not succeed.
 #[derive(Debug, Clone)]
@@ -98,22 +98,22 @@ pub struct Failure {
     pub invoked_ns: u64,
     /// When it failed, in nanoseconds since the load began.
     pub returned_ns: u64,
-    /// Which node was asked.
+    /// The node that the request was sent to.
     pub node: SocketAddr,
-    /// What was asked and what came back.
+    /// The request, and its response or error.
     pub what: String,
 }
 
-/// What a load saw.
+/// The results of a load.
 #[derive(Debug)]
 pub struct Seen {
     /// Every operation.
     pub operations: Vec<Operation>,
     /// The first failures.
     pub failures: Vec<Failure>,
-    /// All failures.
+    /// The total number of failures.
     pub failures_count: usize,
-    /// When each operation of the clients was due, and when it was answered, in nanoseconds since the load began.
+    /// The due time and completion time of each client operation, in nanoseconds since the load began.
     pub waits: Vec<(u64, u64)>,
 }
 
@@ -133,7 +133,7 @@ impl Seen {
             let response = reader.get(&format!("/kv/{bucket}/{key}"));
             let text = |bytes: Vec<u8>| {
                 String::from_utf8_lossy(&bytes)
-                    .trim_end_matches(FILLER)
+                    .trim_end_matches(PADDING)
                     .into()
             };
             self.operations.push(Operation {
@@ -174,7 +174,7 @@ impl Load {
         Self::start_with(nodes, mix, &Extras::default(), seed)
     }
 
-    /// Starts the clients; they do more than their mix says.
+    /// Like [`Self::start`], with further options.
     pub fn start_with(nodes: &[SocketAddr], mix: &Mix, extras: &Extras, seed: u64) -> Self {
         let mut load = Self {
             mix: mix.clone(),
@@ -224,12 +224,12 @@ impl Load {
         load
     }
 
-    /// From their next operations on, clients ask these nodes, and no others.
+    /// Directs all later operations to these nodes.
     pub fn set_nodes(&self, nodes: &[SocketAddr]) {
         *self.targets.lock().unwrap_or_else(PoisonError::into_inner) = nodes.to_vec();
     }
 
-    /// Whether every key has been put once, where that was asked for.
+    /// Returns whether every key has been put once, if [`Extras::fill`] is set.
     pub fn is_filled(&self) -> bool {
         self.filling.load(Ordering::Relaxed) == 0
     }
@@ -252,8 +252,8 @@ impl Load {
             .count
     }
 
-    /// Stops the clients, then reads every key with `r=quorum` through each of `readers`, as part of
-    /// the same history: what was acknowledged and is gone contradicts these reads.
+    /// Stops the clients, then reads every key with `r=quorum` through each of `readers`. The reads are part of the
+    /// history, so the checker detects a lost acknowledged write.
     #[track_caller]
     pub fn finish_reading(mut self, readers: &[SocketAddr]) -> Seen {
         self.join();
@@ -264,9 +264,9 @@ impl Load {
                 let request = Request::get(&format!("/kv/{}/{key}?r=quorum", self.mix.bucket));
                 let mut failed = None;
                 self.recorder.run(id, &key, Call::Get, || {
-                    let answer = client.send(&request);
-                    let note = note(*reader, &answer);
-                    let (outcome, failure) = judge(&Call::Get, answer);
+                    let result = client.send(&request);
+                    let note = note(*reader, &result);
+                    let (outcome, failure) = classify(&Call::Get, result);
                     failed = failure;
                     (outcome, Some(note))
                 });
@@ -278,8 +278,8 @@ impl Load {
         self.finish()
     }
 
-    /// Like [`Self::finish_reading`], for many keys: each is read once, the readers take turns, and so many
-    /// threads read at a time as there were clients.
+    /// Like [`Self::finish_reading`], for many keys. Each key is read once, through one of the readers, with as many
+    /// threads as there were clients.
     #[track_caller]
     pub fn finish_reading_once(mut self, readers: &[SocketAddr]) -> Seen {
         self.join();
@@ -317,7 +317,7 @@ impl Load {
         }
     }
 
-    /// Stops the clients and waits for their last answers.
+    /// Stops the clients and waits for their last responses.
     pub fn finish(mut self) -> Seen {
         self.join();
         let failures =
@@ -338,7 +338,7 @@ impl Drop for Load {
     }
 }
 
-/// Reads each of the keys once; answers with the first failure.
+/// Reads each key once, and returns the first failure.
 fn read_all(
     recorder: &Recorder,
     id: u32,
@@ -351,9 +351,9 @@ fn read_all(
         let request = Request::get(&format!("/kv/{}/{key}?r=quorum", mix.bucket));
         let mut failed = None;
         recorder.run(id, key, Call::Get, || {
-            let answer = client.send(&request);
-            let note = note(reader, &answer);
-            let (outcome, failure) = judge(&Call::Get, answer);
+            let result = client.send(&request);
+            let note = note(reader, &result);
+            let (outcome, failure) = classify(&Call::Get, result);
             failed = failure;
             (outcome, Some(note))
         });
@@ -374,13 +374,13 @@ struct Worker {
     nodes: BTreeMap<SocketAddr, Client>,
     recorder: Arc<Recorder>,
     failures: Arc<Mutex<Failures>>,
-    /// When the next operation is due, where that is not when it is sent.
+    /// The due time of the next operation, if the load has a target rate.
     due_ns: Option<u64>,
     waits: Vec<(u64, u64)>,
 }
 
 impl Worker {
-    /// Waits for the moment of that operation, where a rate is asked for.
+    /// Waits until an operation is due, if the load has a target rate.
     fn wait_until_due(&mut self, began: u64, number: usize) {
         if self.mix.rate == 0 {
             return;
@@ -404,7 +404,7 @@ impl Worker {
             let key = Arc::clone(&self.keys[at]);
             let value: Value = format!("f{}-{at}", self.id).into();
             let request = self.put(&key, &value);
-            self.ask(&key, &Call::Put(value), &request);
+            self.execute(&key, &Call::Put(value), &request);
         }
     }
 
@@ -412,34 +412,34 @@ impl Worker {
         let target = format!("/kv/{}/{key}?{}", self.mix.bucket, self.mix.put_query);
         let mut body = value.to_owned();
         let missing = self.extras.value_bytes.saturating_sub(body.len());
-        body.extend(std::iter::repeat_n(FILLER, missing));
+        body.extend(std::iter::repeat_n(PADDING, missing));
         Request::put(&target, body)
     }
 
     fn step(&mut self, number: usize) {
         let hot = self.extras.hot as usize;
-        let among = if hot > 0 && self.random.below(2) == 0 {
+        let key_count = if hot > 0 && self.random.below(2) == 0 {
             hot.min(self.keys.len())
         } else {
             self.keys.len()
         };
-        let key = Arc::clone(&self.keys[self.random.below(among)]);
+        let key = Arc::clone(&self.keys[self.random.below(key_count)]);
         let target = |query: &str| format!("/kv/{}/{key}?{query}", self.mix.bucket);
-        let dice = self.random.below(100) as u32;
-        let (call, request) = if dice < self.mix.puts {
+        let roll = self.random.below(100) as u32;
+        let (call, request) = if roll < self.mix.puts {
             let value: Value = format!("c{}-{number}", self.id).into();
             let request = self.put(&key, &value);
             (Call::Put(value), request)
-        } else if dice < self.mix.puts + self.mix.deletes {
+        } else if roll < self.mix.puts + self.mix.deletes {
             (Call::Delete, Request::delete(&target(self.mix.put_query)))
         } else {
             (Call::Get, Request::get(&target(self.mix.get_query)))
         };
-        self.ask(&key, &call, &request);
+        self.execute(&key, &call, &request);
     }
 
-    /// Asks one of the nodes, and records what came back.
-    fn ask(&mut self, key: &Arc<str>, call: &Call, request: &Request) {
+    /// Sends a request to a random node and records the result.
+    fn execute(&mut self, key: &Arc<str>, call: &Call, request: &Request) {
         let address = {
             let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
             targets[self.random.below(targets.len())]
@@ -452,13 +452,18 @@ impl Worker {
         let invoked_ns = self.recorder.now_ns();
         let mut failed = None;
         self.recorder.run(self.id, key, call.clone(), || {
-            let answer = client.send(request);
-            let note = note(address, &answer);
-            let is_superseded = matches!(&answer, Ok(response) if is_superseded(response));
-            let (outcome, failure) = judge(call, answer);
+            let result = client.send(request);
+            let note = note(address, &result);
+            let is_superseded = matches!(&result, Ok(response) if is_superseded(response));
+            let (outcome, failure) = classify(call, result);
             failed = failure;
-            let is_void = is_superseded && !self.mix.one_clock && outcome == Outcome::Written;
-            let outcome = if is_void { Outcome::Unknown } else { outcome };
+            let may_be_invisible =
+                is_superseded && !self.mix.one_clock && outcome == Outcome::Written;
+            let outcome = if may_be_invisible {
+                Outcome::Unknown
+            } else {
+                outcome
+            };
             (outcome, Some(note))
         });
         let due_ns = self.due_ns.take().unwrap_or(invoked_ns);
@@ -477,17 +482,17 @@ impl Worker {
                 });
             }
             drop(failures);
-            thread::sleep(AFTER_FAILURE);
+            thread::sleep(FAILURE_BACKOFF);
         } else if !self.mix.pace.is_zero() {
             thread::sleep(self.mix.pace);
         }
     }
 }
 
-/// Who was asked, and which version the answer is about.
-fn note(node: SocketAddr, answer: &Result<Response, HttpError>) -> Arc<str> {
+/// Describes the node, the status and the version of a response.
+fn note(node: SocketAddr, result: &Result<Response, HttpError>) -> Arc<str> {
     let port = node.port();
-    match answer {
+    match result {
         Ok(response) => {
             let version = response.header("etag").unwrap_or("no etag");
             let superseded = if is_superseded(response) {
@@ -501,14 +506,14 @@ fn note(node: SocketAddr, answer: &Result<Response, HttpError>) -> Arc<str> {
     }
 }
 
-/// Whether a write was told that a newer version is there.
+/// Returns whether a write was superseded by a newer version.
 fn is_superseded(response: &Response) -> bool {
     response.header("x-torc-superseded").is_some()
 }
 
-/// What an answer means for the history, and what to say of it if it is a failure.
-fn judge(call: &Call, answer: Result<Response, HttpError>) -> (Outcome, Option<String>) {
-    let response = match answer {
+/// Maps a result to its outcome in the history, with a description if it is a failure.
+fn classify(call: &Call, result: Result<Response, HttpError>) -> (Outcome, Option<String>) {
+    let response = match result {
         Ok(response) => response,
         Err(error) if error.may_have_had_effect() => {
             return (Outcome::Unknown, Some(error.to_string()));
@@ -519,11 +524,11 @@ fn judge(call: &Call, answer: Result<Response, HttpError>) -> (Outcome, Option<S
         (Call::Put(_) | Call::Delete, 204) => (Outcome::Written, None),
         (Call::Get, 200) => {
             let text = response.text();
-            let value: Value = text.trim_end_matches(FILLER).into();
+            let value: Value = text.trim_end_matches(PADDING).into();
             (Outcome::Saw(Some(value)), None)
         }
         (Call::Get, 404) => (Outcome::Saw(None), None),
-        // A node that says that nothing was written is taken at its word, and the checker with it.
+        // The checker holds a node to its claim that nothing was written.
         (_, status) => {
             let has_no_effect =
                 matches!(status, 400..500) || response.json()["outcome"] == "not-written";

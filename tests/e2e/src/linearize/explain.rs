@@ -1,8 +1,8 @@
-//! Makes a counterexample short: what remains of it is impossible on its own.
+//! Shrinks a counterexample to a subset that is not linearizable by itself.
 //!
-//! Only removals that cannot make a possible history impossible are tried: a read; a put together
-//! with every read of its value; a delete that no read could have seen; all deletes together with all
-//! reads that saw nothing. So whoever reads the result may trust it without the rest.
+//! It tries only removals that cannot make a linearizable history non-linearizable: a read; a put with every read of
+//! its value; a delete that no read could have seen; all deletes with all reads of an absent key. The result is
+//! therefore valid without the rest of the history.
 
 use std::sync::Arc;
 
@@ -10,17 +10,17 @@ use super::Violation;
 use super::search::{Reason, search};
 use crate::history::{Call, Operation, Outcome, Value};
 
-/// Searches spent on shortening; a long counterexample is better than a test that hangs.
+/// Maximum number of searches for shrinking. A long counterexample is better than a test that hangs.
 const ATTEMPTS_MAX: usize = 3_000;
 
 pub(super) fn shorten(key: Arc<str>, operations: &[Operation], reason: Reason) -> Violation {
     let of = operations.len();
     let mut operations = match &reason {
-        Reason::NoOrder => Shortening::new(operations).run(),
+        Reason::NoOrder => Shrinker::new(operations).run(),
         Reason::NeverWritten { value }
         | Reason::WriteRefused { value }
         | Reason::ReadBeforeWritten { value }
-        | Reason::NotUnique { value } => about(operations, value),
+        | Reason::NotUnique { value } => operations_on(operations, value),
         Reason::TooConcurrent | Reason::TooManyConfigurations => Vec::new(),
     };
     operations.sort_by_key(|operation| (operation.invoked_ns, operation.returned_ns));
@@ -32,7 +32,7 @@ pub(super) fn shorten(key: Arc<str>, operations: &[Operation], reason: Reason) -
     }
 }
 
-fn about(operations: &[Operation], value: &Value) -> Vec<Operation> {
+fn operations_on(operations: &[Operation], value: &Value) -> Vec<Operation> {
     operations
         .iter()
         .filter(|op| value_in(op) == Some(value))
@@ -52,8 +52,8 @@ fn is_absent_read(operation: &Operation) -> bool {
     operation.outcome == Outcome::Saw(None)
 }
 
-/// What was known at a time: operations that had not begun are left out, those under way are open.
-fn known_at(operations: &[Operation], now: u64) -> Vec<Operation> {
+/// Returns the history as of `now`: later operations are omitted, and writes in flight have an unknown outcome.
+fn history_at(operations: &[Operation], now: u64) -> Vec<Operation> {
     operations
         .iter()
         .filter(|op| op.invoked_ns <= now)
@@ -71,12 +71,12 @@ fn known_at(operations: &[Operation], now: u64) -> Vec<Operation> {
         .collect()
 }
 
-struct Shortening {
+struct Shrinker {
     operations: Vec<Operation>,
     attempts: usize,
 }
 
-impl Shortening {
+impl Shrinker {
     fn new(operations: &[Operation]) -> Self {
         Self {
             operations: operations.to_vec(),
@@ -87,8 +87,8 @@ impl Shortening {
     fn run(mut self) -> Vec<Operation> {
         self.cut_after_first_contradiction();
         self.operations.retain(|op| op.outcome != Outcome::Refused);
-        self.drop_what_nobody_saw();
-        self.without(|op| op.call == Call::Delete || is_absent_read(op));
+        self.drop_unobserved_puts();
+        self.try_remove(|op| op.call == Call::Delete || is_absent_read(op));
         for _ in 0..3 {
             let before = self.operations.len();
             self.drop_values();
@@ -105,8 +105,8 @@ impl Shortening {
         self.attempts <= ATTEMPTS_MAX && search(operations) == Err(Reason::NoOrder)
     }
 
-    /// Drops what `drops` names, unless the rest becomes possible.
-    fn without(&mut self, drops: impl Fn(&Operation) -> bool) -> bool {
+    /// Removes the operations that `drops` selects, unless the rest becomes linearizable.
+    fn try_remove(&mut self, drops: impl Fn(&Operation) -> bool) -> bool {
         let rest: Vec<_> = self
             .operations
             .iter()
@@ -120,28 +120,28 @@ impl Shortening {
         dropped
     }
 
-    /// A prefix that is impossible stays so in every longer one, so halving finds the shortest.
+    /// Every extension of a non-linearizable prefix is non-linearizable, so binary search finds the shortest.
     fn cut_after_first_contradiction(&mut self) {
         let mut times: Vec<u64> = self.operations.iter().map(|op| op.returned_ns).collect();
         times.sort_unstable();
         let (mut possible, mut impossible) = (0, times.len() - 1);
         while possible < impossible {
             let middle = usize::midpoint(possible, impossible);
-            let prefix = known_at(&self.operations, times[middle]);
+            let prefix = history_at(&self.operations, times[middle]);
             if self.is_impossible(&prefix) {
                 impossible = middle;
             } else {
                 possible = middle + 1;
             }
         }
-        let prefix = known_at(&self.operations, times[impossible]);
+        let prefix = history_at(&self.operations, times[impossible]);
         if self.is_impossible(&prefix) {
             self.operations = prefix;
         }
     }
 
-    /// Writes of unknown outcome that nobody saw prove nothing.
-    fn drop_what_nobody_saw(&mut self) {
+    /// Removes puts with an unknown outcome that no read saw, because they prove nothing.
+    fn drop_unobserved_puts(&mut self) {
         let seen: Vec<Value> = self
             .operations
             .iter()
@@ -168,8 +168,8 @@ impl Shortening {
             let mut from = 0;
             while from < values.len() {
                 let to = (from + chunk).min(values.len());
-                let gone: Vec<Value> = values[from..to].to_vec();
-                if self.without(|op| value_in(op).is_some_and(|value| gone.contains(value))) {
+                let removed: Vec<Value> = values[from..to].to_vec();
+                if self.try_remove(|op| value_in(op).is_some_and(|value| removed.contains(value))) {
                     values.drain(from..to);
                 } else {
                     from = to;
@@ -184,14 +184,14 @@ impl Shortening {
         let mut index = 0;
         while index < self.operations.len() {
             let operation = &self.operations[index];
-            let may_go = match operation.call {
+            let is_removable = match operation.call {
                 Call::Get => true,
-                Call::Delete => self.is_idle(operation),
+                Call::Delete => self.is_irrelevant(operation),
                 Call::Put(_) => false,
             };
             let mut rest = self.operations.clone();
             rest.remove(index);
-            if may_go && self.is_impossible(&rest) {
+            if is_removable && self.is_impossible(&rest) {
                 self.operations = rest;
             } else {
                 index += 1;
@@ -199,9 +199,9 @@ impl Shortening {
         }
     }
 
-    /// Whether this delete explains nothing: no read that saw nothing could follow it, or an
-    /// acknowledged put lies between it and every such read.
-    fn is_idle(&self, delete: &Operation) -> bool {
+    /// Returns whether this delete explains nothing: no read of an absent key could follow it, or an acknowledged put
+    /// lies between it and every such read.
+    fn is_irrelevant(&self, delete: &Operation) -> bool {
         let mut reads = self
             .operations
             .iter()

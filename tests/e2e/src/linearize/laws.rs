@@ -1,4 +1,4 @@
-//! The checker against histories whose answer is known, and against brute force.
+//! Tests the checker against histories with a known verdict, and against brute force.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,8 +11,8 @@ use super::check;
 use super::search::{Reason, search};
 use crate::history::{Call, Operation, Outcome};
 
-/// Reads one history: a line is `client from..to call`, for example `1 0..5 put a`, `2 6..8 get a`,
-/// `3 1..2 get -`, `1 3..4 del`; `?` after the call says that the outcome is unknown, `!` refused.
+/// Parses a history. Each line is `client from..to call`, for example `1 0..5 put a`, `2 6..8 get a`, `3 1..2 get -`
+/// or `1 3..4 del`. A trailing `?` marks an unknown outcome, and `!` a refusal.
 fn history(lines: &str) -> Vec<Operation> {
     lines
         .lines()
@@ -51,14 +51,14 @@ fn operation(line: &str) -> Operation {
 /// Tries every order. Only for a handful of operations.
 fn brute_force(operations: &[Operation]) -> bool {
     fn step(rest: &[Operation], value: Option<&str>) -> bool {
-        let must: Vec<&Operation> = rest
+        let required: Vec<&Operation> = rest
             .iter()
             .filter(|op| op.outcome != Outcome::Unknown)
             .collect();
-        if must.is_empty() {
+        if required.is_empty() {
             return true;
         }
-        let horizon = must
+        let horizon = required
             .iter()
             .map(|op| op.returned_ns)
             .min()
@@ -132,7 +132,7 @@ fn possible_histories_are_accepted() {
             "1 0..20 del\n2 1..2 put a\n2 3..4 get a\n2 5..6 get -",
         ),
         (
-            "a refused put that nobody saw",
+            "a refused put that no read saw",
             "1 0..1 put a !\n2 2..3 get -",
         ),
         (
@@ -190,12 +190,12 @@ fn impossible_histories_are_rejected_with_a_short_counterexample() {
             3,
         ),
         (
-            "a deleted value back, nobody saw the absence",
+            "a deleted value back, no read saw the absence",
             "1 0..1 put a\n1 2..3 del\n2 6..7 get a",
             3,
         ),
         (
-            "an unknown put taken back",
+            "an unknown put rolled back",
             "1 0..1 put a\n2 2..3 put b ?\n3 4..5 get b\n3 6..7 get a",
             4,
         ),
@@ -205,7 +205,7 @@ fn impossible_histories_are_rejected_with_a_short_counterexample() {
             5,
         ),
         (
-            "an unknown delete before it was asked for",
+            "an unknown delete before its invocation",
             "1 0..1 put a\n2 2..3 get -\n1 4..5 del ?",
             2,
         ),
@@ -238,26 +238,26 @@ fn impossible_histories_are_rejected_with_a_short_counterexample() {
 }
 
 #[test]
-fn a_history_with_one_value_put_twice_is_not_judged() {
-    let violation = check(&history("1 0..1 put a\n2 2..3 put a")).expect_err("must not be judged");
+fn duplicate_put_value_is_reported() {
+    let violation = check(&history("1 0..1 put a\n2 2..3 put a")).expect_err("must not be checked");
     assert_eq!(violation.reason, Reason::NotUnique { value: "a".into() });
 }
 
 #[test]
-fn keys_are_judged_on_their_own() {
+fn keys_are_checked_independently() {
     let mut operations = history("1 0..1 put a\n2 4..5 get a\n1 6..7 put b");
     operations[1].key = "other".into();
     let violation = check(&operations).expect_err("the other key never had this value");
     assert_eq!(&*violation.key, "other");
 }
 
-/// Executes random operations one after the other and gives each a random interval around its
-/// moment: a history that is linearizable by construction.
+/// Executes random operations sequentially, and gives each a random interval around its execution time. The history
+/// is linearizable by construction.
 fn random_execution(rng: &mut StdRng, clients: u32, each: usize, unknown: f64) -> Vec<Operation> {
     let mut free_at = vec![0_u64; clients as usize];
     let mut value: Option<Arc<str>> = None;
     let mut operations = Vec::new();
-    // Writes that answered "unknown" and take effect later, if ever.
+    // Writes with an unknown outcome, which take effect later or never.
     let mut late: Vec<Call> = Vec::new();
     for number in 0..each * clients as usize {
         let moment = (number as u64 + 1) * 1_000;
@@ -312,7 +312,7 @@ fn random_execution(rng: &mut StdRng, clients: u32, each: usize, unknown: f64) -
     operations
 }
 
-/// Lets one read that began after two puts, one after the other, see the older of them.
+/// Finds a read that began after two sequential puts, and makes it return the older value.
 fn make_stale(rng: &mut StdRng, operations: &mut [Operation]) -> bool {
     let puts: Vec<(u64, u64, Arc<str>)> = operations
         .iter()
@@ -341,7 +341,7 @@ fn make_stale(rng: &mut StdRng, operations: &mut [Operation]) -> bool {
 }
 
 #[test]
-fn twenty_clients_with_five_thousand_operations_each_are_judged_in_seconds() {
+fn large_history_is_checked_in_seconds() {
     let seed = crate::workload::seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let mut operations = random_execution(&mut rng, 20, 5_000, 0.02);
@@ -350,7 +350,7 @@ fn twenty_clients_with_five_thousand_operations_each_are_judged_in_seconds() {
     eprintln!("{checked:?} in {:?}", began.elapsed());
     assert!(
         make_stale(&mut rng, &mut operations),
-        "seed {seed}: no read to spoil"
+        "seed {seed}: no read to make stale"
     );
     let violation = check(&operations).expect_err("a stale read");
     eprintln!("rejected after {:?}: {violation}", began.elapsed());
@@ -362,7 +362,7 @@ fn twenty_clients_with_five_thousand_operations_each_are_judged_in_seconds() {
     );
 }
 
-/// Any small history: random intervals, random answers, most of them impossible.
+/// Generates small histories with random intervals and results. Most are not linearizable.
 fn small_history() -> impl Strategy<Value = Vec<Operation>> {
     let operation = (0..16_u64, 0..8_u64, 0..8_u8, 0..4_u8, 0..10_u8);
     prop::collection::vec(operation, 1..8).prop_map(|drawn| {
@@ -412,7 +412,7 @@ proptest! {
         let found = search(&operations);
         prop_assert_eq!(found.is_ok(), expected, "{:?}", found);
         if !expected {
-            let violation = check(&operations).expect_err("search said so");
+            let violation = check(&operations).expect_err("the search found a violation");
             prop_assert!(!brute_force(&violation.operations), "not a counterexample: {}", violation);
         }
     }
@@ -422,7 +422,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 3_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn brute_force_agrees_on_executions_with_one_changed_answer(seed: u64) {
+    fn brute_force_agrees_on_executions_with_a_stale_read(seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut operations = random_execution(&mut rng, 4, 3, 0.2);
         operations.truncate(9);

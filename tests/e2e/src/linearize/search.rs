@@ -1,50 +1,50 @@
-//! The search itself, for one key. See the parent module for the method and its sources.
+//! The search for one key. See the parent module for the method and its sources.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::history::{Call, Operation, Outcome, Value};
 
-/// Configurations held at a time; real histories need a handful, so this only stops a runaway.
+/// Maximum number of configurations. Real histories need a handful, so this only stops a runaway search.
 const CONFIGURATIONS_MAX: usize = 200_000;
-/// Operations of known outcome that may be under way at a time on one key.
+/// Maximum number of concurrent operations with a known outcome on one key.
 const PENDING_MAX: usize = 128;
 
-/// Why a history is impossible, or cannot be judged.
+/// The reason why a history is not linearizable, or cannot be checked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
     /// A read saw a value that no put wrote.
-    #[error("a read saw {value}, which nobody wrote")]
+    #[error("a read saw {value}, which no put wrote")]
     NeverWritten {
-        /// What was seen.
+        /// The value read.
         value: Value,
     },
-    /// A read saw a value whose put was refused for sure.
+    /// A read saw a value whose put was definitely refused.
     #[error("a read saw {value}, whose put was refused")]
     WriteRefused {
-        /// What was seen.
+        /// The value read.
         value: Value,
     },
     /// A read returned a value before its put was invoked.
     #[error("a read saw {value} before its put began")]
     ReadBeforeWritten {
-        /// What was seen.
+        /// The value read.
         value: Value,
     },
-    /// Every order contradicts some answer.
-    #[error("no order of the operations explains the answers")]
+    /// Every order contradicts some result.
+    #[error("no order of the operations explains the results")]
     NoOrder,
     /// Two puts wrote the same value: a fault of the test, not of the store.
-    #[error("{value} was put twice, so this history cannot be judged")]
+    #[error("{value} was put twice, so this history cannot be checked")]
     NotUnique {
-        /// What was put twice.
+        /// The duplicate value.
         value: Value,
     },
-    /// Too many operations at a time: a fault of the test, not of the store.
-    #[error("more than {PENDING_MAX} operations at a time, so this history cannot be judged")]
+    /// Too many concurrent operations: a fault of the test, not of the store.
+    #[error("more than {PENDING_MAX} operations at a time, so this history cannot be checked")]
     TooConcurrent,
-    /// The search outgrew its bound.
-    #[error("more than {CONFIGURATIONS_MAX} configurations, so this history cannot be judged")]
+    /// The search exceeded its limit.
+    #[error("more than {CONFIGURATIONS_MAX} configurations, so this history cannot be checked")]
     TooManyConfigurations,
 }
 
@@ -59,7 +59,7 @@ enum Kind {
     Delete,
 }
 
-/// An operation that must be in the order (its outcome is known, or somebody saw its effect).
+/// An operation that must be linearized, because its outcome is known or a read saw its effect.
 #[derive(Debug, Clone, Copy)]
 struct Step {
     kind: Kind,
@@ -76,7 +76,7 @@ enum Event {
     Return(usize),
 }
 
-/// The history in the form that the search wants.
+/// The history, preprocessed for the search.
 struct Prepared {
     steps: Vec<Step>,
     events: Vec<Event>,
@@ -84,24 +84,23 @@ struct Prepared {
     last_read: Vec<usize>,
 }
 
-/// Searches for an order that explains `operations` (all of one key); answers with the largest
-/// number of configurations held at a time.
+/// Searches for a linearization of one key's `operations`. Returns the peak number of configurations.
 ///
 /// # Errors
 /// The reason why there is none.
 pub(super) fn search(operations: &[Operation]) -> Result<usize, Reason> {
     let prepared = prepare(operations)?;
     let mut walk = Walk::new(&prepared);
-    let mut most = 1;
+    let mut peak = 1;
     for (position, event) in prepared.events.iter().enumerate() {
         match *event {
             Event::SpareDelete => walk.spare_deletes += 1,
             Event::Invoke(step) => walk.on_invoke(step)?,
             Event::Return(step) => walk.on_return(step, position)?,
         }
-        most = most.max(walk.configurations.len());
+        peak = peak.max(walk.configurations.len());
     }
-    Ok(most)
+    Ok(peak)
 }
 
 fn prepare(operations: &[Operation]) -> Result<Prepared, Reason> {
@@ -134,8 +133,8 @@ fn prepare(operations: &[Operation]) -> Result<Prepared, Reason> {
             }
         }
     }
-    // Whoever saw an unknown put's value proves that it took effect by then; one that nobody saw
-    // explains nothing and can be left out.
+    // A read of an unknown put's value proves that the put took effect before the read returned. An unknown put that
+    // no read saw explains nothing and is omitted.
     steps.extend(
         unknown_puts.into_iter().filter_map(|put| {
             first_seen[put.value as usize].map(|returned| Step { returned, ..put })
@@ -193,7 +192,7 @@ fn value_of(ids: &HashMap<Value, ValueId>, id: ValueId) -> Value {
         .map_or_else(|| "?".into(), |(value, _)| Arc::clone(value))
 }
 
-/// Events in time order. At equal times invocations come before returns: what touches overlaps.
+/// Sorts events by time. On a tie, invocations precede returns, so touching intervals overlap.
 fn order(steps: &[Step], spare: &[u64], values: usize) -> (Vec<Event>, Vec<usize>) {
     let mut timed: Vec<(u64, bool, Event)> = spare
         .iter()
@@ -219,8 +218,7 @@ fn order(steps: &[Step], spare: &[u64], values: usize) -> (Vec<Event>, Vec<usize
     )
 }
 
-/// What may be true at one moment: which pending operations (bits are slots) took effect already,
-/// and the register's value.
+/// A possible state: the pending operations that have taken effect (one bit per slot), and the register's value.
 type Configuration = (u128, ValueId);
 
 struct Walk<'a> {
@@ -229,7 +227,7 @@ struct Walk<'a> {
     configurations: HashMap<Configuration, usize>,
     /// Spare deletes invoked so far.
     spare_deletes: usize,
-    /// Which step is pending in which slot.
+    /// The pending step in each slot.
     slots: Vec<Option<usize>>,
 }
 
@@ -239,7 +237,7 @@ struct Pending {
     closed: u128,
     /// Reads of an absent key.
     absent_reads: u128,
-    /// Deletes, the one that returns first first.
+    /// Deletes, in order of return time.
     deletes: Vec<u128>,
 }
 
@@ -380,8 +378,8 @@ impl<'a> Walk<'a> {
 }
 
 impl Pending {
-    /// The ways to let the key be absent for a moment: the first one, two, … of the pending deletes
-    /// or, when there is none, a spare one. Each comes with all reads that saw nothing.
+    /// Returns the ways to make the key briefly absent: applying the first one, two, … pending deletes or, if there
+    /// are none, a spare one. Each way also applies all pending reads of an absent key.
     fn absences(
         &self,
         mask: u128,

@@ -1,24 +1,25 @@
-//! The journal that `shim/shim.c` writes, read back.
+//! Parses the journal that `shim/shim.c` writes.
 
 use std::fs;
 use std::io;
 use std::path::Path;
 
 const MAGIC: u32 = 0x4c4f_4754;
-const HEADER: usize = 40;
+const HEADER_BYTES: usize = 40;
 
 /// One change of a disk, or an fsync.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Number of the change; of an fsync, that of the last change that it covers.
+    /// The change's sequence number. For an fsync, that of the last change that it covers.
     pub number: u64,
-    /// The file that it is about; 0 where it is about names.
+    /// The affected file, or 0 for a change to directory entries.
     pub inode: u64,
-    /// What happened.
+    /// The change.
     pub change: Change,
 }
 
-/// Paths begin with `/`, which is the root that is watched; the root itself is empty.
+/// A file system operation. Paths are relative to the watched root and begin with `/`; the root itself is the empty
+/// path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)] // named after the system calls that make them
 pub enum Change {
@@ -34,16 +35,16 @@ pub enum Change {
     Link { from: String, to: String },
 }
 
-/// The entries of a journal. A last one that is incomplete is left out: the process was killed while it
-/// wrote it, before anybody could learn of the change.
+/// Reads a journal. An incomplete last entry is ignored: the process was killed while writing it, before the change
+/// could be observed.
 ///
 /// # Errors
-/// When the file cannot be read, or is no journal.
+/// If the file cannot be read, or is not a journal.
 pub fn read(path: &Path) -> io::Result<Vec<Entry>> {
     let bytes = fs::read(path)?;
     let mut rest = bytes.as_slice();
     let mut entries = Vec::new();
-    while let Some((header, after)) = rest.split_at_checked(HEADER) {
+    while let Some((header, after)) = rest.split_at_checked(HEADER_BYTES) {
         let u32_at = |at: usize| u32::from_ne_bytes(array(header, at));
         let u64_at = |at: usize| u64::from_ne_bytes(array(header, at));
         let u16_at = |at: usize| u16::from_ne_bytes(array(header, at));
@@ -80,7 +81,7 @@ fn array<const LEN: usize>(bytes: &[u8], at: usize) -> [u8; LEN] {
 }
 
 fn change(kind: u32, offset: u64, paths: [&[u8]; 2], data: &[u8]) -> io::Result<Change> {
-    let [path, other] = paths.map(tidy);
+    let [path, other] = paths.map(normalize);
     Ok(match kind {
         1 => Change::Create { path },
         2 => Change::Write {
@@ -105,8 +106,8 @@ fn change(kind: u32, offset: u64, paths: [&[u8]; 2], data: &[u8]) -> io::Result<
     })
 }
 
-/// A path without doubled or trailing slashes.
-fn tidy(path: &[u8]) -> String {
+/// Removes repeated and trailing slashes from a path.
+fn normalize(path: &[u8]) -> String {
     let path = String::from_utf8_lossy(path);
     path.split('/')
         .filter(|part| !part.is_empty() && *part != ".")

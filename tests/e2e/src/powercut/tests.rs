@@ -1,4 +1,4 @@
-//! The model of a disk against what POSIX allows, and against a real process behind the shim.
+//! Tests the disk model against the outcomes that POSIX allows, and against a real process under the shim.
 
 use std::process::Command;
 
@@ -34,7 +34,7 @@ fn content(disk: &Disk, path: &str) -> Option<Vec<u8>> {
     all.remove(path)
 }
 
-/// Cuts the same disk in a thousand ways, and answers with what `path` held after each.
+/// Simulates 1,000 power cuts of the same disk, and returns the contents of `path` after each.
 fn cuts(journal: &[Entry], path: &str) -> Vec<Option<Vec<u8>>> {
     let mut disk = Disk::default();
     disk.follow(journal);
@@ -48,7 +48,7 @@ fn cuts(journal: &[Entry], path: &str) -> Vec<Option<Vec<u8>>> {
 }
 
 #[test]
-fn what_was_synced_with_its_name_is_always_there() {
+fn synced_file_in_synced_directory_survives() {
     let journal = [
         create(1, 7, "/a"),
         write(2, 7, 0, b"kept"),
@@ -71,7 +71,7 @@ fn what_was_synced_with_its_name_is_always_there() {
 }
 
 #[test]
-fn an_fsync_covers_what_had_been_written_when_it_was_called() {
+fn fsync_covers_only_earlier_writes() {
     let journal = [
         create(1, 7, "/a"),
         sync_root(1),
@@ -85,7 +85,7 @@ fn an_fsync_covers_what_had_been_written_when_it_was_called() {
 }
 
 #[test]
-fn a_name_without_an_fsync_of_its_folder_may_be_gone() {
+fn file_in_unsynced_directory_may_be_lost() {
     let journal = [
         create(1, 7, "/new"),
         write(2, 7, 0, b"x"),
@@ -96,7 +96,7 @@ fn a_name_without_an_fsync_of_its_folder_may_be_gone() {
 }
 
 #[test]
-fn a_rename_happens_or_does_not() {
+fn rename_is_atomic() {
     let mut journal = vec![
         create(1, 7, "/current"),
         write(2, 7, 0, b"old"),
@@ -149,12 +149,12 @@ folder = os.open(root, os.O_RDONLY); os.fsync(folder); os.close(folder)
 ";
 
 #[test]
-fn the_journal_of_a_real_process_tells_all_that_it_changed() {
-    let folder = tempfile::TempDir::new().expect("a folder");
-    let (root, log) = (folder.path().join("root"), folder.path().join("log"));
-    fs::create_dir(&root).expect("make the root");
+fn journal_records_every_change_of_a_real_process() {
+    let directory = tempfile::TempDir::new().expect("a directory");
+    let (root, log) = (directory.path().join("root"), directory.path().join("log"));
+    fs::create_dir(&root).expect("create the root");
     fs::write(root.join("before"), "was there").expect("write");
-    let mut disk = Disk::of(&root).expect("take in");
+    let mut disk = Disk::of(&root).expect("load the root");
     let status = Command::new("python3")
         .args(["-c", SCRIPT])
         .env("ROOT", &root)

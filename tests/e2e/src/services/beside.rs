@@ -1,4 +1,4 @@
-//! torc's own processes beside the nodes: workers, and the autoscaler.
+//! torc's auxiliary processes: workers and the autoscaler.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,16 +13,16 @@ use crate::{ports, wait};
 /// One `torc worker`.
 #[derive(Debug)]
 pub struct Worker {
-    /// Where its health and metrics are.
+    /// The address of its health and metrics endpoints.
     pub http: SocketAddr,
     /// The process.
     pub service: Service,
 }
 
 impl Worker {
-    /// Starts a worker on a free port, and waits until it takes messages.
-    pub fn start(folder: &Path, config: &str, nodes: &[SocketAddr], more: &[&str]) -> Self {
-        let worker = Self::launch(ports::free(), folder, config, nodes, more);
+    /// Starts a worker on a free port, and waits until it consumes messages.
+    pub fn start(directory: &Path, config: &str, nodes: &[SocketAddr], arguments: &[&str]) -> Self {
+        let worker = Self::launch(ports::free(), directory, config, nodes, arguments);
         worker.wait_ready();
         worker
     }
@@ -30,31 +30,33 @@ impl Worker {
     /// Starts a worker with that `torc.toml` and further arguments for these nodes.
     pub fn launch(
         http: SocketAddr,
-        folder: &Path,
+        directory: &Path,
         config: &str,
         nodes: &[SocketAddr],
-        more: &[&str],
+        arguments: &[&str],
     ) -> Self {
         let name = format!("worker-{}", http.port());
-        let path = folder.join(format!("{name}.toml"));
+        let path = directory.join(format!("{name}.toml"));
         fs::write(&path, config)
             .unwrap_or_else(|error| panic!("write {}: {error}", path.display()));
-        let mut command = torc(folder);
+        let mut command = torc(directory);
         command.args(["worker", "--http", &http.to_string()]);
-        command.args(["--node", &joined(nodes)]).args(more);
+        command
+            .args(["--node", &comma_separated(nodes)])
+            .args(arguments);
         command.arg("--config").arg(&path);
         Self {
             http,
-            service: Service::start(&name, folder, &command),
+            service: Service::start(&name, directory, &command),
         }
     }
 
-    /// Until it takes messages.
+    /// Waits until the worker consumes messages.
     pub fn wait_ready(&self) {
         wait_ready("the worker", self.http);
     }
 
-    /// A figure, by the beginning of its line.
+    /// Returns the value of the series whose line starts with `series`.
     pub fn metric(&self, series: &str) -> u64 {
         let response = http::send(self.http, &Request::get("/metrics"), REQUEST_MAX);
         let text = response.map(|response| response.text()).unwrap_or_default();
@@ -67,53 +69,53 @@ impl Worker {
 /// One `torc autoscale --dry-run`.
 #[derive(Debug)]
 pub struct Autoscaler {
-    /// Where its health and metrics are.
+    /// The address of its health and metrics endpoints.
     pub http: SocketAddr,
     /// The process.
     pub service: Service,
 }
 
 impl Autoscaler {
-    /// Starts one that only explains.
+    /// Starts an autoscaler that only reports its decisions.
     pub fn launch(
         http: SocketAddr,
-        folder: &Path,
+        directory: &Path,
         admins: &[SocketAddr],
         prometheus: SocketAddr,
     ) -> Self {
-        let mut command = torc(folder);
+        let mut command = torc(directory);
         command
             .args(["autoscale", "--dry-run", "--interval", "1s"])
             .args(["--docker", "/nonexistent"])
             .args(["--http", &http.to_string()])
             .args(["--prometheus", &prometheus.to_string()])
-            .args(["--admin", &joined(admins)]);
+            .args(["--admin", &comma_separated(admins)]);
         Self {
             http,
-            service: Service::start(&format!("autoscaler-{}", http.port()), folder, &command),
+            service: Service::start(&format!("autoscaler-{}", http.port()), directory, &command),
         }
     }
 
-    /// Until it sees Prometheus and a node.
+    /// Waits until it reaches Prometheus and a node.
     pub fn wait_ready(&self) {
         wait_ready("the autoscaler", self.http);
     }
 
-    /// Until it says that it cannot work, and a reason with this in it.
+    /// Waits until it reports that it is not ready, with a message that contains `reason`.
     pub fn wait_down(&self, reason: &str) {
-        wait::until("the autoscaler to be in trouble", SERVICE_MAX, || {
-            let answer = http::send(self.http, &Request::get("/health/ready"), REQUEST_MAX)
+        wait::until("the autoscaler to become unready", SERVICE_MAX, || {
+            let response = http::send(self.http, &Request::get("/health/ready"), REQUEST_MAX)
                 .map_err(|error| error.to_string())?;
-            if answer.status == 503 && answer.text().contains(reason) {
+            if response.status == 503 && response.text().contains(reason) {
                 Ok(())
             } else {
-                Err(answer.text())
+                Err(response.text())
             }
         });
     }
 }
 
-fn joined(addresses: &[SocketAddr]) -> String {
+fn comma_separated(addresses: &[SocketAddr]) -> String {
     let all: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     all.join(",")
 }

@@ -13,9 +13,9 @@ use super::{Service, docker, program};
 use crate::http::{self, Request, Response};
 use crate::{ports, wait};
 
-const STARTED_MAX: Duration = Duration::from_secs(20);
-/// Above the longest that nginx itself waits for a quick read's nodes: three times 5 s.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Longer than nginx's own maximum wait for a quick read: three attempts of 5 s.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Both configurations.
 pub const BOTH: [&str; 2] = ["nginx.conf", "nginx-hash.conf"];
@@ -23,54 +23,55 @@ pub const BOTH: [&str; 2] = ["nginx.conf", "nginx-hash.conf"];
 /// One Nginx.
 #[derive(Debug)]
 pub struct Proxy {
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
     config: &'static str,
     service: Service,
-    folder: TempDir,
+    directory: TempDir,
 }
 
-fn replaced(text: &str, from: &str, to: &str) -> String {
+fn replace_required(text: &str, from: &str, to: &str) -> String {
     assert!(text.contains(from), "the configuration has no {from:?}");
     text.replace(from, to)
 }
 
-fn temporary_folder() -> TempDir {
-    TempDir::with_prefix("torc-e2e-nginx-").expect("a folder")
+fn temporary_directory() -> TempDir {
+    TempDir::with_prefix("torc-e2e-nginx-").expect("a directory")
 }
 
 impl Proxy {
-    /// Starts nginx before these nodes, with `nginx.conf` or `nginx-hash.conf`.
+    /// Starts nginx in front of these nodes, with `nginx.conf` or `nginx-hash.conf`.
     pub fn start(config: &'static str, nodes: &[SocketAddr]) -> Self {
-        Self::start_in(temporary_folder(), config, nodes)
+        Self::start_in(temporary_directory(), config, nodes)
     }
 
     /// Starts nginx as in Compose, with a second port for the admin listeners. Returns that port's address too.
     pub fn with_console(nodes: &[SocketAddr], admins: &[SocketAddr]) -> (Self, SocketAddr) {
-        let (folder, console) = (temporary_folder(), ports::free());
-        let into = folder.path();
+        let (directory, console) = (temporary_directory(), ports::free());
+        let into = directory.path();
         let text = fs::read_to_string(docker().join("nginx/torc-console.conf")).expect("read");
-        let text = replaced(&text, "/tmp/torc", &into.display().to_string());
-        let text = replaced(&text, "listen 9080", &format!("listen {console}"));
+        let text = replace_required(&text, "/tmp/torc", &into.display().to_string());
+        let text = replace_required(&text, "listen 9080", &format!("listen {console}"));
         fs::write(into.join("torc-console.conf"), text).expect("write");
         let servers: Vec<_> = admins.iter().map(|it| format!("server {it};")).collect();
         fs::write(into.join("servers-admin.conf"), servers.join("\n")).expect("write");
-        (Self::start_in(folder, "nginx.conf", nodes), console)
+        (Self::start_in(directory, "nginx.conf", nodes), console)
     }
 
-    fn start_in(folder: TempDir, config: &'static str, nodes: &[SocketAddr]) -> Self {
+    fn start_in(directory: TempDir, config: &'static str, nodes: &[SocketAddr]) -> Self {
         let address = ports::free();
-        let of = docker().join("nginx");
-        let into = folder.path();
-        let read = |name: &str| fs::read_to_string(of.join(name)).expect("read a configuration");
-        // Only what is the machine's own differs from the file: port and folder.
+        let source = docker().join("nginx");
+        let into = directory.path();
+        let read =
+            |name: &str| fs::read_to_string(source.join(name)).expect("read a configuration");
+        // Only the port and the directory differ from the shipped files.
         let tmp = format!("{}/", into.display());
-        let main = replaced(&read(config), "/tmp/", &tmp);
-        let http = replaced(&read("torc-http.conf"), "/tmp/", &tmp);
-        let http = replaced(&http, "listen 8080", &format!("listen {address}"));
+        let main = replace_required(&read(config), "/tmp/", &tmp);
+        let http = replace_required(&read("torc-http.conf"), "/tmp/", &tmp);
+        let http = replace_required(&http, "listen 8080", &format!("listen {address}"));
         fs::write(into.join(config), main).expect("write");
         fs::write(into.join("torc-http.conf"), http).expect("write");
-        fs::create_dir(into.join("torc")).expect("a folder");
+        fs::create_dir(into.join("torc")).expect("a directory");
         for (file, rule) in [
             ("servers.conf", "max_fails=1 fail_timeout=5s"),
             ("servers-again.conf", "max_fails=0"),
@@ -86,20 +87,20 @@ impl Proxy {
             address,
             config,
             service,
-            folder,
+            directory,
         };
         proxy.wait();
         proxy
     }
 
-    /// Starts it again where it was, after [`Self::kill`].
+    /// Restarts nginx at the same address, after [`Self::kill`].
     pub fn restart(&mut self) {
-        self.service = launch(self.config, self.folder.path());
+        self.service = launch(self.config, self.directory.path());
         self.wait();
     }
 
     fn wait(&self) {
-        wait::until("nginx to answer", STARTED_MAX, || {
+        wait::until("nginx to respond", START_TIMEOUT, || {
             match self.try_ask(&Request::get("/nginx/health")) {
                 Ok(response) if response.status == 200 => Ok(()),
                 Ok(response) => Err(response.status.to_string()),
@@ -108,20 +109,20 @@ impl Proxy {
         });
     }
 
-    /// SIGKILL, for its workers too.
+    /// Kills nginx and its workers.
     pub fn kill(&mut self) {
         self.service.kill();
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// If there is no response.
     pub fn try_ask(&self, request: &Request) -> Result<Response, String> {
-        http::send(self.address, request, ANSWER_MAX).map_err(|error| error.to_string())
+        http::send(self.address, request, RESPONSE_TIMEOUT).map_err(|error| error.to_string())
     }
 
-    /// The same for what must be answered.
+    /// Like [`Self::try_ask`], but panics if there is no response.
     #[track_caller]
     pub fn ask(&self, request: &Request) -> Response {
         self.try_ask(request)
@@ -142,21 +143,23 @@ impl Proxy {
         self.service.log()
     }
 
-    /// Ends it in order.
+    /// Shuts nginx down gracefully.
     pub fn stop(mut self) {
         self.service.stop();
     }
 }
 
-fn launch(config: &str, folder: &Path) -> Service {
+fn launch(config: &str, directory: &Path) -> Service {
     let mut nginx = Command::new(program("nginx"));
-    nginx.args(["-e", "stderr", "-c"]).arg(folder.join(config));
-    // As root, nginx would give its workers to a user who may not enter the folder.
-    let root = if fs::metadata(folder).is_ok_and(|folder| folder.uid() == 0) {
+    nginx
+        .args(["-e", "stderr", "-c"])
+        .arg(directory.join(config));
+    // As root, nginx would run its workers as a user who cannot enter the directory.
+    let root = if fs::metadata(directory).is_ok_and(|directory| directory.uid() == 0) {
         "user root; "
     } else {
         ""
     };
     nginx.args(["-g", &format!("daemon off; {root}")]);
-    Service::start(config, folder, &nginx)
+    Service::start(config, directory, &nginx)
 }

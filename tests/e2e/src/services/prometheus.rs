@@ -1,4 +1,4 @@
-//! Prometheus with the configuration and rules of `docker/prometheus`, only oftener.
+//! Prometheus with the configuration and rules of `docker/prometheus`, at shorter intervals.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -14,9 +14,9 @@ use crate::cluster::REQUEST_MAX;
 use crate::http::{self, Request};
 use crate::{ports, wait};
 
-const STARTED_MAX: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is scraped instead of the services of Compose.
+/// The scrape targets that replace the Compose services.
 #[derive(Clone, Debug, Default)]
 pub struct Scraped {
     /// Admin addresses of nodes.
@@ -30,21 +30,21 @@ pub struct Scraped {
 /// One Prometheus.
 #[derive(Debug)]
 pub struct Prometheus {
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
     service: Service,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Prometheus {
     /// Starts it and waits until it is ready.
     pub fn start(scraped: &Scraped) -> Self {
-        let folder = TempDir::with_prefix("torc-e2e-prometheus-").expect("a folder");
-        let into = folder.path();
+        let directory = TempDir::with_prefix("torc-e2e-prometheus-").expect("a directory");
+        let into = directory.path();
         let from = docker().join("prometheus");
         let text = fs::read_to_string(from.join("prometheus.yml")).expect("read");
         fs::write(into.join("prometheus.yml"), configuration(text, scraped)).expect("write");
-        fs::create_dir(into.join("rules")).expect("a folder");
+        fs::create_dir(into.join("rules")).expect("a directory");
         for path in files("rules") {
             let name = path.file_name().unwrap_or_default();
             fs::copy(&path, into.join("rules").join(name)).expect("copy");
@@ -53,7 +53,7 @@ impl Prometheus {
         let started = Self {
             address,
             service: launch(address, into),
-            folder,
+            directory,
         };
         started.wait();
         started
@@ -66,37 +66,42 @@ impl Prometheus {
 
     /// Starts it again on its old data.
     pub fn restart(&mut self) {
-        self.service = launch(self.address, self.folder.path());
+        self.service = launch(self.address, self.directory.path());
         self.wait();
     }
 
     fn wait(&self) {
-        wait::until("prometheus to be ready", STARTED_MAX, || {
-            match http::send(self.address, &Request::get("/-/ready"), REQUEST_MAX) {
+        wait::until(
+            "prometheus to be ready",
+            START_TIMEOUT,
+            || match http::send(self.address, &Request::get("/-/ready"), REQUEST_MAX) {
                 Ok(response) if response.status == 200 => Ok(()),
                 Ok(response) => Err(response.status.to_string()),
                 Err(error) => Err(error.to_string()),
-            }
-        });
+            },
+        );
     }
 
-    fn ask(&self, path: &str) -> Result<Value, String> {
+    fn get_data(&self, path: &str) -> Result<Value, String> {
         let response = http::send(self.address, &Request::get(path), REQUEST_MAX)
             .map_err(|error| error.to_string())?;
-        let answer = response.json();
-        if answer["status"] == "success" {
-            Ok(answer["data"].clone())
+        let body = response.json();
+        if body["status"] == "success" {
+            Ok(body["data"].clone())
         } else {
             Err(format!("{} {}", response.status, response.text()))
         }
     }
 
-    /// Whether a query finds at least one number.
+    /// Checks that a query returns at least one number.
     ///
     /// # Errors
-    /// What it finds instead.
+    /// Describes the result otherwise.
     pub fn finds(&self, expression: &str) -> Result<(), String> {
-        let data = self.ask(&format!("/api/v1/query?query={}", escaped(expression)))?;
+        let data = self.get_data(&format!(
+            "/api/v1/query?query={}",
+            percent_encode(expression)
+        ))?;
         let found = data["result"].as_array().map_or(&[][..], Vec::as_slice);
         let numbers = found.iter().filter(|series| {
             series["value"][1]
@@ -113,7 +118,7 @@ impl Prometheus {
 
     /// All rules, as the API shows them.
     pub fn rules(&self) -> Vec<Value> {
-        let data = self.ask("/api/v1/rules").expect("the rules");
+        let data = self.get_data("/api/v1/rules").expect("the rules");
         let groups = data["groups"].as_array().expect("groups");
         groups
             .iter()
@@ -122,15 +127,15 @@ impl Prometheus {
     }
 }
 
-/// The files of a folder of `docker/prometheus`.
-pub fn files(folder: &str) -> Vec<PathBuf> {
-    let folder = docker().join("prometheus").join(folder);
+/// The files of a directory of `docker/prometheus`.
+pub fn files(directory: &str) -> Vec<PathBuf> {
+    let directory = docker().join("prometheus").join(directory);
     let entries =
-        fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+        fs::read_dir(&directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     let all: Vec<_> = entries
         .map(|entry| entry.expect("an entry").path())
         .collect();
-    assert!(!all.is_empty(), "{} is empty", folder.display());
+    assert!(!all.is_empty(), "{} is empty", directory.display());
     all
 }
 
@@ -159,18 +164,18 @@ fn configuration(mut text: String, scraped: &Scraped) -> String {
     text
 }
 
-fn launch(address: SocketAddr, folder: &Path) -> Service {
+fn launch(address: SocketAddr, directory: &Path) -> Service {
     let mut prometheus = Command::new(program("prometheus"));
-    let path = |name: &str| folder.join(name).display().to_string();
+    let path = |name: &str| directory.join(name).display().to_string();
     prometheus.args([
         format!("--config.file={}", path("prometheus.yml")),
         format!("--storage.tsdb.path={}", path("data")),
         format!("--web.listen-address={address}"),
     ]);
-    Service::start("prometheus", folder, &prometheus)
+    Service::start("prometheus", directory, &prometheus)
 }
 
-fn escaped(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let all: Vec<_> = text.bytes().map(|byte| format!("%{byte:02X}")).collect();
     all.concat()
 }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::{SERVICE_MAX, Service, program};
 use crate::{ports, wait};
 
-/// The scripts of the Debian package; the ones in `sbin` insist on the system's own user and folders.
+/// The Debian package's scripts. Those in `sbin` require the system's own user and directories.
 const SCRIPTS: &str = "/usr/lib/rabbitmq/bin";
 
 /// Returns a script of the Debian package, or of the installation in `RABBITMQ_SCRIPTS`.
@@ -20,14 +20,14 @@ fn script(name: &str) -> Command {
     Command::new(Path::new(&directory).join(name))
 }
 
-/// Brokers and the name server that they know each other by.
+/// Brokers and their Erlang name server (epmd).
 #[derive(Debug)]
 pub struct Rabbit {
-    folder: TempDir,
+    directory: TempDir,
     epmd: SocketAddr,
     brokers: Vec<Broker>,
-    // After the brokers.
-    _names: Service,
+    // Dropped after the brokers.
+    _name_server: Service,
 }
 
 #[derive(Debug)]
@@ -41,14 +41,14 @@ struct Broker {
 impl Rabbit {
     /// `count` brokers; more than one form a cluster. Waits until all accept connections.
     pub fn start(count: usize) -> Self {
-        let folder = TempDir::with_prefix("torc-rabbit-")
-            .unwrap_or_else(|error| panic!("make a folder for RabbitMQ: {error}"));
+        let directory = TempDir::with_prefix("torc-rabbit-")
+            .unwrap_or_else(|error| panic!("create a directory for RabbitMQ: {error}"));
         let epmd = ports::free();
-        let mut names = Command::new(program("epmd"));
-        names.args(["-address", "127.0.0.1", "-port", &epmd.port().to_string()]);
-        let names = Service::start("epmd", folder.path(), &names);
-        // The nodes of a cluster have to share it, and Erlang insists on who may read it.
-        let cookie = folder.path().join(".erlang.cookie");
+        let mut name_server = Command::new(program("epmd"));
+        name_server.args(["-address", "127.0.0.1", "-port", &epmd.port().to_string()]);
+        let name_server = Service::start("epmd", directory.path(), &name_server);
+        // The brokers of a cluster must share the cookie, and Erlang requires it to be private.
+        let cookie = directory.path().join(".erlang.cookie");
         write_private(&cookie, "torcendtoendtests");
         let brokers = (1..=count)
             .map(|at| Broker {
@@ -59,10 +59,10 @@ impl Rabbit {
             })
             .collect();
         let mut rabbit = Self {
-            folder,
+            directory,
             epmd,
             brokers,
-            _names: names,
+            _name_server: name_server,
         };
         for at in 0..count {
             rabbit.launch(at);
@@ -73,35 +73,35 @@ impl Rabbit {
         rabbit
     }
 
-    /// Addresses of the brokers, as the setting `queue.brokers` wants them.
+    /// Returns the brokers' addresses, for the setting `queue.brokers`.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.brokers.iter().map(|broker| broker.address).collect()
     }
 
-    /// Starts a broker that does not run, on its old data, and waits until it accepts connections.
+    /// Restarts a stopped broker on its old data, and waits until it accepts connections.
     pub fn restart(&mut self, at: usize) {
         self.launch(at);
         self.wait(at);
     }
 
-    /// Stops a broker in order.
+    /// Shuts a broker down gracefully.
     ///
-    /// RabbitMQ 3.10 writes down which quorum queues a broker has only after some minutes: a broker that is
-    /// alone and is killed before that comes back with queues that never find a leader.
+    /// RabbitMQ 3.10 persists a broker's list of quorum queues only after some minutes. A single broker that is
+    /// killed before then restarts with queues that never elect a leader.
     pub fn stop(&mut self, at: usize) {
         if let Some(mut service) = self.brokers[at].service.take() {
             service.stop();
         }
     }
 
-    /// Kills a broker. See [`Self::stop`] for one that is alone.
+    /// Kills a broker. For a single broker, see [`Self::stop`].
     pub fn kill(&mut self, at: usize) {
         if let Some(mut service) = self.brokers[at].service.take() {
             service.kill();
         }
     }
 
-    /// Runs `rabbitmqctl` on the first broker that runs; its output if it succeeds.
+    /// Runs `rabbitmqctl` on the first running broker, and returns its output if it succeeds.
     pub fn control(&self, arguments: &[&str]) -> Option<String> {
         let at = self
             .brokers
@@ -120,11 +120,11 @@ impl Rabbit {
         let config = self.config(at);
         let mut command = script("rabbitmq-server");
         self.environment(&mut command, at);
-        // Then the script becomes the broker instead of starting it: one process to be ended.
+        // Makes the script exec the broker, so that there is only one process to stop.
         command.env("RUNNING_UNDER_SYSTEMD", "true");
         command.env("RABBITMQ_CONFIG_FILE", config);
         let name = self.brokers[at].name.clone();
-        let service = Service::start(&name, self.folder.path(), &command);
+        let service = Service::start(&name, self.directory.path(), &command);
         self.brokers[at].service = Some(service);
     }
 
@@ -153,27 +153,27 @@ impl Rabbit {
                 );
             }
         }
-        let path = self.folder.path().join(format!("rabbit-{at}.conf"));
+        let path = self.directory.path().join(format!("rabbit-{at}.conf"));
         fs::write(&path, text).unwrap_or_else(|error| panic!("write {}: {error}", path.display()));
         path
     }
 
     fn environment(&self, command: &mut Command, at: usize) {
-        let (broker, folder) = (&self.brokers[at], self.folder.path());
+        let (broker, directory) = (&self.brokers[at], self.directory.path());
         command
-            .env("HOME", folder)
+            .env("HOME", directory)
             .env("ERL_EPMD_PORT", self.epmd.port().to_string())
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
             .env("RABBITMQ_NODENAME", &broker.name)
             .env("RABBITMQ_DIST_PORT", broker.distribution.port().to_string())
-            .env("RABBITMQ_MNESIA_BASE", folder.join("mnesia"))
-            .env("RABBITMQ_LOG_BASE", folder.join("log"))
+            .env("RABBITMQ_MNESIA_BASE", directory.join("mnesia"))
+            .env("RABBITMQ_LOG_BASE", directory.join("log"))
             .env("RABBITMQ_LOGS", "-")
-            .env("RABBITMQ_GENERATED_CONFIG_DIR", folder.join("generated"))
-            .env("RABBITMQ_ENABLED_PLUGINS_FILE", folder.join("plugins"))
-            .env("RABBITMQ_CONF_ENV_FILE", folder.join("none"))
-            .env("RABBITMQ_PID_FILE", folder.join(format!("{at}.pid")))
-            // Schedulers that spin while they wait would take the processor from what is tested.
+            .env("RABBITMQ_GENERATED_CONFIG_DIR", directory.join("generated"))
+            .env("RABBITMQ_ENABLED_PLUGINS_FILE", directory.join("plugins"))
+            .env("RABBITMQ_CONF_ENV_FILE", directory.join("none"))
+            .env("RABBITMQ_PID_FILE", directory.join(format!("{at}.pid")))
+            // Busy-waiting schedulers would take CPU time from the processes under test.
             .env(
                 "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
                 "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none",

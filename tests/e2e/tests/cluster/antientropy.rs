@@ -1,4 +1,4 @@
-//! Copies become equal in the background: no read, no hint.
+//! Anti-entropy makes replicas converge without reads or hints.
 
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
@@ -6,29 +6,29 @@ use torc_e2e::wait;
 
 const KEYS: usize = 120;
 
-fn target(number: usize) -> String {
+fn key_path(number: usize) -> String {
     format!("/kv/default/away-{number}")
 }
 
-/// What the node itself has of every key, without asking others.
+/// Waits until the node's own replica of every key has the expected value.
 #[track_caller]
-fn wait_for_own_copies(node: &Node, expected: impl Fn(usize) -> Option<Vec<u8>>) {
+fn wait_for_local_replicas(node: &Node, expected: impl Fn(usize) -> Option<Vec<u8>>) {
     for number in 0..KEYS {
-        let target = format!("{}?r=one", target(number));
+        let key_path = format!("{}?r=one", key_path(number));
         let expected = expected(number);
         wait::until(
-            &format!("{target} on {}", node.name),
+            &format!("{key_path} on {}", node.name),
             READY_MAX,
-            || match node.get(&target) {
-                own if own == expected => Ok(()),
-                own => Err(format!("{own:?} instead of {expected:?}")),
+            || match node.get(&key_path) {
+                local if local == expected => Ok(()),
+                local => Err(format!("{local:?} instead of {expected:?}")),
             },
         );
     }
 }
 
 #[test]
-fn a_node_that_was_away_while_its_hints_were_dropped_catches_up_without_a_read() {
+fn restarted_node_catches_up_without_hints_or_reads() {
     let config = "[hints]\nbytes_per_target = \"0B\"\n\n[antientropy]\nage_target = \"5s\"\n";
     let mut cluster = Cluster::start(
         3,
@@ -38,47 +38,47 @@ fn a_node_that_was_away_while_its_hints_were_dropped_catches_up_without_a_read()
         },
     );
     for number in 0..KEYS {
-        cluster.nodes[number % 3].put(&target(number), "old");
+        cluster.nodes[number % 3].put(&key_path(number), "old");
     }
     cluster.nodes[2].kill();
     for number in 0..KEYS {
         let node = &cluster.nodes[number % 2];
         if number % 5 == 0 {
-            let deleted = node.ask(&Request::delete(&target(number)));
+            let deleted = node.ask(&Request::delete(&key_path(number)));
             assert!(
-                matches!(&deleted, Ok(answer) if answer.status == 204),
+                matches!(&deleted, Ok(response) if response.status == 204),
                 "{}",
                 shown(deleted)
             );
         } else {
-            node.put(&target(number), format!("new {number}"));
+            node.put(&key_path(number), format!("new {number}"));
         }
     }
     for node in &cluster.nodes[..2] {
         node.wait_metric("torc_hints_dropped_total", &[], |dropped| dropped > 0.0);
     }
     cluster.nodes[2].start(&Formation::Known);
-    // Nobody reads before the node has it all by itself.
+    // No key is read until the node has repaired all of them.
     cluster.nodes[2].wait_metric("torc_antientropy_keys_repaired_total", &[], |keys| {
         keys >= KEYS as f64
     });
-    wait_for_own_copies(&cluster.nodes[2], |number| {
+    wait_for_local_replicas(&cluster.nodes[2], |number| {
         (number % 5 != 0).then(|| format!("new {number}").into_bytes())
     });
     for node in &cluster.nodes {
         node.wait_metric("torc_antientropy_doubts", &[], |doubts| doubts == 0.0);
     }
 
-    // Once all have been compared, the age says so, and goes on saying so.
-    let answer = cluster.nodes[0].ask_admin(&Request::new("POST", "/repair"));
+    // Once all pairs have been compared, the age metric is low and stays low.
+    let response = cluster.nodes[0].ask_admin(&Request::new("POST", "/repair"));
     assert!(
-        matches!(&answer, Ok(answer) if answer.status == 202),
+        matches!(&response, Ok(response) if response.status == 202),
         "{}",
-        shown(answer)
+        shown(response)
     );
     wait::until("all pairs to be compared", READY_MAX, || {
-        let answer = cluster.nodes[0].ask_admin(&Request::get("/repair"));
-        let state = answer?.json();
+        let response = cluster.nodes[0].ask_admin(&Request::get("/repair"));
+        let state = response?.json();
         match (state["pairs"].as_u64(), state["doubts"].as_u64()) {
             (Some(pairs), Some(0)) if pairs > 0 => Ok(()),
             _ => Err(state.to_string()),

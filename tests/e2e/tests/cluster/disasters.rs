@@ -197,7 +197,7 @@ fn nodes_rejoin_at_new_addresses_without_moving_data() {
     moved.launch(&Formation::Known);
     assert_rejoined(&cluster);
 
-    // All move at once. Two trade addresses, and the only one that `--join` names starts last.
+    // All nodes move at once. Two swap addresses, and the only one that `--join` names starts last.
     cluster.kill_all();
     let peers = [
         ports::free(),
@@ -256,7 +256,7 @@ fn a_copy_of_a_serving_node_exits_and_the_original_keeps_its_place() {
                 .unwrap()
                 .success()
         );
-        // A lone original is found at its recorded address. Once it has moved, only its peers can tell.
+        // A single original is found at its recorded address. Once it has moved, only its peers can detect the copy.
         if size > 1 {
             original.peer = ports::free();
         }

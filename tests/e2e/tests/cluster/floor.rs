@@ -1,5 +1,5 @@
-//! What was deleted leaves the disks, and never comes back: not from a node that was away, not from one that
-//! was removed, not from an old copy of a disk.
+//! Tombstones are collected, and deleted keys are not resurrected by a node that was down, a removed node, or an old
+//! disk snapshot.
 
 use std::fs;
 use std::path::Path;
@@ -11,11 +11,11 @@ use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::wait;
 
-/// Tombstones may be dropped after 1 s + 2 × 2 s; everybody looks about every second, at few partitions.
+/// Tombstones may be collected after 1 s + 2 × 2 s. Each node checks its few partitions about every second.
 const CONFIG: &str = "partition_bits = 4\ndeadline = \"1s\"\ndeadline_max = \"1s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n\
                       [floor]\ninterval = \"1s\"\n[antientropy]\nage_target = \"10s\"\n";
-/// Margin, interval, comparisons and the way back of a node together, on a busy machine.
-const COLLECTED_MAX: Duration = Duration::from_secs(120);
+/// Covers the margin, the interval, anti-entropy and a node's restart, on a busy machine.
+const COLLECTION_TIMEOUT: Duration = Duration::from_secs(120);
 const KEYS: usize = 120;
 
 fn target(kind: &str, number: usize) -> String {
@@ -26,7 +26,7 @@ fn target(kind: &str, number: usize) -> String {
 fn delete(node: &Node, target: &str) {
     let deleted = node.ask(&Request::delete(target));
     assert!(
-        matches!(&deleted, Ok(answer) if answer.status == 204),
+        matches!(&deleted, Ok(response) if response.status == 204),
         "{}",
         shown(deleted)
     );
@@ -41,30 +41,30 @@ fn collected(node: &Node) -> f64 {
     count.ok().flatten().unwrap_or(0.0)
 }
 
-/// Waits until these nodes, which own every key, have dropped [`KEYS`] tombstones more than they had `before`,
-/// and have none left.
+/// Waits until each of these nodes, which replicate every key, has collected [`KEYS`] more tombstones than `before`,
+/// and has none left.
 #[track_caller]
 fn wait_collected(nodes: &[&Node], before: &[f64]) {
     for (node, before) in nodes.iter().zip(before) {
-        let what = format!("all tombstones of {} to be dropped", node.name);
-        wait::until(&what, COLLECTED_MAX, || {
-            let (left, dropped) = (tombstones(node)?, collected(node) - before);
-            if left == 0.0 && dropped >= KEYS as f64 {
+        let what = format!("all tombstones of {} to be collected", node.name);
+        wait::until(&what, COLLECTION_TIMEOUT, || {
+            let (remaining, dropped) = (tombstones(node)?, collected(node) - before);
+            if remaining == 0.0 && dropped >= KEYS as f64 {
                 Ok(())
             } else {
-                Err(format!("{left} are there, {dropped} were dropped"))
+                Err(format!("{remaining} remain, {dropped} were collected"))
             }
         });
     }
 }
 
-fn all_collected(nodes: &[&Node]) -> Vec<f64> {
+fn collected_counts(nodes: &[&Node]) -> Vec<f64> {
     nodes.iter().map(|node| collected(node)).collect()
 }
 
-/// Each node by itself says that these are not there, and the others are.
+/// Asserts that the keys of this kind are absent on each node, with both `r=one` and `r=quorum`.
 #[track_caller]
-fn stay_deleted(nodes: &[&Node], kind: &str, count: usize) {
+fn assert_deleted(nodes: &[&Node], kind: &str, count: usize) {
     for node in nodes {
         for number in 0..count {
             for query in ["r=one", "r=quorum"] {
@@ -80,20 +80,20 @@ fn copy(from: &Path, to: &Path) {
     assert!(status.is_ok_and(|status| status.success()), "cp failed");
 }
 
-/// Starts a node that must refuse; answers with what it said.
+/// Starts a node that must exit with an error, and returns that run's log.
 #[track_caller]
-fn refusal(node: &mut Node) -> String {
+fn assert_start_fails(node: &mut Node) -> String {
     let before = node.log().len();
     node.launch(&Formation::Known);
     let status = node.wait_exit(READY_MAX);
-    let said = node.log_since(before);
-    assert!(!status.success(), "it ended with success: {said}");
-    assert!(!said.contains("panicked"), "{said}");
-    said
+    let output = node.log_since(before);
+    assert!(!status.success(), "the node exited successfully: {output}");
+    assert!(!output.contains("panicked"), "{output}");
+    output
 }
 
 #[test]
-fn what_was_deleted_leaves_the_disks_and_never_comes_back() {
+fn tombstones_are_collected_and_keys_stay_deleted() {
     let mut cluster = Cluster::start(
         3,
         Options {
@@ -107,23 +107,23 @@ fn what_was_deleted_leaves_the_disks_and_never_comes_back() {
         }
     }
 
-    // With everybody there.
+    // With all nodes up.
     for number in 0..KEYS {
         delete(&cluster.nodes[number % 3], &target("gone", number));
     }
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     wait_collected(&all, &[0.0; 3]);
-    stay_deleted(&all, "gone", KEYS);
+    assert_deleted(&all, "gone", KEYS);
 
-    a_node_that_was_away(&mut cluster);
-    an_old_copy_of_a_disk(&mut cluster);
-    a_node_that_was_removed(&mut cluster);
+    check_node_downtime(&mut cluster);
+    check_disk_rollback(&mut cluster);
+    check_removed_node(&mut cluster);
 
-    let left: Vec<&Node> = cluster.nodes[..2].iter().collect();
+    let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
     for kind in ["gone", "away", "snapshot", "removed"] {
-        stay_deleted(&left, kind, KEYS);
+        assert_deleted(&remaining, kind, KEYS);
     }
-    for node in &left {
+    for node in &remaining {
         for number in 0..KEYS {
             let kept = node.get(&target("kept", number));
             assert_eq!(kept, Some(format!("kept {number}").into_bytes()));
@@ -131,10 +131,10 @@ fn what_was_deleted_leaves_the_disks_and_never_comes_back() {
     }
 }
 
-/// The floor waits for it, says so, and goes on when it is back.
-fn a_node_that_was_away(cluster: &mut Cluster) {
+/// The floor stalls while a node is down, which a metric shows, and advances when the node returns.
+fn check_node_downtime(cluster: &mut Cluster) {
     cluster.nodes[2].kill();
-    let dropped = all_collected(&cluster.nodes[..2].iter().collect::<Vec<_>>());
+    let dropped = collected_counts(&cluster.nodes[..2].iter().collect::<Vec<_>>());
     for number in 0..KEYS {
         delete(&cluster.nodes[number % 2], &target("away", number));
     }
@@ -143,20 +143,20 @@ fn a_node_that_was_away(cluster: &mut Cluster) {
         assert!(tombstones(node).is_ok_and(|count| count >= KEYS as f64));
         assert!(
             (collected(node) - dropped).abs() < f64::EPSILON,
-            "nothing is dropped while a member is away"
+            "a tombstone was collected while a member was down"
         );
     }
     cluster.nodes[2].start(&Formation::Known);
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     wait_collected(&all, &[dropped[0], dropped[1], 0.0]);
-    stay_deleted(&all, "away", KEYS);
+    assert_deleted(&all, "away", KEYS);
     for node in &all {
         node.wait_metric("torc_floor_age_seconds", &[], |age| age < 5.0);
     }
 }
 
-/// A disk that was set back does not come back under its old name, whatever it holds.
-fn an_old_copy_of_a_disk(cluster: &mut Cluster) {
+/// A node whose disk was rolled back cannot rejoin under its old identity, whatever the disk holds.
+fn check_disk_rollback(cluster: &mut Cluster) {
     let snapshot = cluster.folder().join("snapshot");
     let newest = cluster.folder().join("newest");
     let node = &mut cluster.nodes[2];
@@ -164,48 +164,48 @@ fn an_old_copy_of_a_disk(cluster: &mut Cluster) {
     copy(&node.data, &snapshot);
     node.start(&Formation::Known);
     let all: Vec<&Node> = cluster.nodes.iter().collect();
-    let before = all_collected(&all);
+    let before = collected_counts(&all);
     for number in 0..KEYS {
         delete(&cluster.nodes[number % 3], &target("snapshot", number));
     }
-    // By the time that these are gone, the others remember more of the node than the copy does.
+    // Once these are collected, the peers know a later state of the node than the snapshot holds.
     wait_collected(&all, &before);
     cluster.nodes[2].kill();
     let node = &mut cluster.nodes[2];
     fs::rename(&node.data, &newest).expect("rename");
     fs::rename(&snapshot, &node.data).expect("rename");
-    let said = refusal(node);
+    let output = assert_start_fails(node);
     assert!(
-        said.contains("is older than peer") && said.contains("Empty the data directory"),
-        "{said}"
+        output.contains("is older than peer") && output.contains("Empty the data directory"),
+        "{output}"
     );
     fs::remove_dir_all(&node.data).expect("remove");
     fs::rename(&newest, &node.data).expect("rename");
-    let left: Vec<&Node> = cluster.nodes[..2].iter().collect();
-    stay_deleted(&left, "snapshot", KEYS);
+    let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
+    assert_deleted(&remaining, "snapshot", KEYS);
 }
 
-/// Removed by force while it was dead, it comes back with keys that nobody else remembers.
-fn a_node_that_was_removed(cluster: &mut Cluster) {
+/// A node that was forcibly removed while down restarts with keys whose tombstones have been collected.
+fn check_removed_node(cluster: &mut Cluster) {
     let body = json!({ "changes": [{ "change": "remove", "node": "node-3" }] }).to_string();
     let request = Request::new("POST", "/ring/commit")
         .header("content-type", "application/json")
         .body(body);
     wait::until("node-3 to be removed", READY_MAX, || {
         match cluster.nodes[0].ask_admin(&request) {
-            Ok(answer) if answer.status == 200 => Ok(()),
+            Ok(response) if response.status == 200 => Ok(()),
             other => Err(shown(other)),
         }
     });
     cluster.wait_members(2);
-    let left: Vec<&Node> = cluster.nodes[..2].iter().collect();
-    let before = all_collected(&left);
+    let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
+    let before = collected_counts(&remaining);
     for number in 0..KEYS {
         delete(&cluster.nodes[number % 2], &target("removed", number));
     }
-    wait_collected(&left, &before);
-    let said = refusal(&mut cluster.nodes[2]);
-    assert!(said.contains("was removed from the ring"), "{said}");
-    let left: Vec<&Node> = cluster.nodes[..2].iter().collect();
-    stay_deleted(&left, "removed", KEYS);
+    wait_collected(&remaining, &before);
+    let output = assert_start_fails(&mut cluster.nodes[2]);
+    assert!(output.contains("was removed from the ring"), "{output}");
+    let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
+    assert_deleted(&remaining, "removed", KEYS);
 }

@@ -1,4 +1,4 @@
-//! Data directories written by each release (`released/generate*.sh`) open whole and can be upgraded.
+//! Data directories written by each release (`released/generate*.sh`) open intact and can be upgraded.
 
 mod v0_2;
 
@@ -62,7 +62,7 @@ fn unpack(archive: &str, network: u8, now: i128) -> Cluster {
     cluster
 }
 
-fn assert_whole(node: &Node) {
+fn assert_intact(node: &Node) {
     let get = |path: &str| node.get(&format!("/kv/{path}?r=one"));
     for i in 0..20 {
         assert_eq!(
@@ -108,14 +108,14 @@ fn assert_whole(node: &Node) {
 }
 
 #[test]
-fn format_1_opens_whole_and_is_raised_only_by_finalizing() {
+fn format_1_opens_intact_and_is_upgraded_only_by_finalizing() {
     let _addresses = lock_addresses();
     let mut cluster = released_cluster(REOPENED_AT);
     let is_format_1 =
         |node: &Node| std::fs::read(node.data.join("FORMAT")).unwrap() == b"torc data, format 1\n";
     cluster.restart_all();
     cluster.nodes[0].wait_metric("torc_hints_delivered_total", &[], |count| count >= 3.0);
-    cluster.nodes.iter().for_each(assert_whole);
+    cluster.nodes.iter().for_each(assert_intact);
     cluster.nodes[0].wait_command("status", "Note: The upgrade from cluster version 1");
     cluster.nodes[0].wait_command("status", "old addresses of node-2");
     assert_eq!(
@@ -145,7 +145,7 @@ fn format_1_opens_whole_and_is_raised_only_by_finalizing() {
 
     cluster.kill_all();
     cluster.restart_all();
-    cluster.nodes.iter().for_each(assert_whole);
+    cluster.nodes.iter().for_each(assert_intact);
 }
 
 #[test]

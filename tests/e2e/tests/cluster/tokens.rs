@@ -1,4 +1,4 @@
-//! Tokens and buckets that change while a node is away, and tokens that outlive their bucket.
+//! Tokens and buckets that change while a node is down, and tokens that outlive their bucket.
 
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Formation, Node, READY_MAX};

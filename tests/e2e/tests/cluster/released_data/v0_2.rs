@@ -79,7 +79,7 @@ fn assert_data(node: &Node, token: &str) {
 }
 
 /// Starts both nodes and checks everything through each.
-fn assert_opens_whole(cluster: &mut Cluster) {
+fn assert_opens_intact(cluster: &mut Cluster) {
     for node in &mut cluster.nodes {
         node.launch(&torc_e2e::cluster::Formation::Known);
     }
@@ -97,16 +97,16 @@ fn assert_opens_whole(cluster: &mut Cluster) {
 }
 
 #[test]
-fn format_8_opens_whole_before_and_after_finalizing() {
+fn format_8_opens_intact_before_and_after_finalizing() {
     let mut cluster = fixture();
     let is_format_8 = |node: &Node| read(&node.data, "FORMAT") == "torc data, format 8";
-    assert_opens_whole(&mut cluster);
+    assert_opens_intact(&mut cluster);
     assert!(cluster.nodes.iter().all(is_format_8));
 
     torc(&cluster, &cluster.nodes[0], "upgrade finalize --yes");
     assert!(!cluster.nodes.iter().any(is_format_8));
     cluster.kill_all();
-    assert_opens_whole(&mut cluster);
+    assert_opens_intact(&mut cluster);
 
     let file = |name| read(cluster.folder(), name);
     let swap = Request::put("/kv/atomic/counter", "43").header("if-match", &file("counter.etag"));

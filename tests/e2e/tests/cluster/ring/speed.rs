@@ -1,4 +1,4 @@
-//! How fast partitions move where nobody is served meanwhile, beside what `cp` does with as many bytes.
+//! The transfer rate of partitions in an idle cluster, compared with `cp`.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,16 +8,16 @@ use torc_e2e::cluster::{Cluster, Formation, Node, Options};
 use torc_e2e::wait;
 use torc_e2e::workload::{Mix, is_long};
 
-use super::watch::{Change, Watch};
+use super::watch::{ChangeMonitor, ObservedChange};
 use super::{MIB, RECORD_BYTES, fill};
 
-/// What a transfer has to reach, in MiB a second, or this part of what `cp` does.
+/// A transfer must reach this rate in MiB/s, or this fraction of the rate of `cp`.
 const RATE_MIN: f64 = 60.0;
-const OF_COPY_MIN: f64 = 0.5;
-/// What a node may take on top of what it had, in bytes.
-const MEMORY_MAX: f64 = 256.0 * MIB;
+const COPY_FRACTION_MIN: f64 = 0.5;
+/// Maximum growth of a node's memory, in bytes.
+const MEMORY_GROWTH_MAX: f64 = 256.0 * MIB;
 
-/// Copies what a node has on disk, as a measure of what this machine can do: MiB/s.
+/// Copies a node's data directory as a baseline for this machine. Returns MiB/s.
 pub(super) fn copy_rate(cluster: &Cluster, node: &Node) -> f64 {
     let to = cluster.folder().join("copied");
     let began = Instant::now();
@@ -28,15 +28,15 @@ pub(super) fn copy_rate(cluster: &Cluster, node: &Node) -> f64 {
         .status();
     let took = began.elapsed().as_secs_f64();
     assert!(status.is_ok_and(|status| status.success()), "cp failed");
-    let bytes: u64 = walk(&to);
+    let bytes: u64 = directory_bytes(&to);
     bytes as f64 / MIB / took.max(0.001)
 }
 
-fn walk(folder: &Path) -> u64 {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn directory_bytes(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .map(|entry| match entry.metadata() {
-            Ok(data) if data.is_dir() => walk(&entry.path()),
+            Ok(data) if data.is_dir() => directory_bytes(&entry.path()),
             Ok(data) => data.len(),
             Err(_) => 0,
         })
@@ -44,7 +44,7 @@ fn walk(folder: &Path) -> u64 {
 }
 
 #[test]
-fn partitions_move_fast_where_nobody_waits_for_a_request() {
+fn partitions_move_fast_in_an_idle_cluster() {
     let long = is_long();
     let options = Options {
         config: Some("transfer_rate = \"0B\"\n".to_owned()),
@@ -66,27 +66,27 @@ fn partitions_move_fast_where_nobody_waits_for_a_request() {
         .map(|node| node.usage().resident as f64);
     let before: Vec<f64> = before.collect();
 
-    let watch = Watch::start(cluster.nodes[1].admin);
+    let watch = ChangeMonitor::start(cluster.nodes[1].admin);
     let peers = vec![cluster.nodes[1].peer];
     for _ in 0..2 {
         cluster.add().launch(&Formation::Join(peers.clone()));
     }
     cluster.wait_members(5);
-    wait::until("nothing to move", Duration::from_secs(300), || {
+    wait::until("the transfer to finish", Duration::from_secs(300), || {
         if cluster.nodes[1].is_changing()? {
-            Err("it moves".to_owned())
+            Err("still moving".to_owned())
         } else {
             Ok(())
         }
     });
     let changes = watch.take();
     let unavoidable: f64 = changes.iter().map(|change| change.unavoidable).sum();
-    let took: Duration = changes.iter().map(Change::took).sum();
+    let took: Duration = changes.iter().map(ObservedChange::took).sum();
     let moved: f64 = cluster.nodes.iter().map(moved_by).sum();
     let rate = moved / MIB / took.as_secs_f64().max(0.001);
     let copy = copy_rate(&cluster, &cluster.nodes[1]);
     eprintln!(
-        "{:.0} MiB moved ({:.2} of what had to) in {:.2} s: {rate:.0} MiB/s; cp: {copy:.0} MiB/s",
+        "{:.0} MiB moved ({:.2} of the unavoidable bytes) in {:.2} s: {rate:.0} MiB/s; cp: {copy:.0} MiB/s",
         moved / MIB,
         moved / (unavoidable * f64::from(mix.keys) * RECORD_BYTES).max(1.0),
         took.as_secs_f64()
@@ -103,13 +103,17 @@ fn partitions_move_fast_where_nobody_waits_for_a_request() {
             before / MIB,
             peak / MIB
         );
-        assert!(peak - before <= MEMORY_MAX, "{} took too much", node.name);
+        assert!(
+            peak - before <= MEMORY_GROWTH_MAX,
+            "{} used too much memory",
+            node.name
+        );
     }
-    // The short form moves too little, with a binary that was not optimised.
+    // The short form moves too little data to measure, and its binary is not optimised.
     if long {
         assert!(
-            rate >= RATE_MIN || rate >= OF_COPY_MIN * copy,
-            "{rate:.0} MiB/s, and cp does {copy:.0}"
+            rate >= RATE_MIN || rate >= COPY_FRACTION_MIN * copy,
+            "{rate:.0} MiB/s, and cp reaches {copy:.0}"
         );
     }
 }

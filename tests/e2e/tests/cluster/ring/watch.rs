@@ -1,4 +1,4 @@
-//! Watches changes of the ring from outside, and adds up what they cost.
+//! Observes ring changes through the admin API, and records their cost.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,31 +11,31 @@ use serde_json::Value;
 use torc_e2e::cluster::REQUEST_MAX;
 use torc_e2e::http::{self, Request};
 
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One change, from its joint config until it was over.
+/// One ring change, from its joint config to its completion.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Change {
-    /// The least that has to be copied, as a part of one copy of all data.
+pub(crate) struct ObservedChange {
+    /// The minimum amount of data to copy, as a fraction of one replica of all data.
     pub(crate) unavoidable: f64,
     began: Instant,
     ended: Instant,
 }
 
-impl Change {
+impl ObservedChange {
     pub(crate) fn took(&self) -> Duration {
         self.ended - self.began
     }
 }
 
-/// A thread that asks one node again and again; ends when it is dropped.
-pub(crate) struct Watch {
-    seen: Arc<Mutex<BTreeMap<u64, Change>>>,
+/// A thread that polls one node until it is dropped.
+pub(crate) struct ChangeMonitor {
+    seen: Arc<Mutex<BTreeMap<u64, ObservedChange>>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Watch {
+impl ChangeMonitor {
     pub(crate) fn start(admin: SocketAddr) -> Self {
         let seen = Arc::new(Mutex::new(BTreeMap::new()));
         let stop = Arc::new(AtomicBool::new(false));
@@ -43,10 +43,10 @@ impl Watch {
             let (seen, stop) = (Arc::clone(&seen), Arc::clone(&stop));
             thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    if let Ok(change) = look(admin) {
-                        note(&seen, &change);
+                    if let Ok(change) = change_status(admin) {
+                        record(&seen, &change);
                     }
-                    thread::sleep(PAUSE);
+                    thread::sleep(POLL_INTERVAL);
                 }
             })
         };
@@ -57,35 +57,35 @@ impl Watch {
         }
     }
 
-    /// The changes seen since it was asked last.
-    pub(crate) fn take(&self) -> Vec<Change> {
+    /// Returns the changes seen since the last call.
+    pub(crate) fn take(&self) -> Vec<ObservedChange> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut *seen).into_values().collect()
     }
 }
 
-impl Drop for Watch {
+impl Drop for ChangeMonitor {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // It has nothing to say that the test has not seen itself.
+            // The test detects any failure of this thread by itself.
             let _ = thread.join();
         }
     }
 }
 
 /// `GET /ring/change`.
-pub(crate) fn look(admin: SocketAddr) -> Result<Value, String> {
-    let answer = http::send(admin, &Request::get("/ring/change"), REQUEST_MAX);
-    let answer = answer.map_err(|error| error.to_string())?;
-    if answer.status == 200 {
-        Ok(answer.json())
+pub(crate) fn change_status(admin: SocketAddr) -> Result<Value, String> {
+    let response = http::send(admin, &Request::get("/ring/change"), REQUEST_MAX);
+    let response = response.map_err(|error| error.to_string())?;
+    if response.status == 200 {
+        Ok(response.json())
     } else {
-        Err(format!("{} {}", answer.status, answer.text()))
+        Err(format!("{} {}", response.status, response.text()))
     }
 }
 
-fn note(seen: &Mutex<BTreeMap<u64, Change>>, change: &Value) {
+fn record(seen: &Mutex<BTreeMap<u64, ObservedChange>>, change: &Value) {
     let (Some(ring), Some(layouts)) = (
         change["ring_version"].as_u64(),
         change["plan"]["layouts"].as_array(),
@@ -100,7 +100,7 @@ fn note(seen: &Mutex<BTreeMap<u64, Change>>, change: &Value) {
     let now = Instant::now();
     let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
     seen.entry(ring)
-        .or_insert(Change {
+        .or_insert(ObservedChange {
             unavoidable: replicas / partitions,
             began: now,
             ended: now,

@@ -47,7 +47,7 @@ fn write(node: &Node, target: &str, value: &str) -> Response {
     response
 }
 
-/// Repeats a read while it gets 503: on a busy machine, a node can take a live replica for dead.
+/// Repeats a read while it gets 503: on a busy machine, a node can mistake a live replica for a dead one.
 #[track_caller]
 fn read(node: &Node, target: &str) -> Option<String> {
     let what = format!("{} to serve {target}", node.name);
@@ -68,7 +68,7 @@ fn number(response: &Response, header: &str) -> u64 {
 }
 
 #[test]
-fn a_node_that_starts_an_hour_ahead_is_reported_and_keeps_nothing_of_it() {
+fn node_started_an_hour_ahead_is_reported_and_recovers() {
     let (mut cluster, clock) = start(3, 1, NO_FLOORS);
     write(
         &cluster.nodes[1],

@@ -175,7 +175,7 @@ mod heavy {
             eprintln!(
                 "{key}: total {total}, acknowledged {acknowledged}, unknown at first {unknown}"
             );
-            assert!(unknown > 0, "the faults were not felt");
+            assert!(unknown > 0, "the faults caused no unknown outcome");
             assert!(
                 (acknowledged..=acknowledged + if exact { 0 } else { unknown }).contains(&total)
             );

@@ -1,4 +1,4 @@
-//! A node's memory stays bounded under crowds of watchers and stalled downloads.
+//! A node's memory stays bounded under many watchers and stalled downloads.
 
 mod heavy {
     use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
@@ -107,7 +107,7 @@ mod heavy {
 
         drop(downloads);
         for number in 0..KEYS {
-            torc_e2e::wait::until("room for a download", READY_MAX, || {
+            torc_e2e::wait::until("a download to be admitted", READY_MAX, || {
                 let response = node.ask(&Request::get(&target(number)))?;
                 (response.body.len() == VALUE)
                     .then_some(())

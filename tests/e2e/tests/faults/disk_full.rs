@@ -1,6 +1,6 @@
-//! A full disk: writes are refused with 507, reads are served, and room brings the node back.
+//! On a full disk, a node refuses writes with 507 and serves reads. It recovers when space is freed.
 //!
-//! The data folder lies on a small tmpfs of its own, so this test needs root and says so without it.
+//! The data directory is on a small tmpfs, so the test needs root, and reports a skip without it.
 
 use std::fs;
 use std::time::Instant;
@@ -12,14 +12,14 @@ use torc_e2e::wait;
 
 const DISK_MEBIBYTES: u32 = 192;
 const BALLAST_BYTES: u64 = 64 * 1024 * 1024;
-/// Less than the reserve, and enough for what the reserve is for.
-const LEAVE_BYTES: u64 = 12 * 1024 * 1024;
+/// Less than the reserve, but enough for the writes that the reserve exists for.
+const FREE_BYTES: u64 = 12 * 1024 * 1024;
 const VALUE_BYTES: usize = 64 * 1024;
-/// A small memtable, so that the log does not fill the disk before anything is flushed.
+/// A small memtable, so that the WAL does not fill the disk before anything is flushed.
 const CONFIG: &str = "[storage]\nwrite_buffer = \"4MiB\"\nreserve = \"24MiB\"\n";
 
 fn value(number: usize) -> Vec<u8> {
-    // Does not compress well, so that what is written takes the room that it seems to take.
+    // Incompressible, so that a value takes its full size on disk.
     let mut random = torc_e2e::workload::Random(number as u64);
     (0..VALUE_BYTES / 8)
         .flat_map(|_| random.next_u64().to_le_bytes())
@@ -28,34 +28,37 @@ fn value(number: usize) -> Vec<u8> {
 
 fn put(node: &Node, number: usize) -> Result<u16, String> {
     let request = Request::put(&format!("/kv/default/full-{number}"), value(number));
-    let answer = node.ask(&request)?;
-    match answer.status {
+    let response = node.ask(&request)?;
+    match response.status {
         204 => Ok(204),
-        507 => answer.check_problem().map(|_| 507),
-        // The room ended under a write: its outcome is open, and the answer says so. Or the clock's bound does not get
-        // to disk just then, and nothing is written.
-        503 if answer.json()["outcome"].is_string() => Ok(503),
-        _ => Err(shown(Ok(answer))),
+        507 => response.check_problem().map(|_| 507),
+        // Either the disk filled up during the write, and the response reports an unknown outcome, or the clock's
+        // bound could not be persisted, and nothing was written.
+        503 if response.json()["outcome"].is_string() => Ok(503),
+        _ => Err(shown(Ok(response))),
     }
 }
 
-/// Writes until the node says that the disk is full; answers with how many writes it took.
+/// Writes values, numbered from `from`, until the disk is full. Returns the number of the first refused one.
 #[track_caller]
 fn fill(node: &Node, from: usize) -> usize {
-    let most = from + (DISK_MEBIBYTES as usize * 1024 * 1024) / VALUE_BYTES + 1;
-    let (mut number, mut taken_at) = (from, Instant::now());
-    while number < most {
-        assert!(taken_at.elapsed() < READY_MAX, "write {number} stays open");
+    let limit = from + (DISK_MEBIBYTES as usize * 1024 * 1024) / VALUE_BYTES + 1;
+    let (mut number, mut accepted_at) = (from, Instant::now());
+    while number < limit {
+        assert!(
+            accepted_at.elapsed() < READY_MAX,
+            "write {number} still has an unknown outcome"
+        );
         match put(node, number) {
-            Ok(204) => (number, taken_at) = (number + 1, Instant::now()),
-            // Open, while RocksDB finds out that there is room again: the same value once more is the same write for
-            // whoever reads it.
+            Ok(204) => (number, accepted_at) = (number + 1, Instant::now()),
+            // The outcome is unknown while RocksDB recovers from a full disk. Retrying is safe, because readers
+            // cannot distinguish two writes of the same value.
             Ok(503) => {}
             Ok(_) => return number,
-            Err(wrong) => panic!("write {number} while the disk fills up: {wrong}"),
+            Err(error) => panic!("write {number} while the disk fills up: {error}"),
         }
     }
-    panic!("{most} values of {VALUE_BYTES} bytes fitted on a disk of {DISK_MEBIBYTES} MiB");
+    panic!("{limit} values of {VALUE_BYTES} bytes fitted on a disk of {DISK_MEBIBYTES} MiB");
 }
 
 #[track_caller]
@@ -69,15 +72,15 @@ fn assert_all_readable(node: &Node, count: usize) {
     }
 }
 
-fn refuses_small(node: &Node) -> Result<(), String> {
+fn check_small_write_refused(node: &Node) -> Result<(), String> {
     match node.ask(&Request::put("/kv/default/small", "x")) {
-        Ok(answer) if answer.status == 507 => answer.check_problem().map(drop),
+        Ok(response) if response.status == 507 => response.check_problem().map(drop),
         other => Err(shown(other)),
     }
 }
 
 #[test]
-fn a_full_disk_refuses_writes_serves_reads_and_recovers_when_there_is_room() {
+fn full_disk_refuses_writes_serves_reads_and_recovers() {
     let Some(disk) = Tmpfs::mount_or_skip(DISK_MEBIBYTES) else {
         return;
     };
@@ -97,19 +100,19 @@ fn a_full_disk_refuses_writes_serves_reads_and_recovers_when_there_is_room() {
     assert!(written > 100, "507 after {written} values already");
     assert_all_readable(node, written);
     assert_eq!(node.pid(), pid);
-    // Refused means refused: nothing of it may be seen later.
+    // A refused write must never become visible.
     assert_eq!(node.get(&format!("/kv/default/full-{written}")), None);
-    // Small writes are refused too; what is kept back is for deletes, votes and bounds.
-    let squeeze = disk.squeeze(LEAVE_BYTES, || refuses_small(node));
+    // Small writes are refused too. The reserve is for deletes, votes and bounds.
+    let squeeze = disk.squeeze(FREE_BYTES, || check_small_write_refused(node));
     let deleted = node.ask(&Request::delete("/kv/default/full-0"));
     assert!(
-        matches!(&deleted, Ok(answer) if answer.status == 204),
+        matches!(&deleted, Ok(response) if response.status == 204),
         "{}",
         shown(deleted)
     );
     assert_eq!(node.get("/kv/default/full-0"), None);
 
-    // A restart on the full disk serves what there is.
+    // After a restart on the full disk, the node serves its existing data.
     cluster.nodes[0].kill();
     cluster.nodes[0].launch(&Formation::Known);
     let node = &cluster.nodes[0];
@@ -117,23 +120,23 @@ fn a_full_disk_refuses_writes_serves_reads_and_recovers_when_there_is_room() {
         "reads on the full disk after a restart",
         READY_MAX,
         || match node.ask(&Request::get("/kv/default/full-1")) {
-            Ok(answer) if answer.status == 200 => Ok(()),
+            Ok(response) if response.status == 200 => Ok(()),
             other => Err(shown(other)),
         },
     );
-    disk.squeeze(LEAVE_BYTES, || refuses_small(node));
+    disk.squeeze(FREE_BYTES, || check_small_write_refused(node));
 
     for file in [ballast, squeeze] {
-        fs::remove_file(&file).expect("make room");
+        fs::remove_file(&file).expect("free disk space");
     }
-    wait::until("writes to be taken again", READY_MAX, || {
+    wait::until("writes to be accepted again", READY_MAX, || {
         match put(node, written) {
             Ok(204) => Ok(()),
             Ok(status) => Err(status.to_string()),
-            Err(wrong) => Err(wrong),
+            Err(error) => Err(error),
         }
     });
-    // And it notices the next time as well.
+    // The node also detects a second full disk.
     let full_again = fill(node, written + 1);
     for number in 1..full_again {
         let read = node.get(&format!("/kv/default/full-{number}"));

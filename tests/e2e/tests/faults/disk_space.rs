@@ -218,7 +218,7 @@ fn deleting_keys_frees_a_full_disk() {
 }
 
 #[test]
-fn a_full_disk_brings_the_collection_of_expired_values_forward() {
+fn full_disk_collects_expired_values_early() {
     let Some(disk) = Tmpfs::mount_or_skip(96) else {
         return;
     };

@@ -1,4 +1,4 @@
-//! Nodes die under load; nothing that was acknowledged is lost.
+//! Nodes crash under load, and no acknowledged write is lost.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use torc_e2e::workload::{Load, Mix, Seen, is_long, seed};
 use torc_e2e::{history, wait};
 
 /// After this long, a dead node must not make any request fail.
-const PATIENCE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 #[track_caller]
 fn assert_linearizable(seen: &Seen, cluster: &Cluster) {
@@ -17,9 +17,9 @@ fn assert_linearizable(seen: &Seen, cluster: &Cluster) {
         Ok(checked) => eprintln!("{checked:?}, {} requests failed", seen.failures_count),
         Err(violation) => {
             let path = cluster.folder().join("history.txt");
-            let kept = history::dump(&seen.operations, &path);
+            let dumped = history::dump(&seen.operations, &path);
             panic!(
-                "{violation}\nthe whole history: {} ({kept:?})",
+                "{violation}\nthe whole history: {} ({dumped:?})",
                 path.display()
             );
         }
@@ -49,24 +49,24 @@ fn wait_until_ns(load: &Load, end: u64) {
     });
 }
 
-/// How the third node goes away.
+/// The way in which the third node fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Away {
+enum Outage {
     Killed,
     Paused,
 }
 
 #[test]
-fn a_node_killed_under_load_fails_no_request_after_the_patience_and_catches_up() {
-    away_under_load(Away::Killed);
+fn killed_node_fails_no_request_after_detection_and_catches_up() {
+    run_outage_under_load(Outage::Killed);
 }
 
 #[test]
-fn a_node_paused_under_load_fails_no_request_after_the_patience_and_catches_up() {
-    away_under_load(Away::Paused);
+fn paused_node_fails_no_request_after_detection_and_catches_up() {
+    run_outage_under_load(Outage::Paused);
 }
 
-fn away_under_load(away: Away) {
+fn run_outage_under_load(outage: Outage) {
     let mut cluster = Cluster::start(3, Options::default());
     let survivors = cluster.addresses()[..2].to_vec();
     let mix = Mix {
@@ -80,25 +80,25 @@ fn away_under_load(away: Away) {
     let failed_before = load.failures_so_far();
     assert_eq!(
         failed_before, 0,
-        "requests failed while all nodes were well"
+        "requests failed while all nodes were healthy"
     );
 
-    let gone_ns = load.now_ns();
-    match away {
-        Away::Killed => cluster.nodes[2].kill(),
-        Away::Paused => cluster.nodes[2].pause(),
+    let outage_ns = load.now_ns();
+    match outage {
+        Outage::Killed => cluster.nodes[2].kill(),
+        Outage::Paused => cluster.nodes[2].pause(),
     }
-    let patient_ns = gone_ns + PATIENCE.as_nanos() as u64;
-    wait_until_ns(&load, patient_ns);
-    all_three_are_refused(&cluster.nodes[0]);
+    let grace_end_ns = outage_ns + GRACE_PERIOD.as_nanos() as u64;
+    wait_until_ns(&load, grace_end_ns);
+    assert_quorum_all_fails(&cluster.nodes[0]);
     wait_operations(&load, 500);
     for node in &cluster.nodes[..2] {
         node.wait_metric("torc_hints_waiting", &[], |waiting| waiting > 0.0);
     }
 
-    match away {
-        Away::Killed => cluster.nodes[2].start(&Formation::Known),
-        Away::Paused => cluster.nodes[2].resume(),
+    match outage {
+        Outage::Killed => cluster.nodes[2].start(&Formation::Known),
+        Outage::Paused => cluster.nodes[2].resume(),
     }
     for node in &cluster.nodes[..2] {
         node.wait_metric("torc_hints_waiting", &[], |waiting| waiting == 0.0);
@@ -106,29 +106,29 @@ fn away_under_load(away: Away) {
     wait_operations(&load, 200);
     let seen = load.finish_reading(&cluster.addresses());
     for node in &cluster.nodes[..2] {
-        the_books_balance(node);
+        assert_hint_counts_add_up(node);
     }
     let late: Vec<_> = seen
         .failures
         .iter()
-        .filter(|one| one.invoked_ns > patient_ns)
+        .filter(|failure| failure.invoked_ns > grace_end_ns)
         .collect();
     assert!(
         late.is_empty(),
-        "failed after the patience ({patient_ns} ns): {late:#?}"
+        "failed after the grace period ({grace_end_ns} ns): {late:#?}"
     );
     eprintln!(
-        "{} of {} failed within the patience",
+        "{} of {} failed within the grace period",
         seen.failures_count,
         seen.operations.len()
     );
     assert_linearizable(&seen, &cluster);
-    the_third_has_the_newest(&cluster, &mix);
+    assert_third_node_caught_up(&cluster, &mix);
 }
 
 /// Hints stored = delivered + dropped + waiting, on a node that was not restarted meanwhile.
 #[track_caller]
-fn the_books_balance(node: &Node) {
+fn assert_hint_counts_add_up(node: &Node) {
     let count = |name: &str| node.metric(name, &[]).map(Option::unwrap_or_default);
     wait::until(
         &format!("the hints of {} to add up", node.name),
@@ -149,7 +149,7 @@ fn the_books_balance(node: &Node) {
 }
 
 #[test]
-fn hints_survive_the_death_of_those_that_keep_them() {
+fn hints_survive_a_crash_of_their_holders() {
     let mut cluster = Cluster::start(3, Options::default());
     let target = |number: usize| format!("/kv/default/hinted-{number}");
     for number in 0..50 {
@@ -161,7 +161,7 @@ fn hints_survive_the_death_of_those_that_keep_them() {
         if number % 5 == 0 {
             let deleted = node.ask(&Request::delete(&target(number)));
             assert!(
-                matches!(&deleted, Ok(answer) if answer.status == 204),
+                matches!(&deleted, Ok(response) if response.status == 204),
                 "{}",
                 shown(deleted)
             );
@@ -169,8 +169,8 @@ fn hints_survive_the_death_of_those_that_keep_them() {
             node.put(&target(number), format!("new {number}"));
         }
     }
-    // A write is acknowledged before the replica that misses it is given up; only what is a hint by
-    // now can survive as one.
+    // A write is acknowledged before the coordinator gives up on the missing replica. Only hints that are already
+    // stored can survive the kill.
     for node in &cluster.nodes[..2] {
         node.wait_metric("torc_hints_waiting", &[], |waiting| waiting >= 25.0);
     }
@@ -183,8 +183,8 @@ fn hints_survive_the_death_of_those_that_keep_them() {
             &format!("the hint for {target}"),
             READY_MAX,
             || match cluster.nodes[2].get(&target) {
-                own if own == expected => Ok(()),
-                own => Err(format!("{own:?} instead of {expected:?}")),
+                local if local == expected => Ok(()),
+                local => Err(format!("{local:?} instead of {expected:?}")),
             },
         );
     }
@@ -194,52 +194,60 @@ fn hints_survive_the_death_of_those_that_keep_them() {
 }
 
 #[track_caller]
-fn all_three_are_refused(node: &Node) {
+fn assert_quorum_all_fails(node: &Node) {
     for request in [
         Request::put("/kv/default/all?w=all", "x"),
         Request::delete("/kv/default/all?w=all"),
         Request::get("/kv/default/all?r=all"),
     ] {
-        let asked = format!("{} with one node dead", request.method());
-        let answer = node
+        let context = format!("{} with one node dead", request.method());
+        let response = node
             .ask(&request)
-            .unwrap_or_else(|error| panic!("{asked}: {error}"));
-        assert_eq!(answer.status, 503, "{asked}: {}", answer.text());
-        let problem = answer
+            .unwrap_or_else(|error| panic!("{context}: {error}"));
+        assert_eq!(response.status, 503, "{context}: {}", response.text());
+        let problem = response
             .check_problem()
-            .unwrap_or_else(|wrong| panic!("{asked}: {wrong}"));
-        assert_eq!(problem["required"].as_u64(), Some(3), "{asked}: {problem}");
-        assert_eq!(problem["received"].as_u64(), Some(2), "{asked}: {problem}");
+            .unwrap_or_else(|error| panic!("{context}: {error}"));
+        assert_eq!(
+            problem["required"].as_u64(),
+            Some(3),
+            "{context}: {problem}"
+        );
+        assert_eq!(
+            problem["received"].as_u64(),
+            Some(2),
+            "{context}: {problem}"
+        );
         if request.method() != "GET" {
             let outcome = problem["outcome"].as_str().unwrap_or_default();
             assert!(
                 ["unknown", "not-written"].contains(&outcome),
-                "{asked}: {problem}"
+                "{context}: {problem}"
             );
         }
-        // What the node calls "not written" is not there.
+        // A write that is reported as "not-written" must not be visible.
         if request.method() == "PUT" && problem["outcome"] == "not-written" {
             assert_eq!(
                 node.get("/kv/default/all?r=quorum"),
                 None,
-                "{asked}: {problem}"
+                "{context}: {problem}"
             );
         }
     }
 }
 
-/// Asks only the node that was away.
+/// Checks that the third node's own replicas have the newest values.
 #[track_caller]
-fn the_third_has_the_newest(cluster: &Cluster, mix: &Mix) {
+fn assert_third_node_caught_up(cluster: &Cluster, mix: &Mix) {
     for key in mix.keys() {
         let newest = cluster.nodes[0].get(&format!("/kv/default/{key}?r=all"));
-        let own = cluster.nodes[2].get(&format!("/kv/default/{key}?r=one"));
-        assert_eq!(own, newest, "{key} on the node that came back");
+        let local = cluster.nodes[2].get(&format!("/kv/default/{key}?r=one"));
+        assert_eq!(local, newest, "{key} on the node that came back");
     }
 }
 
 #[test]
-fn every_acknowledged_write_survives_the_death_of_all_nodes() {
+fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     // Four rounds kill and reopen a store in each durability mode.
     let rounds = if is_long() { 100 } else { 4 };
     let mut cluster = Cluster::start(

@@ -1,5 +1,5 @@
-//! Puts and gets over all nodes with r = w = quorum are linearizable per key while nodes are killed
-//! and paused. `TORC_LONG=1` runs ten minutes each, `TORC_SECONDS` as long as it says.
+//! Puts and gets through all nodes with r = w = quorum are linearizable per key while nodes are killed and paused.
+//! Each test runs for ten minutes with `TORC_LONG=1`, or for `TORC_SECONDS`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ enum Fault {
     KillAll,
     Pause,
     PauseMajority,
-    StopInOrder,
+    GracefulStop,
 }
 
 const FAULTS: [Fault; 5] = [
@@ -23,11 +23,11 @@ const FAULTS: [Fault; 5] = [
     Fault::Pause,
     Fault::KillAll,
     Fault::PauseMajority,
-    Fault::StopInOrder,
+    Fault::GracefulStop,
 ];
 
-/// Lets the load run for a while; the faults need time to be felt.
-fn let_run(load: &Load, time: Duration) {
+/// Runs the load for a while, so that a fault can take effect.
+fn run_for(load: &Load, time: Duration) {
     let end = load.now_ns() + time.as_nanos() as u64;
     wait::until("time to pass", time + READY_MAX, || {
         if load.now_ns() >= end {
@@ -41,33 +41,33 @@ fn let_run(load: &Load, time: Duration) {
 fn inject(cluster: &mut Cluster, fault: Fault, load: &Load, random: &mut Random) {
     let victim = random.below(cluster.nodes.len());
     let other = (victim + 1) % cluster.nodes.len();
-    let while_down = Duration::from_millis(300 + random.below(4_000) as u64);
+    let downtime = Duration::from_millis(300 + random.below(4_000) as u64);
     match fault {
         Fault::Kill => {
             cluster.nodes[victim].kill();
-            let_run(load, while_down);
+            run_for(load, downtime);
             cluster.nodes[victim].start(&Formation::Known);
         }
         Fault::KillAll => {
             cluster.kill_all();
             cluster.restart_all();
         }
-        Fault::StopInOrder => {
+        Fault::GracefulStop => {
             cluster.nodes[victim].stop();
-            let_run(load, while_down / 2);
+            run_for(load, downtime / 2);
             cluster.nodes[victim].start(&Formation::Known);
         }
         Fault::Pause => {
             cluster.nodes[victim].pause();
-            let_run(load, while_down * 2);
+            run_for(load, downtime * 2);
             cluster.nodes[victim].resume();
         }
         Fault::PauseMajority => {
             cluster.nodes[victim].pause();
             cluster.nodes[other].pause();
-            let_run(load, while_down / 2);
+            run_for(load, downtime / 2);
             cluster.nodes[other].resume();
-            let_run(load, while_down / 2);
+            run_for(load, downtime / 2);
             cluster.nodes[victim].resume();
         }
     }
@@ -88,7 +88,7 @@ fn three_nodes_are_linearizable_while_they_are_killed_and_paused() {
 
 #[test]
 fn five_nodes_are_linearizable_while_they_are_killed_and_paused() {
-    // Here most requests reach a node that does not own the key.
+    // Here most requests reach a node that is not a replica of the key.
     run(5, "fsync", duration());
 }
 
@@ -112,19 +112,19 @@ fn run(nodes: usize, durability: &'static str, time: Duration) {
         ..Mix::default()
     };
     let load = Load::start(&cluster.addresses(), &mix, seed);
-    let_run(&load, Duration::from_secs(1));
+    run_for(&load, Duration::from_secs(1));
     let began = Instant::now();
     let mut injected: BTreeMap<Fault, u32> = BTreeMap::new();
     for number in 0.. {
-        // Each kind once, then as the dice fall.
-        let dice = FAULTS[random.below(FAULTS.len())];
-        let fault = FAULTS.get(number).copied().unwrap_or(dice);
+        // Each kind once, then at random.
+        let random_fault = FAULTS[random.below(FAULTS.len())];
+        let fault = FAULTS.get(number).copied().unwrap_or(random_fault);
         if number >= FAULTS.len() && began.elapsed() >= time {
             break;
         }
         inject(&mut cluster, fault, &load, &mut random);
         *injected.entry(fault).or_default() += 1;
-        let_run(&load, Duration::from_millis(500));
+        run_for(&load, Duration::from_millis(500));
     }
     cluster.wait_members(nodes);
     let seen = load.finish_reading(&cluster.addresses());
@@ -135,16 +135,16 @@ fn run(nodes: usize, durability: &'static str, time: Duration) {
     );
     assert!(
         seen.succeeded() > 1_000,
-        "too little was done to say anything: {}",
+        "too few successful operations for a meaningful check: {}",
         seen.succeeded()
     );
     match check(&seen.operations) {
         Ok(checked) => eprintln!("{checked:?}"),
         Err(violation) => {
             let path = cluster.folder().join("history.txt");
-            let kept = history::dump(&seen.operations, &path);
+            let dumped = history::dump(&seen.operations, &path);
             panic!(
-                "seed {seed}: {violation}\nthe whole history: {} ({kept:?})",
+                "seed {seed}: {violation}\nthe whole history: {} ({dumped:?})",
                 path.display()
             );
         }

@@ -1,4 +1,5 @@
-//! An operator's ordinary slips and shortcuts: a stray signal, a forgotten zone, a self-signed certificate, a stale context.
+//! Common operator mistakes and shortcuts: a stray signal, a missing zone, a self-signed certificate, a stale
+//! context.
 
 use std::process::Command;
 

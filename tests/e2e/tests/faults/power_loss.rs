@@ -1,10 +1,9 @@
-//! The power fails: what was acknowledged with `durability = fsync` is there afterwards, and a flipped bit
-//! is never served.
+//! Writes acknowledged with `durability = fsync` survive a power cut, and a flipped bit is never served.
 //!
-//! A node's every change of its disk goes through a journal (`shim/shim.c`). After a `kill -9`, its data
-//! folder is made anew as a power cut may have left it: without what no fsync covered, or with pieces of
-//! it. With `os` a node that lost what was not synced gets it back from the others before it counts.
-//! `TORC_LONG=1` cuts 300 times (30 with `os`) and flips more bits, `TORC_SEED` repeats a run's choices.
+//! All of a node's disk changes are journalled (`shim/shim.c`). After a `kill -9`, its data directory is rebuilt as a
+//! power cut could have left it: unsynced changes are lost, wholly or in part. With `os`, a node that lost unsynced
+//! writes recovers them from its peers before it counts towards quorums. `TORC_LONG=1` cuts the power 300 times (30
+//! with `os`) and flips more bits. `TORC_SEED` repeats a run's random choices.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,14 +18,14 @@ use torc_e2e::workload::{Load, Mix, Random, is_long, seed};
 use torc_e2e::{history, shim, wait};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A small memtable, so that tables are written, logs recycled and files removed between two cuts.
+/// A small memtable, so that SST files are written, WALs recycled and files deleted between two cuts.
 const CONFIG: &str = "[storage]\nwrite_buffer = \"1MiB\"\n";
 const LARGE_BYTES: usize = 48 * 1024;
-/// Large values of earlier cuts that are read after each one; all are read at the end.
-const OLD_READ: usize = 40;
+/// The number of large values from earlier cuts that are read after each cut. All are read at the end.
+const OLD_VALUES_SAMPLED: usize = 40;
 
-/// Values that are large enough to fill the memtable, known by their number.
-fn large(number: usize) -> Vec<u8> {
+/// Returns the large value with this number. These values fill the memtable.
+fn large_value(number: usize) -> Vec<u8> {
     let mut random = Random(number as u64);
     (0..LARGE_BYTES / 8)
         .flat_map(|_| random.next_u64().to_le_bytes())
@@ -48,10 +47,10 @@ fn one_node(name: &str) -> Cluster {
     cluster
 }
 
-/// Lets a node write its journal to this file.
-fn journalled(node: &mut Node, journal: &Path) {
+/// Makes a node journal its disk changes to this file.
+fn enable_journal(node: &mut Node, journal: &Path) {
     fs::create_dir(&node.data)
-        .unwrap_or_else(|error| panic!("make {}: {error}", node.data.display()));
+        .unwrap_or_else(|error| panic!("create {}: {error}", node.data.display()));
     let shown = |path: &Path| path.display().to_string();
     node.options.environment.extend([
         ("LD_PRELOAD".to_owned(), shown(shim::library())),
@@ -60,7 +59,7 @@ fn journalled(node: &mut Node, journal: &Path) {
     ]);
 }
 
-/// Waits until so many more operations have succeeded.
+/// Waits until `more` further operations have succeeded.
 fn wait_succeeded(load: &Load, more: usize, cut: u32) {
     let succeeded = || load.operations_so_far() - load.failures_so_far();
     let target = succeeded() + more;
@@ -78,8 +77,8 @@ fn every_acknowledged_write_survives_a_power_cut() {
     let (cuts_min, cuts_max) = if is_long() { (300, 300) } else { (10, 20) };
     let mut cluster = one_node("node-1");
     let journal = cluster.folder().join("journal");
-    journalled(&mut cluster.nodes[0], &journal);
-    let mut disk = Disk::of(&cluster.nodes[0].data).expect("an empty folder");
+    enable_journal(&mut cluster.nodes[0], &journal);
+    let mut disk = Disk::of(&cluster.nodes[0].data).expect("an empty directory");
     cluster.nodes[0].start(&Formation::Bootstrap);
 
     let mix = Mix {
@@ -92,7 +91,7 @@ fn every_acknowledged_write_survives_a_power_cut() {
         ..Mix::default()
     };
     let load = Load::start(&cluster.addresses(), &mix, seed);
-    let (mut lost, mut written, mut unwritten) = (Lost::default(), Vec::new(), 0);
+    let (mut lost, mut written, mut incomplete_journals) = (Lost::default(), Vec::new(), 0);
     let mut cuts = 0;
     // Not every cut finds unsynced data.
     while cuts < cuts_min || (lost.contents == 0 && cuts < cuts_max) {
@@ -105,15 +104,15 @@ fn every_acknowledged_write_survives_a_power_cut() {
             &cluster.nodes[0],
             disk,
             &journal,
-            &mut unwritten,
+            &mut incomplete_journals,
             &mut random,
         ));
-        disk = Disk::of(&cluster.nodes[0].data).expect("read the data folder");
+        disk = Disk::of(&cluster.nodes[0].data).expect("read the data directory");
         cluster.nodes[0].start(&Formation::Known);
-        // All that came since the last cut, and some of those that have survived one already.
+        // Reads all values written since the last cut, and a sample of the older ones.
         let before = written.len() - new;
-        let some = (0..OLD_READ.min(before)).map(|_| random.below(before));
-        let read = (before..written.len()).chain(some);
+        let sample = (0..OLD_VALUES_SAMPLED.min(before)).map(|_| random.below(before));
+        let read = (before..written.len()).chain(sample);
         read_large(
             &cluster.nodes[0],
             read,
@@ -129,25 +128,25 @@ fn every_acknowledged_write_survives_a_power_cut() {
         seen.operations.len(),
         seen.failures_count
     );
-    assert!(lost.contents > 0, "no cut took anything: {lost:?}");
-    // A kill seldom falls between a change and its entry; a change that the shim does not know is missed
-    // nearly every time.
+    assert!(lost.contents > 0, "no cut lost any data: {lost:?}");
+    // A kill rarely falls between a change and its journal entry, whereas a kind of change that the shim does not
+    // intercept would be missed nearly every time.
     assert!(
-        unwritten <= 2 + cuts / 20,
-        "the journal was incomplete at {unwritten} of {cuts} cuts"
+        incomplete_journals <= 2 + cuts / 20,
+        "the journal was incomplete at {incomplete_journals} of {cuts} cuts"
     );
     if let Err(violation) = check(&seen.operations) {
         let path = cluster.folder().join("history.txt");
-        let kept = history::dump(&seen.operations, &path);
+        let dumped = history::dump(&seen.operations, &path);
         panic!(
-            "TORC_SEED={seed}: {violation}\nthe whole history: {} ({kept:?})",
+            "TORC_SEED={seed}: {violation}\nthe whole history: {} ({dumped:?})",
             path.display()
         );
     }
 }
 
-/// Rewrites a node's mark as if its machine had been switched off and on since (docs/format.md).
-fn pretend_reboot(node: &Node) {
+/// Rewrites a node's `MARK` file as if its machine had rebooted (docs/format.md).
+fn simulate_reboot(node: &Node) {
     let path = node.data.join("MARK");
     let mut bytes = fs::read(&path).expect("read the mark");
     for slot in [0, 4096] {
@@ -159,8 +158,8 @@ fn pretend_reboot(node: &Node) {
     fs::write(&path, bytes).expect("write the mark");
 }
 
-/// What a node says the third member is: `member`, or `recovering`.
-fn standing_of_the_third(node: &Node) -> Result<String, String> {
+/// Returns the state of node-3 as this node sees it: `member` or `recovering`.
+fn third_node_state(node: &Node) -> Result<String, String> {
     let ring = node.ask_admin(&Request::get("/ring"))?.json();
     let members = ring["members"].as_array().cloned().unwrap_or_default();
     let third = members.iter().find(|member| member["name"] == "node-3");
@@ -169,7 +168,7 @@ fn standing_of_the_third(node: &Node) -> Result<String, String> {
 }
 
 #[test]
-fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
+fn node_recovers_unsynced_writes_before_joining_quorums() {
     let seed = seed();
     let mut random = Random(seed);
     let cuts = if is_long() { 30 } else { 3 };
@@ -184,8 +183,8 @@ fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
         cluster.add_in(&name, &data);
     }
     let journal = cluster.folder().join("journal");
-    journalled(&mut cluster.nodes[2], &journal);
-    let mut disk = Disk::of(&cluster.nodes[2].data).expect("an empty folder");
+    enable_journal(&mut cluster.nodes[2], &journal);
+    let mut disk = Disk::of(&cluster.nodes[2].data).expect("an empty directory");
     let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
     cluster.form(&peers);
 
@@ -199,7 +198,7 @@ fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
         ..Mix::default()
     };
     let load = Load::start(&cluster.addresses(), &mix, seed);
-    let (mut lost, mut unwritten) = (Lost::default(), 0);
+    let (mut lost, mut incomplete_journals) = (Lost::default(), 0);
     for cut in 1..=cuts {
         wait_succeeded(&load, 300, cut);
         let before = cluster.nodes[2].log().len();
@@ -208,26 +207,26 @@ fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
             &cluster.nodes[2],
             disk,
             &journal,
-            &mut unwritten,
+            &mut incomplete_journals,
             &mut random,
         ));
-        disk = Disk::of(&cluster.nodes[2].data).expect("read the data folder");
+        disk = Disk::of(&cluster.nodes[2].data).expect("read the data directory");
         cluster.nodes[2].start(&Formation::Known);
-        wait::until("the node to count again", READY_MAX, || {
+        wait::until("the node to count towards quorums again", READY_MAX, || {
             for node in &cluster.nodes {
-                let standing = standing_of_the_third(node)?;
-                if standing != "member" {
-                    return Err(format!("{} says {standing}", node.name));
+                let state = third_node_state(node)?;
+                if state != "member" {
+                    return Err(format!("{} reports {state}", node.name));
                 }
             }
-            let said = cluster.nodes[2].log_since(before);
-            let recovered = said.contains("recovered all possibly lost writes");
-            recovered.then_some(()).ok_or(said)
+            let output = cluster.nodes[2].log_since(before);
+            let recovered = output.contains("recovered all possibly lost writes");
+            recovered.then_some(()).ok_or(output)
         });
-        let said = cluster.nodes[2].log_since(before);
+        let output = cluster.nodes[2].log_since(before);
         assert!(
-            said.contains("recovering possibly lost writes"),
-            "TORC_SEED={seed}, cut {cut}: it counted at once: {said}"
+            output.contains("recovering possibly lost writes"),
+            "TORC_SEED={seed}, cut {cut}: the node skipped recovery: {output}"
         );
     }
     let seen = load.finish_reading(&cluster.addresses());
@@ -236,12 +235,12 @@ fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
         seen.operations.len(),
         seen.failures_count
     );
-    assert!(lost.contents > 0, "no cut took anything: {lost:?}");
+    assert!(lost.contents > 0, "no cut lost any data: {lost:?}");
     if let Err(violation) = check(&seen.operations) {
         let path = cluster.folder().join("history.txt");
-        let kept = history::dump(&seen.operations, &path);
+        let dumped = history::dump(&seen.operations, &path);
         panic!(
-            "TORC_SEED={seed}: {violation}\nthe whole history: {} ({kept:?})",
+            "TORC_SEED={seed}: {violation}\nthe whole history: {} ({dumped:?})",
             path.display()
         );
     }
@@ -250,109 +249,111 @@ fn a_node_that_lost_what_was_not_synced_gets_it_back_before_it_counts() {
 fn write_large(node: &Node, written: &mut Vec<usize>, count: usize) {
     for _ in 0..count {
         let number = written.len();
-        node.put(&target(number), large(number));
+        node.put(&target(number), large_value(number));
         written.push(number);
     }
 }
 
-/// These acknowledged values must be there.
+/// Asserts that these acknowledged values are intact.
 fn read_large(node: &Node, numbers: impl Iterator<Item = usize>, when: &str) {
     for number in numbers {
         assert!(
-            node.get(&target(number)) == Some(large(number)),
+            node.get(&target(number)) == Some(large_value(number)),
             "{when}: the acknowledged value {number} is lost or wrong"
         );
     }
 }
 
-/// Makes the data folder of a dead node as a power cut may have left it; counts in `unwritten` when the
-/// journal lacked the change that was under way.
+/// Rebuilds a dead node's data directory as a power cut could have left it. Increments `incomplete_journals` if the
+/// journal lacked the change in progress.
 fn cut_power(
     node: &Node,
     mut disk: Disk,
     journal: &Path,
-    unwritten: &mut u32,
+    incomplete_journals: &mut u32,
     random: &mut Random,
 ) -> Lost {
     let entries =
         powercut::read(journal).unwrap_or_else(|error| panic!("read the journal: {error}"));
     disk.follow(&entries);
-    // The journal must tell everything, or the cut would be of another disk than the node's. One change,
-    // of two names at most, may have been under way: made, and its entry not yet written. Nobody was told.
-    let mut whole = disk.clone();
-    whole.settle();
-    let differences = whole.differences(&node.data).expect("read the data folder");
+    // The journal must be complete, or the simulated disk would differ from the node's. The exception is one change
+    // in progress, which affects at most two names: applied, but not yet journalled or acknowledged.
+    let mut settled = disk.clone();
+    settled.settle();
+    let differences = settled
+        .differences(&node.data)
+        .expect("read the data directory");
     assert!(
         differences.len() <= 2,
         "the shim has missed changes: {differences:#?}"
     );
-    *unwritten += u32::from(!differences.is_empty());
+    *incomplete_journals += u32::from(!differences.is_empty());
     let lost = disk.cut(random);
-    fs::remove_dir_all(&node.data).expect("remove the data folder");
-    disk.write_to(&node.data).expect("write the data folder");
-    pretend_reboot(node);
+    fs::remove_dir_all(&node.data).expect("remove the data directory");
+    disk.write_to(&node.data).expect("write the data directory");
+    simulate_reboot(node);
     fs::remove_file(journal).expect("remove the journal");
     lost
 }
 
-/// A kind of file, and how to know one.
+/// A kind of storage file, and a predicate for its name.
 #[derive(Debug, Clone, Copy)]
-struct Kind {
+struct FileKind {
     name: &'static str,
-    is_it: fn(&str) -> bool,
-    /// Only the first so many bytes are damaged.
-    within: usize,
-    /// Whether each bit of those is one that somebody relies on.
-    must_be_noticed: bool,
+    matches_name: fn(&str) -> bool,
+    /// Only this many leading bytes are candidates for damage.
+    prefix_bytes: usize,
+    /// Whether damage to any of those bytes must be detected.
+    must_be_detected: bool,
 }
 
-/// Of the newest log, the beginning is written and acknowledged for certain; behind it there may be what a
-/// recycled file held before. Nobody reads the other logs any more.
-const LOG_BYTES: usize = 16 * 1024;
+/// The start of the newest WAL is certain to hold acknowledged writes. The rest may be stale data of a recycled file.
+/// Older WALs are no longer read.
+const WAL_PREFIX_BYTES: usize = 16 * 1024;
 
-fn chosen<'a>(kind: Kind, of_kind: &'a [PathBuf], random: &mut Random) -> &'a PathBuf {
-    match of_kind.last() {
-        Some(newest) if kind.name == "log" => newest,
-        _ => &of_kind[random.below(of_kind.len())],
+fn choose_file<'a>(kind: FileKind, candidates: &'a [PathBuf], random: &mut Random) -> &'a PathBuf {
+    match candidates.last() {
+        Some(newest) if kind.name == "WAL" => newest,
+        _ => &candidates[random.below(candidates.len())],
     }
 }
 
-const KINDS: [Kind; 6] = [
-    Kind {
+const FILE_KINDS: [FileKind; 6] = [
+    FileKind {
         name: "blob file",
-        is_it: |name| has_extension(name, "blob"),
-        within: usize::MAX,
-        must_be_noticed: false,
+        matches_name: |name| has_extension(name, "blob"),
+        prefix_bytes: usize::MAX,
+        must_be_detected: false,
     },
-    Kind {
-        name: "table",
-        is_it: |name| has_extension(name, "sst"),
-        within: usize::MAX,
-        must_be_noticed: false,
+    FileKind {
+        name: "SST file",
+        matches_name: |name| has_extension(name, "sst"),
+        prefix_bytes: usize::MAX,
+        must_be_detected: false,
     },
-    Kind {
-        name: "log",
-        is_it: |name| has_extension(name, "log"),
-        within: LOG_BYTES,
-        must_be_noticed: true,
+    FileKind {
+        name: "WAL",
+        matches_name: |name| has_extension(name, "log"),
+        prefix_bytes: WAL_PREFIX_BYTES,
+        must_be_detected: true,
     },
-    Kind {
+    FileKind {
         name: "manifest",
-        is_it: |name| name.starts_with("MANIFEST"),
-        within: usize::MAX,
-        must_be_noticed: false,
+        matches_name: |name| name.starts_with("MANIFEST"),
+        prefix_bytes: usize::MAX,
+        must_be_detected: false,
     },
-    Kind {
+    FileKind {
         name: "current",
-        is_it: |name| name == "CURRENT",
-        within: usize::MAX,
-        must_be_noticed: true,
+        matches_name: |name| name == "CURRENT",
+        prefix_bytes: usize::MAX,
+        must_be_detected: true,
     },
-    Kind {
+    FileKind {
         name: "options",
-        is_it: |name| name.starts_with("OPTIONS"),
-        within: usize::MAX,
-        must_be_noticed: false,
+        matches_name: |name| name.starts_with("OPTIONS"),
+        prefix_bytes: usize::MAX,
+        must_be_detected: false,
     },
 ];
 
@@ -362,9 +363,9 @@ fn has_extension(name: &str, wanted: &str) -> bool {
         .is_some_and(|found| found == wanted)
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
+fn files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).expect("read a folder") {
+    for entry in fs::read_dir(directory).expect("read a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             found.extend(files(&path));
@@ -379,19 +380,19 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 fn copy(from: &Path, to: &Path) {
     for file in files(from) {
         let path = to.join(file.strip_prefix(from).expect("inside"));
-        fs::create_dir_all(path.parent().expect("a folder")).expect("make a folder");
+        fs::create_dir_all(path.parent().expect("a directory")).expect("create a directory");
         fs::copy(&file, &path).expect("copy a file");
     }
 }
 
-/// What a node made of a flipped bit.
+/// A node's reaction to a flipped bit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reaction {
     /// It did not start.
-    Refused,
-    /// It started, and answered with an error where it could not know.
-    Partly,
-    /// The bit stood where nothing is read from; every value was right.
+    StartRefused,
+    /// It started, and returned errors for some reads.
+    ReadErrors,
+    /// The bit is in data that is never read, and every value was correct.
     Harmless,
 }
 
@@ -403,13 +404,13 @@ fn a_flipped_bit_in_any_file_is_noticed_or_harmless_and_never_served() {
     let mut cluster = one_node("node-1");
     cluster.nodes[0].start(&Formation::Bootstrap);
     let mut written = Vec::new();
-    // More than a memtable, so that there are tables, and a rest that is in the log alone.
+    // More than one memtable, so that some values are in SST files and the rest only in the WAL.
     write_large(&cluster.nodes[0], &mut written, 50);
     cluster.nodes[0].kill();
     let image = cluster.folder().join("image");
     copy(&cluster.nodes[0].data, &image);
-    for kind in KINDS {
-        let of_kind: Vec<PathBuf> = files(&image)
+    for kind in FILE_KINDS {
+        let candidates: Vec<PathBuf> = files(&image)
             .into_iter()
             .filter(|file| {
                 let name = file
@@ -417,20 +418,25 @@ fn a_flipped_bit_in_any_file_is_noticed_or_harmless_and_never_served() {
                     .unwrap_or_default()
                     .to_string_lossy()
                     .into_owned();
-                (kind.is_it)(&name) && fs::metadata(file).is_ok_and(|known| known.len() > 0)
+                (kind.matches_name)(&name)
+                    && fs::metadata(file).is_ok_and(|metadata| metadata.len() > 0)
             })
             .collect();
-        assert!(!of_kind.is_empty(), "there is no {} to damage", kind.name);
+        assert!(
+            !candidates.is_empty(),
+            "there is no {} to damage",
+            kind.name
+        );
         let mut reactions: BTreeMap<Reaction, u32> = BTreeMap::new();
         for _ in 0..flips_each {
             let node = &mut cluster.nodes[0];
-            fs::remove_dir_all(&node.data).expect("remove the data folder");
+            fs::remove_dir_all(&node.data).expect("remove the data directory");
             copy(&image, &node.data);
-            let file = chosen(kind, &of_kind, &mut random);
+            let file = choose_file(kind, &candidates, &mut random);
             let damaged = node.data.join(file.strip_prefix(&image).expect("inside"));
             let mut bytes = fs::read(&damaged).expect("read a file");
-            let among = bytes.len().min(kind.within);
-            let (at, bit) = (random.below(among), random.below(8));
+            let range_bytes = bytes.len().min(kind.prefix_bytes);
+            let (at, bit) = (random.below(range_bytes), random.below(8));
             bytes[at] ^= 1 << bit;
             fs::write(&damaged, bytes).expect("write a file");
             let what = format!(
@@ -438,15 +444,15 @@ fn a_flipped_bit_in_any_file_is_noticed_or_harmless_and_never_served() {
                 damaged.display()
             );
             let reaction = reaction(node, &written, &what);
-            let is_noticed = reaction != Reaction::Harmless;
-            assert!(is_noticed || !kind.must_be_noticed, "{what}: not noticed");
+            let is_detected = reaction != Reaction::Harmless;
+            assert!(is_detected || !kind.must_be_detected, "{what}: not noticed");
             *reactions.entry(reaction).or_default() += 1;
         }
         eprintln!("{}: {reactions:?}", kind.name);
     }
 }
 
-/// Starts a node on a damaged folder and reads everything that it will give.
+/// Starts a node on a damaged directory, and tries to read every value.
 fn reaction(node: &mut Node, written: &[usize], what: &str) -> Reaction {
     let before = node.log().len();
     node.launch(&Formation::Known);
@@ -455,29 +461,29 @@ fn reaction(node: &mut Node, written: &[usize], what: &str) -> Reaction {
             return Ok(false);
         }
         match node.ask(&Request::get("/health/ready")) {
-            Ok(answer) if answer.status == 200 => Ok(true),
+            Ok(response) if response.status == 200 => Ok(true),
             other => Err(shown(other)),
         }
     });
     if !started {
         let status = node.wait_exit(READY_MAX);
-        let said = node.log_since(before);
-        assert!(!status.success(), "{what}: ended with success: {said}");
-        assert!(!said.contains("panicked"), "{what}: {said}");
-        return Reaction::Refused;
+        let output = node.log_since(before);
+        assert!(!status.success(), "{what}: exited successfully: {output}");
+        assert!(!output.contains("panicked"), "{what}: {output}");
+        return Reaction::StartRefused;
     }
     let mut reaction = Reaction::Harmless;
     for number in written {
         match node.ask(&Request::get(&target(*number))) {
-            Ok(answer) if answer.status == 200 => {
+            Ok(response) if response.status == 200 => {
                 assert!(
-                    answer.body == large(*number),
+                    response.body == large_value(*number),
                     "{what}: a wrong value was served for {number}"
                 );
             }
-            Ok(answer) if answer.status >= 500 => reaction = Reaction::Partly,
-            // A node that ends when it meets damage has not served it either.
-            Err(_) => reaction = Reaction::Partly,
+            Ok(response) if response.status >= 500 => reaction = Reaction::ReadErrors,
+            // A node that exits on finding corruption has not served it either.
+            Err(_) => reaction = Reaction::ReadErrors,
             other => panic!("{what}: value {number}: {}", shown(other)),
         }
         if node.has_ended() {

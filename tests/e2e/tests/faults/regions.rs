@@ -54,7 +54,7 @@ fn wait_for_progress(loads: &[Load]) {
 }
 
 #[track_caller]
-fn assert_flawless(seen: &Seen) {
+fn assert_linearizable_without_failures(seen: &Seen) {
     assert!(seen.failures.is_empty(), "{:#?}", seen.failures);
     if let Err(violation) = check(&seen.operations) {
         panic!("{violation}");
@@ -147,7 +147,7 @@ fn both_sides_of_a_cut_serve_and_then_converge() {
     }
     for (seen, reader) in histories.iter_mut().zip([&nodes[3], &nodes[0]]) {
         seen.read_afterwards(reader, "default");
-        assert_flawless(seen);
+        assert_linearizable_without_failures(seen);
     }
 }
 
@@ -177,7 +177,7 @@ fn a_region_is_added_and_the_first_is_removed_under_load() {
     }
     regions.cluster.wait_members(3);
     for load in loads {
-        assert_flawless(&load.finish_reading(&regions.addresses("us")[..1]));
+        assert_linearizable_without_failures(&load.finish_reading(&regions.addresses("us")[..1]));
     }
     in_parallel(100, |number| {
         let found = regions.cluster.nodes[3 + number % 3].get(&cold(number));
@@ -251,7 +251,7 @@ mod exclusive {
         }
         for (seen, reader) in histories.iter_mut().zip([&nodes[3], &nodes[0]]) {
             seen.read_afterwards(reader, "default");
-            assert_flawless(seen);
+            assert_linearizable_without_failures(seen);
         }
         for (node, start) in nodes.iter().zip(log_starts) {
             let log = node.log_since(start);

@@ -1,9 +1,9 @@
-//! Chaos: a cluster of processes under load while nodes die, stop, lose links, run out of disk, and see
-//! their clocks jump; the recorded history is checked.
+//! Chaos tests: under load, nodes crash, pause, lose links, run out of disk space and see their clocks jump. The
+//! recorded history is then checked.
 //!
-//! `make chaos` gives it `CHAOS_SECONDS` (default 120, divided between the two networks) and `CHAOS_SEED`;
-//! the tests alone take a short form of it. One cluster lives in network namespaces, whose kernel cuts the
-//! links; the other one on loopback behind proxies that also delay, lose, double and reorder datagrams.
+//! `make chaos` sets `CHAOS_SECONDS` (default 120, divided between the two networks) and `CHAOS_SEED`. Without them,
+//! the tests run a short form. One cluster runs in network namespaces, where the kernel cuts the links. The other
+//! runs on loopback, behind proxies that also delay, drop, duplicate and reorder datagrams.
 
 mod faults;
 mod net;
@@ -21,33 +21,33 @@ use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::workload::{Load, Mix, Random, Seen};
 use torc_e2e::{history, netns, wait};
 
-use self::faults::{Fault, ORDINARY, inject};
+use self::faults::{ALL_FAULTS, Fault, inject};
 use self::net::{Net, place_behind_proxies, place_in_namespaces};
 
 const DISK_MEBIBYTES: u32 = 256;
 /// A small memtable and reserve, so that the small disk holds a store and can be filled.
 const CONFIG: &str = "[storage]\nwrite_buffer = \"4MiB\"\nreserve = \"24MiB\"\n";
-/// Longer than all that may be under way when the faults end: hints, backoffs, clocks that settle.
-const SETTLED_MAX: Duration = Duration::from_secs(90);
+/// Timeout for recovery after the last fault: hint delivery, backoffs and clock corrections.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A cluster, what can be done to it, and the load on it.
-struct World {
+/// A cluster, its fault injectors and its load.
+struct Scenario {
     cluster: Cluster,
     net: Net,
     clocks: Vec<Clock>,
-    /// The last node's, where mounting is allowed.
+    /// The last node's disk, if mounting is allowed.
     disk: Option<Tmpfs>,
     load: Option<Load>,
     random: Random,
 }
 
-impl World {
+impl Scenario {
     fn load(&self) -> &Load {
         self.load.as_ref().expect("the load runs until the end")
     }
 
-    /// Lets the load go on for a while: faults take time to be felt.
-    fn let_run(&self, time: Duration) {
+    /// Runs the load for a while, so that a fault can take effect.
+    fn run_for(&self, time: Duration) {
         let end = self.load().now_ns() + time.as_nanos() as u64;
         wait::until("time to pass", time + READY_MAX, || {
             if self.load().now_ns() >= end {
@@ -58,19 +58,19 @@ impl World {
         });
     }
 
-    fn some_time(&mut self, from_ms: u64, to_ms: u64) -> Duration {
+    fn random_duration(&mut self, from_ms: u64, to_ms: u64) -> Duration {
         Duration::from_millis(from_ms + self.random.below((to_ms - from_ms) as usize) as u64)
     }
 }
 
 #[test]
 fn a_cluster_in_network_namespaces_keeps_its_promises_through_chaos() {
-    if let Err(why) = netns::available() {
-        torc_e2e::skip(why);
+    if let Err(reason) = netns::available() {
+        torc_e2e::skip(reason);
         return;
     }
     let (seed, time) = settings();
-    let network = Netns::lay(3).unwrap_or_else(|error| panic!("lay the network: {error}"));
+    let network = Netns::lay(3).unwrap_or_else(|error| panic!("create the network: {error}"));
     run("namespaces", Net::Namespaces(network), "fsync", seed, time);
 }
 
@@ -80,7 +80,7 @@ fn a_cluster_behind_bad_links_keeps_its_promises_through_chaos() {
     run("proxies", Net::Proxies(None), "os", seed, time);
 }
 
-/// The seed (`CHAOS_SEED`, else `TORC_SEED`), and for how long each network has its faults.
+/// Returns the seed (`CHAOS_SEED`, else `TORC_SEED`) and the duration of the faults on each network.
 fn settings() -> (u64, Duration) {
     let number = |name: &str| -> Option<u64> { std::env::var(name).ok()?.parse().ok() };
     let seed = number("CHAOS_SEED").unwrap_or_else(torc_e2e::workload::seed);
@@ -88,7 +88,7 @@ fn settings() -> (u64, Duration) {
     (seed, Duration::from_secs(seconds))
 }
 
-fn start(net: Net, durability: &'static str, seed: u64) -> World {
+fn start(net: Net, durability: &'static str, seed: u64) -> Scenario {
     let mut cluster = Cluster::empty(Options {
         durability,
         config: Some(CONFIG.to_owned()),
@@ -105,7 +105,7 @@ fn start(net: Net, durability: &'static str, seed: u64) -> World {
     let clocks: Vec<Clock> = (1..=3)
         .map(|number| {
             let path = cluster.folder().join(format!("clock-{number}"));
-            Clock::in_file(path).unwrap_or_else(|error| panic!("make a clock: {error}"))
+            Clock::in_file(path).unwrap_or_else(|error| panic!("create a clock: {error}"))
         })
         .collect();
     for (node, clock) in cluster.nodes.iter_mut().zip(&clocks) {
@@ -117,7 +117,7 @@ fn start(net: Net, durability: &'static str, seed: u64) -> World {
     };
     let peers = net.peers(&cluster);
     cluster.form(&peers);
-    World {
+    Scenario {
         cluster,
         net,
         clocks,
@@ -132,7 +132,7 @@ fn run(name: &str, net: Net, durability: &'static str, seed: u64, time: Duration
         "chaos in {name}: CHAOS_SEED={seed}, {} s of faults",
         time.as_secs()
     );
-    let mut world = start(net, durability, seed);
+    let mut scenario = start(net, durability, seed);
     let mix = Mix {
         clients: 10,
         operations_max: usize::MAX,
@@ -144,32 +144,32 @@ fn run(name: &str, net: Net, durability: &'static str, seed: u64, time: Duration
         one_clock: false,
         ..Mix::default()
     };
-    let addresses = world.cluster.addresses();
-    world.load = Some(Load::start(&addresses, &mix, seed));
-    world.let_run(Duration::from_secs(1));
+    let addresses = scenario.cluster.addresses();
+    scenario.load = Some(Load::start(&addresses, &mix, seed));
+    scenario.run_for(Duration::from_secs(1));
     let mut injected: BTreeMap<Fault, u32> = BTreeMap::new();
     let began = Instant::now();
     for number in 0.. {
-        if began.elapsed() >= time && number >= ORDINARY.len() {
+        if began.elapsed() >= time && number >= ALL_FAULTS.len() {
             break;
         }
-        // Each kind once, then as the dice fall.
-        let dice = ORDINARY[world.random.below(ORDINARY.len())];
-        let fault = ORDINARY.get(number).copied().unwrap_or(dice);
-        if inject(&mut world, fault) {
+        // Each kind once, then at random.
+        let random_fault = ALL_FAULTS[scenario.random.below(ALL_FAULTS.len())];
+        let fault = ALL_FAULTS.get(number).copied().unwrap_or(random_fault);
+        if inject(&mut scenario, fault) {
             *injected.entry(fault).or_default() += 1;
         }
-        world.let_run(Duration::from_millis(400));
+        scenario.run_for(Duration::from_millis(400));
     }
-    settle(&world);
-    the_books_balance_once_more(&mut world);
-    let load = world.load.take().expect("the load runs until the end");
+    settle(&scenario);
+    assert_hint_counts_add_up(&mut scenario);
+    let load = scenario.load.take().expect("the load runs until the end");
     let seen = load.finish_reading(&addresses);
-    converge(&world, &mix);
-    let checked = verdict(&world, &seen, seed);
+    wait_for_convergence(&scenario, &mix);
+    let checked = check_history(&scenario, &seen, seed);
     eprintln!("chaos in {name}, CHAOS_SEED={seed}:");
     eprintln!("  faults      {injected:?}");
-    if let Net::Proxies(Some(network)) = &world.net {
+    if let Net::Proxies(Some(network)) = &scenario.net {
         eprintln!("  datagrams   {:?}", Network::passed(network));
     }
     eprintln!(
@@ -184,13 +184,13 @@ fn run(name: &str, net: Net, durability: &'static str, seed: u64, time: Duration
     );
 }
 
-/// After the faults: everybody is back, in time, and all hints are delivered.
-fn settle(world: &World) {
-    let size = world.cluster.nodes.len();
-    world.cluster.wait_members(size);
-    for node in &world.cluster.nodes {
+/// Waits until all nodes are back and all hints are delivered.
+fn settle(scenario: &Scenario) {
+    let size = scenario.cluster.nodes.len();
+    scenario.cluster.wait_members(size);
+    for node in &scenario.cluster.nodes {
         let what = format!("the hints of {} to be delivered", node.name);
-        wait::until(&what, SETTLED_MAX, || match waiting(node) {
+        wait::until(&what, SETTLE_TIMEOUT, || match waiting(node) {
             Ok(0.0) => Ok(()),
             Ok(some) => Err(format!("{some} waiting")),
             Err(error) => Err(error),
@@ -203,8 +203,8 @@ fn waiting(node: &Node) -> Result<f64, String> {
     Ok(value.unwrap_or_default())
 }
 
-/// What a node says of its hints since it started: stored, delivered, dropped, waiting.
-fn books(node: &Node) -> Result<[f64; 4], String> {
+/// Returns a node's hint counts since its start: stored, delivered, dropped and waiting.
+fn hint_counts(node: &Node) -> Result<[f64; 4], String> {
     let names = [
         "torc_hints_stored_total",
         "torc_hints_delivered_total",
@@ -218,23 +218,23 @@ fn books(node: &Node) -> Result<[f64; 4], String> {
     Ok(values)
 }
 
-/// Counters begin again with each start of a node, so the books of the chaos itself cannot be added up.
-/// One more node is killed and comes back, and those of the others must: stored = delivered + dropped +
-/// waiting, from a state in which nothing waited.
-fn the_books_balance_once_more(world: &mut World) {
-    let before: Vec<[f64; 4]> = world.cluster.nodes[..2]
+/// Checks that stored = delivered + dropped + waiting hints. Counters reset at each restart, so those of the chaos
+/// phase cannot be used. Instead, starting with no waiting hints, this kills and restarts one more node and checks
+/// the counters of the others.
+fn assert_hint_counts_add_up(scenario: &mut Scenario) {
+    let before: Vec<[f64; 4]> = scenario.cluster.nodes[..2]
         .iter()
-        .map(|node| books(node).unwrap_or_else(|error| panic!("{}: {error}", node.name)))
+        .map(|node| hint_counts(node).unwrap_or_else(|error| panic!("{}: {error}", node.name)))
         .collect();
-    world.cluster.nodes[2].kill();
-    world.let_run(Duration::from_secs(3));
-    world.cluster.nodes[2].start(&torc_e2e::cluster::Formation::Known);
-    settle(world);
+    scenario.cluster.nodes[2].kill();
+    scenario.run_for(Duration::from_secs(3));
+    scenario.cluster.nodes[2].start(&torc_e2e::cluster::Formation::Known);
+    settle(scenario);
     let mut stored_by_all = 0.0;
-    for (node, before) in world.cluster.nodes.iter().zip(before) {
+    for (node, before) in scenario.cluster.nodes.iter().zip(before) {
         let what = format!("the hints of {} to add up", node.name);
         stored_by_all += wait::until(&what, READY_MAX, || {
-            let now = books(node)?;
+            let now = hint_counts(node)?;
             let [stored, delivered, dropped, waiting] =
                 [0, 1, 2, 3].map(|at: usize| now[at] - before[at]);
             if (stored - delivered - dropped - waiting).abs() < 0.5 {
@@ -247,27 +247,27 @@ fn the_books_balance_once_more(world: &mut World) {
     }
     assert!(
         stored_by_all > 0.0,
-        "a node was dead under load, and nobody kept a hint for it"
+        "a node was dead under load, but no hint was stored for it"
     );
 }
 
-/// Every owner's own copy of every key is the same.
-fn converge(world: &World, mix: &Mix) {
+/// Waits until all replicas of every key agree.
+fn wait_for_convergence(scenario: &Scenario, mix: &Mix) {
     for key in mix.keys() {
-        let what = format!("all copies of {key} to be the same");
-        wait::until(&what, SETTLED_MAX, || {
+        let what = format!("all replicas of {key} to agree");
+        wait::until(&what, SETTLE_TIMEOUT, || {
             let read = |node: &Node, r: &str| {
-                let answer = node.ask(&Request::get(&format!("/kv/default/{key}?r={r}")))?;
-                match answer.status {
-                    200 | 404 => Ok((answer.status, answer.body)),
+                let response = node.ask(&Request::get(&format!("/kv/default/{key}?r={r}")))?;
+                match response.status {
+                    200 | 404 => Ok((response.status, response.body)),
                     status => Err(format!("{status} from {}", node.name)),
                 }
             };
-            let newest = read(&world.cluster.nodes[0], "all")?;
-            for node in &world.cluster.nodes {
-                let own = read(node, "one")?;
-                if own != newest {
-                    return Err(format!("{own:?} on {}, {newest:?} of all", node.name));
+            let newest = read(&scenario.cluster.nodes[0], "all")?;
+            for node in &scenario.cluster.nodes {
+                let local = read(node, "one")?;
+                if local != newest {
+                    return Err(format!("{local:?} on {}, {newest:?} with r=all", node.name));
                 }
             }
             Ok(())
@@ -275,19 +275,19 @@ fn converge(world: &World, mix: &Mix) {
     }
 }
 
-fn verdict(world: &World, seen: &Seen, seed: u64) -> Checked {
+fn check_history(scenario: &Scenario, seen: &Seen, seed: u64) -> Checked {
     assert!(
         seen.succeeded() > 500,
-        "too little was done to say anything: {} operations succeeded",
+        "too few successful operations for a meaningful check: {}",
         seen.succeeded()
     );
     match check(&seen.operations) {
         Ok(checked) => checked,
         Err(violation) => {
-            let path = world.cluster.folder().join("history.txt");
-            let kept = history::dump(&seen.operations, &path);
+            let path = scenario.cluster.folder().join("history.txt");
+            let dumped = history::dump(&seen.operations, &path);
             panic!(
-                "CHAOS_SEED={seed}: {violation}\nthe whole history: {} ({kept:?})",
+                "CHAOS_SEED={seed}: {violation}\nthe whole history: {} ({dumped:?})",
                 path.display()
             );
         }

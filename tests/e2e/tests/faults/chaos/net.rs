@@ -1,4 +1,4 @@
-//! The two networks under a cluster, and how their links are cut.
+//! The two kinds of network for a chaos test, and their link faults.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ const PEER_PORT: u16 = 7081;
 const HTTP_PORT: u16 = 8081;
 const ADMIN_PORT: u16 = 9081;
 
-/// Between the nodes of a cluster.
+/// The network between a cluster's nodes.
 pub(crate) enum Net {
     /// Each node in a namespace of its own.
     Namespaces(Netns),
@@ -18,8 +18,8 @@ pub(crate) enum Net {
     Proxies(Option<Network>),
 }
 
-/// What is usual behind the proxies: enough for datagrams to overtake each other.
-const USUAL: Link = Link {
+/// The baseline faults of the proxies, which are enough to reorder datagrams.
+const BASELINE: Link = Link {
     cut: false,
     lost: 2,
     doubled: 2,
@@ -34,7 +34,7 @@ pub(crate) fn place_in_namespaces(cluster: &mut Cluster, network: Netns) -> Net 
         node.peer = network.socket(number, PEER_PORT);
         node.http = network.socket(number, HTTP_PORT);
         node.admin = network.socket(number, ADMIN_PORT);
-        // Outside loopback a node asks for tokens; nobody else is on this network.
+        // A node that listens outside loopback would require tokens. This network is private to the test.
         node.options.arguments.push("--insecure".to_owned());
     }
     Net::Namespaces(network)
@@ -44,7 +44,7 @@ pub(crate) fn place_in_namespaces(cluster: &mut Cluster, network: Netns) -> Net 
 pub(crate) fn place_behind_proxies(cluster: &mut Cluster, seed: u64) -> Net {
     let peers: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.peer).collect();
     let network = Network::start(&peers, seed);
-    network.set_all(USUAL);
+    network.set_all(BASELINE);
     for (number, node) in cluster.nodes.iter_mut().enumerate() {
         let front = network.front(number).to_string();
         node.options
@@ -55,7 +55,7 @@ pub(crate) fn place_behind_proxies(cluster: &mut Cluster, seed: u64) -> Net {
 }
 
 impl Net {
-    /// Where others reach each node's peer port.
+    /// Returns each node's advertised peer address.
     pub(crate) fn peers(&self, cluster: &Cluster) -> Vec<SocketAddr> {
         match self {
             Self::Proxies(Some(network)) => (0..cluster.nodes.len())
@@ -65,7 +65,7 @@ impl Net {
         }
     }
 
-    /// Cuts the direction from one node to another, or ends the cut.
+    /// Cuts or restores the direction from one node to another.
     pub(crate) fn set_cut(&self, from: usize, to: usize, cut: bool) {
         match self {
             Self::Namespaces(network) => {
@@ -74,18 +74,18 @@ impl Net {
                 } else {
                     network.mend(from, to)
                 };
-                done.unwrap_or_else(|error| panic!("cut or mend {from} to {to}: {error}"));
+                done.unwrap_or_else(|error| panic!("cut or restore {from} to {to}: {error}"));
             }
-            Self::Proxies(Some(network)) => network.set(from, to, Link { cut, ..USUAL }),
+            Self::Proxies(Some(network)) => network.set(from, to, Link { cut, ..BASELINE }),
             Self::Proxies(None) => {}
         }
     }
 
-    /// Makes every link bad in other ways, or usual again; `false` where only cuts are possible.
+    /// Sets the faults of every link, or restores the baseline. Returns `false` if the network supports only cuts.
     pub(crate) fn set_bad(&self, bad: Option<Link>) -> bool {
         match self {
             Self::Proxies(Some(network)) => {
-                network.set_all(bad.unwrap_or(USUAL));
+                network.set_all(bad.unwrap_or(BASELINE));
                 true
             }
             _ => false,

@@ -1,4 +1,4 @@
-//! Hung is not healthy: every node's status names a stalled disk, a cut link or a paused node.
+//! Every node's status reports a stalled disk, a cut link or a paused node.
 
 mod logs;
 

@@ -42,9 +42,9 @@ struct Bank {
 }
 
 /// Stops the clients, also when the test or one of them panics.
-struct Stop<'a>(&'a Bank);
+struct StopOnDrop<'a>(&'a Bank);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.stop.store(true, SeqCst);
     }
@@ -63,14 +63,14 @@ fn check_invariants(all: &[i64]) {
     assert!(all[FLAGS[0]] + all[FLAGS[1]] >= 1, "write skew: {all:?}");
 }
 
-struct Client<'a> {
+struct BankClient<'a> {
     bank: &'a Bank,
     random: Random,
 }
 
-impl Client<'_> {
+impl BankClient<'_> {
     fn run(mut self) {
-        let _stop = Stop(self.bank);
+        let _stop = StopOnDrop(self.bank);
         while !self.bank.stop.load(SeqCst) {
             match self.random.below(8) {
                 0 => self.audit(),
@@ -261,10 +261,10 @@ fn transfers_apply_once_and_snapshots_add_up_under_faults() {
     bank.open(&cluster);
 
     thread::scope(|scope| {
-        let (_stop, mut seeds) = (Stop(bank), Random(seed()));
+        let (_stop, mut seeds) = (StopOnDrop(bank), Random(seed()));
         for _ in 0..8 {
             let random = Random(seeds.next_u64());
-            scope.spawn(move || Client { bank, random }.run());
+            scope.spawn(move || BankClient { bank, random }.run());
         }
         for round in 0..if is_long() { 30 } else { 1 } {
             bank.inject_faults(&mut cluster, &network, round);
@@ -290,7 +290,10 @@ fn transfers_apply_once_and_snapshots_add_up_under_faults() {
     eprintln!(
         "{transfers:?} transfers, {audits:?} audits, {flags_cleared:?} flags cleared, {unknown:?} unknown at first, {replayed:?} replayed"
     );
-    assert!(unknown.load(SeqCst) > 0, "the faults were not felt");
+    assert!(
+        unknown.load(SeqCst) > 0,
+        "the faults caused no unknown outcome"
+    );
     assert!(flags_cleared.load(SeqCst) > 0, "write skew was not tried");
 }
 
@@ -319,10 +322,10 @@ fn five_replicas_in_three_regions_survive_the_loss_of_each() {
     let registers = Load::start(&bank.nodes, &mix, seed());
 
     thread::scope(|scope| {
-        let (_stop, mut seeds) = (Stop(bank), Random(seed()));
+        let (_stop, mut seeds) = (StopOnDrop(bank), Random(seed()));
         for _ in 0..4 {
             let random = Random(seeds.next_u64());
-            scope.spawn(move || Client { bank, random }.run());
+            scope.spawn(move || BankClient { bank, random }.run());
         }
         for lost in REGIONS {
             regions.cut_off(lost);
@@ -343,5 +346,8 @@ fn five_replicas_in_three_regions_survive_the_loss_of_each() {
     }
     wait_until_settled(&regions.cluster.nodes);
     bank.check_balances(&regions.cluster.nodes[4]);
-    assert!(bank.unknown.load(SeqCst) > 0, "the faults were not felt");
+    assert!(
+        bank.unknown.load(SeqCst) > 0,
+        "the faults caused no unknown outcome"
+    );
 }

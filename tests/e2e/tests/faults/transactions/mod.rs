@@ -118,7 +118,7 @@ impl Incrementer {
         self.counts.stop.store(true, SeqCst);
     }
 
-    /// Returns the least and the most increments that can have taken effect.
+    /// Returns the minimum and maximum number of increments that can have taken effect.
     fn stop(self) -> [i64; 2] {
         let counts = Arc::clone(&self.counts);
         drop(self);
@@ -135,7 +135,7 @@ impl Drop for Incrementer {
     }
 }
 
-/// Starts a client for each of `count` groups of keys, and returns once all are under way.
+/// Starts a client for each of `count` groups of keys, and returns once all are committing.
 fn load(node: &Node, count: usize) -> (Vec<Vec<String>>, Vec<Incrementer>) {
     let keys = |group| (0..4).map(|key| format!("{group}-{key}")).collect();
     let groups: Vec<Vec<String>> = (0..count).map(keys).collect();
@@ -174,7 +174,7 @@ fn opposite_key_orders_all_make_progress() {
 #[test]
 fn killed_coordinator_frees_its_keys_and_leaves_nothing() {
     let mut cluster = start();
-    // So many clients are at every step of the protocol when their node dies.
+    // With this many clients, the kill finds a transaction at every step of the protocol.
     let (groups, clients) = load(&cluster.nodes[0], 16);
     cluster.nodes[0].kill();
     let survivors = &cluster.nodes[1..];
@@ -198,8 +198,8 @@ fn killed_coordinator_frees_its_keys_and_leaves_nothing() {
     wait_until_settled(survivors);
     for (keys, client) in groups.iter().zip(clients) {
         let ([least, most], sums) = (client.stop(), read(&survivors[1], keys));
-        let is_whole = sums.iter().all(|sum| *sum == sums[0]);
-        assert!(is_whole && (least..=most).contains(&sums[0]), "{sums:?}");
+        let is_atomic = sums.iter().all(|sum| *sum == sums[0]);
+        assert!(is_atomic && (least..=most).contains(&sums[0]), "{sums:?}");
     }
 
     // An intent or a commit record would keep its key from being collected.
@@ -213,8 +213,10 @@ fn killed_coordinator_frees_its_keys_and_leaves_nothing() {
         let verify = Request::get(&format!("/ring/verify?bucket=b&key={key}"));
         wait::slowly_until(&format!("{key} to be collected"), 2 * READY_MAX, || {
             let report = node.ask_admin(&verify)?.json();
-            let copies = report["owners"].as_array().into_iter().flatten();
-            let empty = copies.filter(|copy| copy["answer"] == "nothing").count();
+            let replicas = report["owners"].as_array().into_iter().flatten();
+            let empty = replicas
+                .filter(|replica| replica["answer"] == "nothing")
+                .count();
             (empty == 3).then_some(()).ok_or(report.to_string())
         });
     }

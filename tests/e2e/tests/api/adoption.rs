@@ -1,4 +1,4 @@
-//! `--legacy-api`, and input as people type it.
+//! `--legacy-api`, and lenient parsing of parameters.
 
 use std::process::Command;
 use std::time::UNIX_EPOCH;
@@ -15,7 +15,7 @@ fn expect(node: &Node, request: &Request, status: u16) -> Response {
 }
 
 #[test]
-fn the_legacy_api_responds_as_the_legacy_service_did() {
+fn legacy_api_matches_the_legacy_service() {
     let mut options = Options::default();
     options.arguments.push("--legacy-api".into());
     let cluster = Cluster::start(1, options);
@@ -93,7 +93,7 @@ fn the_legacy_api_responds_as_the_legacy_service_did() {
 }
 
 #[test]
-fn parameters_are_accepted_as_people_type_them() {
+fn parameters_accept_common_spellings() {
     let cluster = Cluster::start(1, Options::default());
     let node = &cluster.nodes[0];
     let batch = Request::new("POST", "/kv/default/_batch")

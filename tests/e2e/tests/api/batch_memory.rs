@@ -1,4 +1,4 @@
-//! The memory that one batch takes, by the node's peak resident size.
+//! The memory use of one batch, measured by the node's peak resident size.
 
 use torc_e2e::cluster::{Cluster, Node, Options};
 use torc_e2e::http::Request;
@@ -18,7 +18,7 @@ fn start() -> Cluster {
     )
 }
 
-/// Sends a batch. Returns the response, and by how many MiB the node grew at most.
+/// Sends a batch. Returns the response and the node's peak memory growth in MiB.
 fn measure(node: &Node, body: String, status: u16) -> (String, u64) {
     // Resets the peak to the current size; see proc(5).
     std::fs::write(format!("/proc/{}/clear_refs", node.pid()), "5").expect("our own process");
@@ -47,9 +47,9 @@ fn parsing_a_batch_takes_memory_near_its_size() {
         ("many errors", fill(&(escapes(60_000) + "\n")), 200),
         ("many lines", fill("x\n"), 413),
     ] {
-        let (response, grown) = measure(&cluster.nodes[0], body, status);
-        eprintln!("{name}: {grown} MiB");
-        assert!(grown <= 40, "{name}: {grown} MiB for a body of 8");
+        let (response, growth) = measure(&cluster.nodes[0], body, status);
+        eprintln!("{name}: {growth} MiB");
+        assert!(growth <= 40, "{name}: {growth} MiB for a body of 8");
         assert!(response.len() < 256 << 10, "{name}: {}", response.len());
         assert!(status == 413 || response.contains(r#""status":400"#));
     }
@@ -60,15 +60,15 @@ fn a_batch_renders_one_large_value_at_a_time() {
     const KEYS: usize = 40;
     let cluster = start();
     let node = &cluster.nodes[0];
-    // JSON takes six bytes for each of these.
+    // JSON encodes each zero byte in six bytes.
     let value = vec![0; 256 << 10];
     let gets = (0..KEYS).map(|key| {
         node.put(&format!("/kv/default/{key}"), value.clone());
         format!(r#"{{"op":"get","key":"{key}"}}"#)
     });
-    let (response, grown) = measure(node, gets.collect::<Vec<_>>().join("\n"), 200);
-    eprintln!("{grown} MiB");
-    let is_whole = |line: &&str| line.len() > 6 * value.len();
-    assert_eq!(response.lines().filter(is_whole).count(), KEYS);
-    assert!(grown <= 32, "{grown} MiB for a response of 60");
+    let (response, growth) = measure(node, gets.collect::<Vec<_>>().join("\n"), 200);
+    eprintln!("{growth} MiB");
+    let is_complete = |line: &&str| line.len() > 6 * value.len();
+    assert_eq!(response.lines().filter(is_complete).count(), KEYS);
+    assert!(growth <= 32, "{growth} MiB for a response of 60");
 }

@@ -124,7 +124,7 @@ fn conditions_counters_and_idempotency_keys_work_through_any_node() {
     assert_eq!(results[2]["etag"], results[0]["etag"]);
 
     a.put("/kv/b/expired?ttl=1ms", "x");
-    wait::until("the listing to have the counter alone", READY_MAX, || {
+    wait::until("the listing to contain only the counter", READY_MAX, || {
         let page = expect(b, &Request::get("/kv/b"), 200).json();
         let (first, second) = (&page["keys"][0], &page["keys"][1]);
         (first["etag"] == results[0]["etag"] && first["size"] == 1 && second.is_null())
@@ -156,7 +156,7 @@ fn conditions_counters_and_idempotency_keys_work_through_any_node() {
 }
 
 #[test]
-fn deleted_registers_and_promises_leave_the_disk() {
+fn deleted_registers_and_promises_are_collected() {
     let cluster = start(1);
     let node = &cluster.nodes[0];
     node.put("/kv/b/k", "x");
@@ -175,7 +175,7 @@ fn deleted_registers_and_promises_leave_the_disk() {
 }
 
 #[tokio::test]
-async fn concurrent_updates_of_the_client_lose_nothing() {
+async fn concurrent_client_updates_lose_nothing() {
     let cluster = start(1);
     let mut config = ClientConfig::new([cluster.nodes[0].http.to_string()]);
     config.deadline = Duration::from_secs(5);
@@ -286,7 +286,7 @@ fn a_command_and_its_children_stop_when_the_lease_is_lost() {
     assert_eq!(exit_code(cut_off), Some(1));
     for pid in pids {
         wait::until(
-            "the command's child to end",
+            "the command's child to exit",
             READY_MAX,
             || match fs::read_to_string(format!("/proc/{pid}/stat")) {
                 Ok(stat) if !stat.contains(") Z") => Err(stat),

@@ -53,7 +53,7 @@ fn client(cluster: &Cluster) -> Client {
     Client::new(config).expect("a client")
 }
 
-/// Writes many times what a log of 4 KiB holds, and waits until it has dropped the entries after `cursor`.
+/// Overflows a 4 KiB change log many times, and waits until it has dropped the entries after `cursor`.
 fn overflow(node: &Node, bucket: &str, cursor: &Value) {
     for number in 0..100 {
         node.put(&format!("/kv/{bucket}/filler/{number:0200}"), "");
@@ -118,31 +118,31 @@ fn pages_show_puts_and_deletes_in_every_mode() {
 }
 
 #[test]
-fn unusable_cursors_say_what_to_do() {
+fn invalid_cursor_errors_name_the_remedy() {
     let cluster = start(&["a --changes 4KiB", "b --changes 4KiB"]);
     let node = &cluster.nodes[0];
-    let (of_a, of_b) = (cursor(node, "a"), cursor(node, "b"));
-    let refusal = |bucket, cursor: &Value, status, text: &str| {
+    let (cursor_a, cursor_b) = (cursor(node, "a"), cursor(node, "b"));
+    let assert_rejected = |bucket, cursor: &Value, status, text: &str| {
         let response = changes(node, bucket, &json!({ "cursor": cursor }), status);
         assert!(response.text().contains(text), "{}", response.text());
     };
-    refusal("a", &json!(""), 400, "damaged");
-    refusal(
+    assert_rejected("a", &json!(""), 400, "damaged");
+    assert_rejected(
         "a",
-        &json!(of_a.as_str().expect("text")[1..]),
+        &json!(cursor_a.as_str().expect("text")[1..]),
         400,
         "damaged",
     );
-    refusal("a", &of_b, 400, "another bucket");
-    refusal(
+    assert_rejected("a", &cursor_b, 400, "another bucket");
+    assert_rejected(
         "default",
-        &of_a,
+        &cursor_a,
         400,
         "torc bucket update default --changes",
     );
-    refusal("absent", &of_a, 404, "no-such-bucket");
+    assert_rejected("absent", &cursor_a, 404, "no-such-bucket");
 
-    overflow(node, "a", &of_a);
+    overflow(node, "a", &cursor_a);
     let labels = [("bucket", "a")];
     node.wait_metric("torc_change_log_bytes", &labels, |bytes| {
         bytes > 0.0 && bytes <= 4096.0
@@ -156,7 +156,7 @@ fn unusable_cursors_say_what_to_do() {
     node.assert_command("bucket update b --changes 8KiB", 0, "8KiB");
     node.assert_command("bucket update b --ttl 1h", 0, "8KiB");
     node.wait_command("bucket list", "8KiB");
-    refusal("b", &of_b, 410, "cursor-gap");
+    assert_rejected("b", &cursor_b, 410, "cursor-gap");
 }
 
 #[test]
@@ -170,10 +170,10 @@ fn waiting_consumers_hold_no_buffers_and_end_with_their_token() {
     let cluster = Cluster::start(1, options);
     let node = &cluster.nodes[0];
     node.assert_command("bucket create b --changes 1MiB", 0, "");
-    let present = cursor(node, "b");
+    let latest = cursor(node, "b");
     let secret = |words: &str| {
-        let said = node.assert_command(&format!("token create {words}"), 0, "");
-        said.lines().next().expect("a secret").to_owned()
+        let printed = node.assert_command(&format!("token create {words}"), 0, "");
+        printed.lines().next().expect("a secret").to_owned()
     };
     let (admin, scoped) = (
         secret("admin --role admin"),
@@ -188,7 +188,7 @@ fn waiting_consumers_hold_no_buffers_and_end_with_their_token() {
     };
     administer(Request::new("POST", "/auth/enable").body(""));
     let request = |prefix: &str, wait: &str| {
-        let body = json!({ "cursor": present, "prefix": prefix, "wait": wait });
+        let body = json!({ "cursor": latest, "prefix": prefix, "wait": wait });
         let request = Request::new("POST", "/kv/b/_changes").body(body.to_string());
         request.header("authorization", &format!("Bearer {scoped}"))
     };
@@ -270,32 +270,32 @@ async fn follower_and_mirror_scan_again_after_a_gap() {
     overflow(node, "b", &json!(cursor));
     let (seen, _) = follow(Some(cursor)).await;
     assert_eq!(seen, ["ScanStart", r#"b"k/new"=b"2""#, "ScanEnd"]);
-    let until = async |keys: Option<&[&str]>| {
-        let held = || {
+    let wait_for_keys = async |keys: Option<&[&str]>| {
+        let mirrored_keys = || {
             mirror
                 .snapshot()
                 .ok()
                 .map(|all| all.into_keys().collect::<Vec<_>>())
         };
-        let wanted = keys.map(|keys| {
+        let expected = keys.map(|keys| {
             keys.iter()
                 .map(|key| key.as_bytes().to_vec().into())
                 .collect()
         });
         let matches = async {
-            while held() != wanted {
+            while mirrored_keys() != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         let matched = tokio::time::timeout(READY_MAX, matches).await;
-        assert!(matched.is_ok(), "{:?} instead of {keys:?}", held());
+        assert!(matched.is_ok(), "{:?} instead of {keys:?}", mirrored_keys());
     };
-    until(Some(&["k/new"])).await;
+    wait_for_keys(Some(&["k/new"])).await;
     node.put("/kv/b/k/short?ttl=2s", "3");
-    until(Some(&["k/new", "k/short"])).await;
-    until(Some(&["k/new"])).await;
+    wait_for_keys(Some(&["k/new", "k/short"])).await;
+    wait_for_keys(Some(&["k/new"])).await;
     node.assert_command("bucket delete b --yes", 0, "");
-    until(None).await;
+    wait_for_keys(None).await;
 }
 
 /// Returns a bucket's keys with their values, content types and expiry times.
@@ -368,9 +368,9 @@ fn the_cursor_file_covers_only_printed_lines() {
     let command = || cli(&cluster, "changes -b b --cursor-file cursor");
     let run = |mut command: Command, code, error: &str| {
         let output = command.output().expect("run torc");
-        let said = String::from_utf8_lossy(&output.stderr);
+        let printed = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.code() == Some(code) && said.contains(error),
+            output.status.code() == Some(code) && printed.contains(error),
             "{output:?}"
         );
         String::from_utf8(output.stdout).expect("text")

@@ -29,7 +29,7 @@ fn start(nodes: usize) -> Cluster {
     cluster
 }
 
-/// Like `cas::expect`, with time for a long watch or a large batch.
+/// Works like `cas::expect`, with a timeout that allows for a long watch or a large batch.
 #[track_caller]
 pub(super) fn expect(node: &Node, request: &Request, status: u16) -> Response {
     let response = http::send(node.http, request, 2 * READY_MAX).expect("a response");
@@ -50,8 +50,8 @@ fn now_ms() -> u64 {
 fn state(node: &Node, key: &str) -> (String, Option<u64>) {
     let read = expect(node, &Request::get(&format!("/kv/b/{key}")), 200);
     let hours = read.header("x-torc-expires").map(|at| {
-        let left = at.parse::<u64>().expect("a number") - now_ms();
-        (left + 1_800_000) / 3_600_000
+        let remaining_ms = at.parse::<u64>().expect("a number") - now_ms();
+        (remaining_ms + 1_800_000) / 3_600_000
     });
     (read.text(), hours)
 }
@@ -82,7 +82,7 @@ fn keep_ttl_and_expire_work_through_any_node() {
     let [a, b, c] = &cluster.nodes[..] else {
         panic!("three nodes")
     };
-    // The key's name is also that of the batch route.
+    // The key has the same name as the batch route.
     let key = "/kv/b/_batch";
     let absent = expect(a, &post(&format!("{key}?expire=1h")), 404).json();
     assert_eq!(absent["type"], "urn:torc:problem:no-such-key");
@@ -212,7 +212,8 @@ fn watch(node: &Node, target: &str, known: &Response, wait: &str, status: u16) -
     expect(node, &request.header("if-none-match", etag(known)), status)
 }
 
-/// Watches `target` until `key` has expired, which must come before the end of the wait. Transcripts check the exact time.
+/// Watches `target` until `key` expires, which must be reported before the watch times out. Transcripts check the exact
+/// time.
 fn watch_expiry(node: &Node, key: &str, target: &str, before: u16, after: u16) {
     node.put(&format!("{key}?ttl=4s"), "v");
     let expired_by = now_ms() + 4_000;
@@ -220,13 +221,13 @@ fn watch_expiry(node: &Node, key: &str, target: &str, before: u16, after: u16) {
     let gone = watch(node, target, &live, "12s", after);
     let late_ms = now_ms().saturating_sub(expired_by);
     eprintln!("{target}: {late_ms} ms after the expiry");
-    assert!(late_ms < 6_000, "{target}: reported by the timeout");
+    assert!(late_ms < 6_000, "{target}: reported only at the timeout");
     assert_ne!(etag(&gone), etag(&live), "{target}");
     watch(node, target, &gone, "1s", 304);
 }
 
 #[test]
-fn watchers_hear_of_an_expiry_in_every_mode() {
+fn watches_report_expiry_in_every_mode() {
     let cluster = start(1);
     let node = &cluster.nodes[0];
     for mode in MODES {
@@ -304,6 +305,6 @@ fn a_content_etag_ignores_ttl_renewals() {
         watcher
             .kill()
             .and_then(|()| watcher.wait())
-            .expect("the watcher ends");
+            .expect("the watcher exits");
     }
 }

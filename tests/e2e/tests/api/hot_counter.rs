@@ -1,4 +1,4 @@
-//! One key that takes more idempotency keys than its register holds.
+//! A key that receives more idempotency keys than its register holds.
 
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Node, Options};
@@ -24,7 +24,7 @@ fn hot_counter_remembers_every_idempotency_key_across_a_crash() {
     let mut cluster = Cluster::start(3, options);
     cluster.create_linearizable_bucket("b");
     assert_eq!(incr(&cluster.nodes[0], 0, 1, 200), "1");
-    // Archiving begins beyond 128. The long form also passes the limit of older cluster versions.
+    // Archiving starts above 128 keys. The long form also exceeds the limit of older cluster versions.
     let last = if is_long() { 4_500 } else { 150 };
     for first in (1..last).step_by(50) {
         let line = |name: usize| {

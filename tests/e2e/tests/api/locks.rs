@@ -1,4 +1,4 @@
-//! Locks: turns, a hung node, and the descendants of `torc lock`.
+//! Locks: fairness, a hung node, and the descendants of `torc lock`.
 
 use std::cell::RefCell;
 use std::fs;

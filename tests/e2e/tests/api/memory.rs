@@ -1,7 +1,7 @@
 //! Any body within the limits gets a response, and a node in a 1 GiB container stays within it.
 //!
-//! The node has the `memory` that it derives from such a container. Its peak resident size, which the kernel records,
-//! shows whether the container would have killed it.
+//! The node runs with the `memory` setting that it would derive in such a container. Its peak resident size, which the
+//! kernel records, shows whether the container would have killed it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use torc_e2e::cluster::{Cluster, Node, Options};
 use torc_e2e::http::{Connection, Request};
 
 const MIB: usize = 1 << 20;
-const CAP: u64 = 1 << 30;
+const CONTAINER_BYTES: u64 = 1 << 30;
 const BATCH_BYTES: usize = 16 * MIB;
 const LEGACY_BYTES: usize = 6 * MIB;
 const ADMIN_BYTES: usize = 256 << 10;
@@ -48,7 +48,7 @@ fn send_together(address: SocketAddr, request: &[u8], count: usize) -> Vec<u16> 
     };
     let mut connections: Vec<_> = (0..count).map(open).collect();
     for connection in &mut connections {
-        // A connection that was refused long ago may be closed, and still has its response.
+        // A connection whose request was rejected early may be closed, but its response can still be read.
         let _ = connection.send(last);
     }
     let receive = |connection: &mut Connection| {
@@ -76,7 +76,7 @@ fn assert_bounded(node: &Node, address: SocketAddr, request: &Request, status: u
     );
 }
 
-/// Sends many at once. Each gets `status` or backpressure, and the node goes on serving.
+/// Sends `count` requests at once. Each must get `status` or backpressure, and the node must keep serving.
 #[track_caller]
 fn assert_survives(node: &Node, address: SocketAddr, request: &Request, status: u16, count: usize) {
     let statuses = send_together(address, &request.encode(), count);
@@ -87,7 +87,12 @@ fn assert_survives(node: &Node, address: SocketAddr, request: &Request, status: 
     );
     let peak = node.usage().peak;
     eprintln!("{count} × {}: peak {} MiB", request.target(), peak >> 20);
-    assert!(peak < CAP / 2, "{}: {} MiB", request.target(), peak >> 20);
+    assert!(
+        peak < CONTAINER_BYTES / 2,
+        "{}: {} MiB",
+        request.target(),
+        peak >> 20
+    );
     node.put("/kv/default/alive", "yes");
 }
 
@@ -173,7 +178,7 @@ fn legacy_bodies_stay_near_their_size() {
 
 #[test]
 fn values_and_queue_messages_stay_near_their_size() {
-    // The node accepts queued writes from workers while its broker is away.
+    // The node accepts queued writes from workers while its broker is unavailable.
     let broker = std::net::TcpListener::bind(torc_e2e::ports::free()).expect("bind");
     let broker = format!("queue.brokers={}", broker.local_addr().expect("an address"));
     let cluster = start(&["--set", &broker]);

@@ -10,7 +10,7 @@ use torc_e2e::{ports, wait};
 
 use super::expiry::expect;
 
-/// Adds three nodes to a cluster, without starting them.
+/// Returns a cluster of three nodes that are not started yet.
 fn three_nodes() -> Cluster {
     let mut cluster = Cluster::empty(Options {
         config: Some("partition_bits = 2\ndeadline = \"10s\"\n".to_owned()),
@@ -71,7 +71,7 @@ fn top_finds_hot_keys_of_every_front_end_and_shows_them_only_to_admins() {
     cluster.create_linearizable_bucket("atomic");
     let [first, second, third] = [0, 1, 2].map(|at| &cluster.nodes[at]);
 
-    // A fifth of the reads go to one key, and each of the others to a key of its own.
+    // A fifth of the reads go to one key. Each of the others goes to a distinct key.
     let mut round = 0;
     let skewed = || {
         round += 1;
@@ -185,7 +185,7 @@ fn history_and_slow_operations_name_a_node_that_stops_responding() {
         (&point["time_ms"], &json!(1), &json!(0.0))
     );
 
-    // Repeated, because node-3 may not have stopped yet, or may already be believed dead.
+    // This is repeated, because node-3 may not have stopped yet, or may already be considered dead.
     let put_while_paused = || {
         third.pause();
         let put = Request::put("/kv/default/slow?w=all&deadline=500ms", "v");

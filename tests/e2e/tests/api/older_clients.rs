@@ -1,5 +1,5 @@
-//! Clients of the earlier service, on a cluster of real nodes: every compatible route as `docs/http-api.md` has
-//! it, each request at another node than the one before.
+//! Clients of the legacy service, on a cluster of real nodes. Covers every compatible route in `docs/http-api.md`, and
+//! sends consecutive requests to different nodes.
 
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Options};
@@ -7,39 +7,40 @@ use torc_e2e::http::{Request, Response};
 
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// Goes around the nodes.
+/// A client that sends requests to the nodes in round-robin order.
 struct Client {
     cluster: Cluster,
-    asked: usize,
+    sent: usize,
 }
 
 impl Client {
     fn new() -> Self {
         let cluster = Cluster::start(3, Options::default());
-        Self { cluster, asked: 0 }
+        Self { cluster, sent: 0 }
     }
 
     #[track_caller]
     fn send(&mut self, request: &Request) -> Response {
-        self.asked += 1;
-        let node = &self.cluster.nodes[self.asked % 3];
-        let answer = node.ask(request);
-        answer.unwrap_or_else(|error| panic!("{} {}: {error}", request.method(), request.target()))
+        self.sent += 1;
+        let node = &self.cluster.nodes[self.sent % 3];
+        let response = node.ask(request);
+        response
+            .unwrap_or_else(|error| panic!("{} {}: {error}", request.method(), request.target()))
     }
 
-    /// Status and body, which is JSON in every answer of these routes.
+    /// Returns the status and the body, which is JSON in every response of these routes.
     #[track_caller]
-    fn says(&mut self, request: &Request) -> (u16, Value) {
-        let answer = self.send(request);
-        let media = answer.header("content-type");
+    fn send_json(&mut self, request: &Request) -> (u16, Value) {
+        let response = self.send(request);
+        let media = response.header("content-type");
         let (method, target) = (request.method(), request.target());
         assert_eq!(media, Some("application/json"), "{method} {target}");
-        (answer.status, answer.json())
+        (response.status, response.json())
     }
 
     #[track_caller]
     fn put(&mut self, key: &str, value: &str) -> (u16, Value) {
-        self.says(&put(
+        self.send_json(&put(
             &json!({"data": {"key": key, "value": value}}).to_string()
         ))
     }
@@ -62,45 +63,45 @@ fn fields(body: &Value) -> Vec<&str> {
     object.keys().map(String::as_str).collect()
 }
 
-/// Every byte that is no letter or digit as an escape.
+/// Percent-encodes every byte that is not a letter or a digit.
 fn escaped(key: &str) -> String {
-    let each = key.bytes().map(|byte| match byte {
+    let encoded = key.bytes().map(|byte| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => char::from(byte).to_string(),
         byte => format!("%{byte:02X}"),
     });
-    each.collect()
+    encoded.collect()
 }
 
 #[test]
 fn a_value_is_put_read_and_deleted_through_any_node() {
     let mut client = Client::new();
-    assert_eq!(client.says(&Request::get("/kv?key=k")), not_found());
-    assert_eq!(client.says(&Request::delete("/kv?key=k")), not_found());
+    assert_eq!(client.send_json(&Request::get("/kv?key=k")), not_found());
+    assert_eq!(client.send_json(&Request::delete("/kv?key=k")), not_found());
     assert_eq!(client.put("k", "v"), (200, detail("stored")));
     let stored = json!({"data": {"value": "v", "source": "database"}});
     assert_eq!(
-        client.says(&Request::get("/kv?key=k")),
+        client.send_json(&Request::get("/kv?key=k")),
         (200, stored.clone())
     );
-    assert_eq!(client.put("k", "v2"), (200, detail("stored")), "again");
+    assert_eq!(client.put("k", "v2"), (200, detail("stored")), "overwrite");
     assert_eq!(
         client.send(&Request::get("/kv/default/k")).text(),
         "v2",
-        "it is a key like any other, in the bucket default"
+        "it is an ordinary key in the default bucket"
     );
     let head = client.send(&Request::new("HEAD", "/kv?key=k"));
     let length = head.header("content-length").map(str::to_owned);
-    let whole = client.send(&Request::get("/kv?key=k")).body.len();
-    assert_eq!((head.status, length), (200, Some(whole.to_string())));
+    let body_len = client.send(&Request::get("/kv?key=k")).body.len();
+    assert_eq!((head.status, length), (200, Some(body_len.to_string())));
     assert_eq!(
-        client.says(&Request::delete("/kv?key=k")),
+        client.send_json(&Request::delete("/kv?key=k")),
         (200, detail("deleted"))
     );
-    assert_eq!(client.says(&Request::get("/kv?key=k")), not_found());
+    assert_eq!(client.send_json(&Request::get("/kv?key=k")), not_found());
     assert_eq!(
-        client.says(&Request::delete("/kv?key=k")),
+        client.send_json(&Request::delete("/kv?key=k")),
         not_found(),
-        "once more"
+        "second delete"
     );
     assert_eq!(client.send(&Request::new("HEAD", "/kv?key=k")).status, 404);
 
@@ -117,23 +118,23 @@ fn a_value_is_put_read_and_deleted_through_any_node() {
     ] {
         let value = format!("the value of {key} \u{1}\"\\");
         assert_eq!(client.put(key, &value), (200, detail("stored")), "{key}");
-        // As a form is encoded, where a space is a plus, and as a URI is.
+        // Use both form encoding, where a space is a plus, and URI encoding.
         let form = escaped(key).replace("%20", "+");
         for target in [escaped(key), form] {
-            let (status, body) = client.says(&Request::get(&format!("/kv?key={target}")));
+            let (status, body) = client.send_json(&Request::get(&format!("/kv?key={target}")));
             assert_eq!(
                 (status, &body["data"]["value"]),
                 (200, &json!(value)),
                 "{target}"
             );
         }
-        let gone = client.says(&Request::delete(&format!("/kv?key={}", escaped(key))));
-        assert_eq!(gone, (200, detail("deleted")), "{key}");
+        let deleted = client.send_json(&Request::delete(&format!("/kv?key={}", escaped(key))));
+        assert_eq!(deleted, (200, detail("deleted")), "{key}");
     }
 
     let longest = "v".repeat(VALUE_BYTES_MAX);
     assert_eq!(client.put("long", &longest), (200, detail("stored")));
-    let (_, body) = client.says(&Request::get("/kv?key=long"));
+    let (_, body) = client.send_json(&Request::get("/kv?key=long"));
     assert_eq!(
         body["data"]["value"].as_str().map(str::len),
         Some(VALUE_BYTES_MAX)
@@ -141,7 +142,7 @@ fn a_value_is_put_read_and_deleted_through_any_node() {
 }
 
 #[test]
-fn what_is_refused_is_refused_in_the_older_service_s_form() {
+fn errors_use_the_legacy_format() {
     let mut client = Client::new();
     for body in [
         "",
@@ -158,18 +159,18 @@ fn what_is_refused_is_refused_in_the_older_service_s_form() {
         r#"{"data":{"key":1,"value":"v"}}"#,
     ] {
         let refused = (400, detail("key & value required"));
-        assert_eq!(client.says(&put(body)), refused, "{body}");
+        assert_eq!(client.send_json(&put(body)), refused, "{body}");
     }
     assert_eq!(
-        client.says(&Request::get("/kv?key=k")),
+        client.send_json(&Request::get("/kv?key=k")),
         not_found(),
-        "nothing of it was stored"
+        "nothing was stored"
     );
     let more = put(r#"{"data":{"key":"k","value":"v","note":1},"more":[]}"#);
     assert_eq!(
-        client.says(&more),
+        client.send_json(&more),
         (200, detail("stored")),
-        "other fields are passed over"
+        "other fields are ignored"
     );
 
     let too_long = json!({"data": {"key": "k", "value": "v".repeat(VALUE_BYTES_MAX + 1)}});
@@ -183,7 +184,7 @@ fn what_is_refused_is_refused_in_the_older_service_s_form() {
         (Request::new("POST", "/kv").body("{}"), 405),
         (Request::delete("/cache/stats"), 405),
     ] {
-        let (found, body) = client.says(&request);
+        let (found, body) = client.send_json(&request);
         let fields = fields(&body);
         let (method, target) = (request.method(), request.target());
         assert_eq!(
@@ -197,17 +198,17 @@ fn what_is_refused_is_refused_in_the_older_service_s_form() {
 }
 
 #[test]
-fn health_and_numbers_are_told_and_a_lost_quorum_is_said_to_be_one() {
+fn health_stats_and_quorum_loss_are_reported() {
     let mut client = Client::new();
     assert_eq!(
-        client.says(&Request::get("/health/live")),
+        client.send_json(&Request::get("/health/live")),
         (200, json!({"status": "alive"}))
     );
     assert_eq!(
-        client.says(&Request::get("/health/ready")),
+        client.send_json(&Request::get("/health/ready")),
         (200, json!({"status": "ready"}))
     );
-    let (status, health) = client.says(&Request::get("/health"));
+    let (status, health) = client.send_json(&Request::get("/health"));
     assert_eq!((status, &health["status"]), (200, &json!("ok")));
     for (component, state) in [
         ("store", "ok"),
@@ -224,7 +225,7 @@ fn health_and_numbers_are_told_and_a_lost_quorum_is_said_to_be_one() {
         let head = client.send(&Request::new("HEAD", target));
         assert_eq!((head.status, head.body.len()), (200, 0), "{target}");
     }
-    let (status, stats) = client.says(&Request::get("/cache/stats"));
+    let (status, stats) = client.send_json(&Request::get("/cache/stats"));
     let zeros = json!({"keys_count": 0, "max_keys_limit": 0, "memory_used_bytes": 0, "hits": 0, "misses": 0});
     assert_eq!((status, stats), (200, zeros), "without a cache");
 
@@ -237,11 +238,11 @@ fn health_and_numbers_are_told_and_a_lost_quorum_is_said_to_be_one() {
         Request::delete("/kv?key=k"),
         put(r#"{"data":{"key":"k","value":"v2"}}"#),
     ] {
-        let answer = client.cluster.nodes[0].ask(&request).expect("an answer");
-        let body = answer.json();
+        let response = client.cluster.nodes[0].ask(&request).expect("a response");
+        let body = response.json();
         let fields = fields(&body);
         assert_eq!(
-            (answer.status, fields),
+            (response.status, fields),
             (503, vec!["detail"]),
             "{}: {body}",
             request.method()
@@ -249,6 +250,6 @@ fn health_and_numbers_are_told_and_a_lost_quorum_is_said_to_be_one() {
     }
     let live = client.cluster.nodes[0]
         .ask(&Request::get("/health/live"))
-        .expect("an answer");
-    assert_eq!(live.status, 200, "alive, though without a majority");
+        .expect("a response");
+    assert_eq!(live.status, 200, "live without a majority");
 }

@@ -1,4 +1,4 @@
-//! The programs in `docs/other-languages.md`, with a first node that fails in each way.
+//! The programs in `docs/other-languages.md`, with each kind of failure on the first node.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -12,8 +12,8 @@ use torc_e2e::{lacks, ports, process};
 
 use super::cas::CONFIG;
 
-/// Returns the URL of a server that answers every request with 503 and this `outcome`.
-fn refusing(outcome: &str) -> String {
+/// Returns the URL of a server that responds to every request with 503 and this `outcome`.
+fn unavailable_server(outcome: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("an address"));
     let body = format!(r#"{{"type":"urn:torc:problem:quorum","outcome":"{outcome}"}}"#);
@@ -34,7 +34,7 @@ fn refusing(outcome: &str) -> String {
     url
 }
 
-/// Saves and runs the program in this language as its first line says: `// FILE: COMMAND`.
+/// Saves and runs the program for `language`, as specified by its first line: `// FILE: COMMAND`.
 fn check(language: &str, tool: &str) {
     if lacks(&[tool]) {
         return;
@@ -67,7 +67,7 @@ fn check(language: &str, tool: &str) {
             .expect("run the program")
     };
 
-    let unknown = run(&refusing("unknown"));
+    let unknown = run(&unavailable_server("unknown"));
     let errors = String::from_utf8_lossy(&unknown.stderr);
     assert!(
         !unknown.status.success() && errors.contains("503"),
@@ -78,7 +78,7 @@ fn check(language: &str, tool: &str) {
     let retried = run(&format!(
         "http://{},{}",
         ports::free(),
-        refusing("not-written")
+        unavailable_server("not-written")
     ));
     assert!(retried.status.success(), "{retried:?}");
     assert_eq!(

@@ -36,9 +36,9 @@ fn get(node: &Node, path: &str) -> Value {
         .json()
 }
 
-/// Asserts that a read and a write with the quorum `each` fail, and name this region alone.
+/// Asserts that a read and a write with the quorum `each` fail, and that the errors name only this region.
 #[track_caller]
-fn assert_each_names(node: &Node, region: &str) {
+fn assert_each_quorum_fails(node: &Node, region: &str) {
     for request in [
         Request::get("/kv/default/each?r=each"),
         Request::put("/kv/default/each?w=each", "v"),
@@ -200,13 +200,13 @@ fn clients_and_backups_work_while_a_region_is_cut_off() {
     assert_eq!(succeed(cluster, "get -b narrow first"), "from us");
 
     regions.cut_off("us");
-    assert_each_names(eu, "us");
-    assert_each_names(us, "eu");
+    assert_each_quorum_fails(eu, "us");
+    assert_each_quorum_fails(us, "eu");
     let mut config = ClientConfig::new([eu.http.to_string()]);
     config.deadline = READY_MAX;
     let client = Client::new(config).expect("a client");
     block_on(async {
-        // The first replica of every key is in the other region, which would take these writes too.
+        // The first replica of every key is in the other region, which would also accept these writes.
         for number in 0..20 {
             let (key, options) = (format!("k{number}"), WriteOptions::default());
             client

@@ -36,7 +36,7 @@ fn page(node: &Node, target: &str) -> Value {
     expect(node, &Request::get(target), 200).json()
 }
 
-/// Follows the cursors; returns the keys, and the folders of each page after them.
+/// Follows the cursors, and returns each page's keys followed by its common prefixes.
 fn listed(node: &Node, target: &str) -> String {
     let (mut names, mut cursor) = (Vec::new(), Some(String::new()));
     while let Some(from) = cursor {
@@ -206,7 +206,7 @@ fn bad_requests_are_refused_and_delete_nothing() {
 }
 
 #[test]
-fn an_index_is_added_to_an_existing_bucket_and_old_cursors_keep_working() {
+fn adding_an_index_keeps_old_cursors_valid() {
     let cluster = start(3);
     let node = &cluster.nodes[0];
     node.assert_command("bucket create old --no-ordered --colocate 1", 0, "old");
@@ -237,13 +237,13 @@ fn an_index_is_added_to_an_existing_bucket_and_old_cursors_keep_working() {
     assert_eq!(rest["keys"][0]["key"].as_str(), by_token.split(' ').nth(1));
     node.assert_command("bucket update old --colocate 2", 1, "fixed at creation");
 
-    let (place, admin) = (cluster.folder().join("backup"), node.admin);
+    let (directory, admin) = (cluster.folder().join("backup"), node.admin);
     for words in [
         "backup create {}",
         "backup create {}",
         "restore {} --bucket old --into new --yes",
     ] {
-        let words = words.replace("{}", &place.to_string_lossy());
+        let words = words.replace("{}", &directory.to_string_lossy());
         assert_eq!(
             cli(&cluster, &format!("{words} --admin {admin}")).0,
             Some(0),
@@ -343,25 +343,25 @@ fn the_cli_lists_watches_and_deletes_by_prefix() {
         watcher
             .kill()
             .and_then(|()| watcher.wait())
-            .expect("the watcher ends");
+            .expect("the watcher exits");
     }
     prints("delete --prefix dir/ --yes", "deleted 3 keys\n");
     prints("ls", "a\n");
 }
 
 #[tokio::test]
-async fn the_client_scans_binary_keys_in_pages_that_are_bounded_in_bytes() {
+async fn client_scans_binary_keys_in_size_limited_pages() {
     let cluster = start(3);
     let nodes = cluster
         .addresses()
         .into_iter()
         .map(|address| address.to_string());
     let client = Client::new(ClientConfig::new(nodes)).expect("a client");
-    let writing = WriteOptions::default();
+    let write_options = WriteOptions::default();
     for number in 0..6 {
         let key = [0xff, number, b'/', 0];
         client
-            .put("default", &key, vec![number; 1 << 20], &writing)
+            .put("default", &key, vec![number; 1 << 20], &write_options)
             .await
             .expect("stored");
     }
@@ -393,7 +393,7 @@ async fn the_client_scans_binary_keys_in_pages_that_are_bounded_in_bytes() {
             .is_none()
     );
     let deleted = client
-        .delete_prefix("default", &[0xff, 0], None, &writing)
+        .delete_prefix("default", &[0xff, 0], None, &write_options)
         .await
         .expect("deleted");
     assert_eq!((deleted.deleted, deleted.cursor), (1, None));

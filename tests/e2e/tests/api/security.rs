@@ -55,7 +55,7 @@ mod heavy {
     use super::{Rabbit, lacks, pytest, run};
 
     #[test]
-    fn the_security_pages_are_true() {
+    fn security_docs_match_behaviour() {
         if !lacks(&["curl"]) {
             pytest("security_promises.py", "TestPromises", None);
         }

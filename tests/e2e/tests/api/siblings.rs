@@ -21,7 +21,7 @@ fn start(nodes: usize) -> Cluster {
     cluster
 }
 
-fn after(read: &Response, write: Request) -> Request {
+fn with_context(read: &Response, write: Request) -> Request {
     write.header(
         "x-torc-context",
         read.header("x-torc-context").expect("a context"),
@@ -62,16 +62,24 @@ fn a_context_replaces_exactly_what_was_read() {
         expect(a, &Request::new("HEAD", "/kv/b/k"), 300).header("x-torc-siblings"),
         Some("2")
     );
-    expect(a, &after(&both, Request::put("/kv/b/other", "v")), 400);
+    expect(
+        a,
+        &with_context(&both, Request::put("/kv/b/other", "v")),
+        400,
+    );
     expect(
         a,
         &Request::put("/kv/b/k", "v").header("prefer", "respond-async"),
         400,
     );
 
-    expect(b, &after(&one, Request::delete("/kv/b/k")), 204);
+    expect(b, &with_context(&one, Request::delete("/kv/b/k")), 204);
     assert_eq!(expect(c, &get, 200).text(), "two");
-    expect(a, &after(&both, Request::put("/kv/b/k", "three")), 204);
+    expect(
+        a,
+        &with_context(&both, Request::put("/kv/b/k", "three")),
+        204,
+    );
     assert_eq!(expect(b, &get, 200).text(), "three");
 
     let listed = || expect(a, &Request::get("/kv/b"), 200).json()["keys"].clone();
@@ -155,14 +163,14 @@ async fn batches_the_cli_and_the_client_resolve_siblings() {
     assert_eq!(get("text"), (Some(1), String::new()));
     let printed: Value = serde_json::from_str(&get("json").1).expect("JSON");
     assert_eq!(printed["siblings"][1]["value"], "w");
-    let (reading, writing) = (ReadOptions::default(), WriteOptions::default());
+    let (read_options, write_options) = (ReadOptions::default(), WriteOptions::default());
     assert!(
         client
-            .get("b", b"k", &reading)
+            .get("b", b"k", &read_options)
             .await
             .is_err_and(|error| error.has_siblings())
     );
-    let resolved = client.resolve("b", b"k", &reading, &writing, |values| {
+    let resolved = client.resolve("b", b"k", &read_options, &write_options, |values| {
         values
             .iter()
             .flat_map(|value| value.bytes.clone())

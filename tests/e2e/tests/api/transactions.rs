@@ -155,7 +155,7 @@ async fn function_runs_again_after_a_conflict() {
         (2, Some("42".into()))
     );
 
-    // An error that stems from reads at different moments is not returned.
+    // An error caused by an inconsistent set of reads is not returned.
     let compared = client.transaction("b", |txn| async move {
         let source = txn.get("source").await?;
         if runs.fetch_add(1, SeqCst) == 0 {
@@ -169,7 +169,7 @@ async fn function_runs_again_after_a_conflict() {
     compared.await.unwrap();
     assert_eq!(runs.swap(0, SeqCst), 2);
 
-    // The function's own condition is no conflict.
+    // A failure of the function's own condition is not a conflict.
     let refused = client.transaction("b", |txn| async move {
         runs.fetch_add(1, SeqCst);
         txn.delete("source");

@@ -1,4 +1,4 @@
-//! Random bytes that look more or less like HTTP. The node must neither end nor hang.
+//! Random bytes that resemble HTTP. The node must neither exit nor hang.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use torc_e2e::http::{Connection, HttpError, Request};
 use torc_e2e::workload::{Random, is_long, seed};
 
-use super::{ANSWER_MAX, assert_still_serves, one_node, tables};
+use super::{RESPONSE_MAX, assert_still_serves, one_node, tables};
 
 const THREADS: usize = 4;
-/// Block cache, memtables and the rest of a node that has seen little data.
+/// The memory limit for a node with little data, including its block cache and memtables.
 const RESIDENT_BYTES_MAX: f64 = 256.0 * 1024.0 * 1024.0;
 
-/// Pieces from which requests are put together; most of what is interesting hides at their borders.
+/// The fragments that requests are built from. Most edge cases arise where two fragments meet.
 const PIECES: &[&[u8]] = &[
     b"GET ",
     b"PUT ",
@@ -69,7 +69,7 @@ const PIECES: &[&[u8]] = &[
     b"\x00\x00\x04\x08\x00\x00\x00\x00\x00",
 ];
 
-fn draw(random: &mut Random, corpus: &[Vec<u8>]) -> Vec<u8> {
+fn random_request(random: &mut Random, corpus: &[Vec<u8>]) -> Vec<u8> {
     match random.below(4) {
         0 => (0..random.below(300))
             .map(|_| random.next_u64() as u8)
@@ -78,8 +78,8 @@ fn draw(random: &mut Random, corpus: &[Vec<u8>]) -> Vec<u8> {
             .flat_map(|_| PIECES[random.below(PIECES.len())].to_vec())
             .collect(),
         _ => {
-            let one = corpus[random.below(corpus.len())].clone();
-            mutate(random, one)
+            let sample = corpus[random.below(corpus.len())].clone();
+            mutate(random, sample)
         }
     }
 }
@@ -136,26 +136,26 @@ fn corpus() -> Vec<Vec<u8>> {
     corpus
 }
 
-/// Sends some bytes. Mostly it says that this was all and waits for the other side to close; else it
-/// waits a moment for an answer and is gone without a word.
-fn poke(address: SocketAddr, bytes: &[u8], is_polite: bool) -> Result<(), HttpError> {
-    let mut connection = Connection::open(address, ANSWER_MAX)?;
-    // The node may close as soon as it has seen enough.
+/// Sends `bytes`. With `is_graceful`, half-closes the connection and waits for the node to close it. Otherwise waits
+/// briefly for a response and drops the connection.
+fn send_bytes(address: SocketAddr, bytes: &[u8], is_graceful: bool) -> Result<(), HttpError> {
+    let mut connection = Connection::open(address, RESPONSE_MAX)?;
+    // The node may close the connection before it has read everything.
     let _ = connection.send(bytes);
-    if !is_polite {
+    if !is_graceful {
         let _ = connection.receive(false, Duration::from_millis(20));
         return Ok(());
     }
     connection.finish_sending();
-    connection.receive_until_closed(ANSWER_MAX).map(drop)
+    connection.receive_until_closed(RESPONSE_MAX).map(drop)
 }
 
 #[test]
-fn random_requests_neither_end_nor_hang_the_node() {
-    let each = if is_long() { 250_000 } else { 5_000 };
+fn random_requests_do_not_crash_or_hang_the_node() {
+    let requests_per_thread = if is_long() { 250_000 } else { 5_000 };
     let cluster = one_node();
     let node = &cluster.nodes[0];
-    let files = node
+    let open_files = node
         .metric("process_open_fds", &[])
         .expect("metrics")
         .expect("open files");
@@ -166,19 +166,19 @@ fn random_requests_neither_end_nor_hang_the_node() {
             let corpus = &corpus;
             scope.spawn(move || {
                 let mut random = Random(seed.wrapping_add(thread as u64));
-                for number in 0..each {
-                    let bytes = draw(&mut random, corpus);
-                    if let Err(error) = poke(address, &bytes, number % 8 != 0) {
-                        let shown = bytes.escape_ascii();
-                        panic!("seed {seed}, thread {thread}, number {number}: {error}\n{shown}");
+                for number in 0..requests_per_thread {
+                    let bytes = random_request(&mut random, corpus);
+                    if let Err(error) = send_bytes(address, &bytes, number % 8 != 0) {
+                        let escaped = bytes.escape_ascii();
+                        panic!("seed {seed}, thread {thread}, number {number}: {error}\n{escaped}");
                     }
                 }
             });
         }
     });
     assert_still_serves(node, pid);
-    // Nothing is kept of all this: no connection, and no more memory than caches may take.
-    node.wait_metric("process_open_fds", &[], |open| open <= files + 16.0);
+    // Nothing leaks: the connections are closed, and memory stays within the size of the caches.
+    node.wait_metric("process_open_fds", &[], |open| open <= open_files + 16.0);
     node.wait_metric("process_resident_memory_bytes", &[], |bytes| {
         bytes < RESIDENT_BYTES_MAX
     });

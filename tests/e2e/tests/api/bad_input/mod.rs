@@ -1,4 +1,4 @@
-//! What a client can send that it should not: refused as documented, and the node still serves.
+//! Invalid client input is rejected as documented, and the node keeps serving.
 //!
 //! 503 is tested in `failures.rs` (it needs a dead node) and 507 in `disk_full.rs` (a full disk).
 
@@ -14,23 +14,23 @@ use tables::{Case, Shape};
 use torc_e2e::cluster::{Cluster, Node, Options};
 use torc_e2e::http::{Connection, HttpError, Request, Response};
 
-/// An answer to a refused request must come at once; this leaves room for a busy machine.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// The timeout for a rejection. Rejections are immediate; the margin is for a busy machine.
+const RESPONSE_MAX: Duration = Duration::from_secs(5);
 
-/// One node is enough: nothing here depends on the others.
+/// Starts a single node, because no test here depends on other nodes.
 fn one_node() -> Cluster {
     let cluster = Cluster::start(1, Options::default());
     cluster.nodes[0].put("/kv/default/here", "0123456789");
     cluster
 }
 
-/// The node is the same process as before and does its work.
+/// Asserts that the node is still the same process and serves requests.
 #[track_caller]
 fn assert_still_serves(node: &Node, pid: u32) {
     assert_eq!(node.pid(), pid);
     let ready = node.ask(&Request::get("/health/ready"));
     assert!(
-        matches!(&ready, Ok(answer) if answer.status == 200),
+        matches!(&ready, Ok(response) if response.status == 200),
         "{ready:?}"
     );
     node.put("/kv/default/after", "still here");
@@ -46,20 +46,20 @@ fn assert_still_serves(node: &Node, pid: u32) {
     );
 }
 
-/// Sends a case on a connection of its own. `None` when the other side closed without an answer.
+/// Sends a case on a new connection. Returns `None` if the node closed it without a response.
 fn send(address: SocketAddr, case: &Case) -> Result<Option<Response>, HttpError> {
-    let mut connection = Connection::open(address, ANSWER_MAX)?;
-    // The node may answer and close before it has read all of it.
+    let mut connection = Connection::open(address, RESPONSE_MAX)?;
+    // The node may respond and close before it has read the whole request.
     let _ = connection.send(&case.bytes);
-    // What is not HTTP may look like the beginning of something; this says that nothing follows.
+    // Malformed input may look like an incomplete request, so signal that nothing follows.
     if case.shape == Shape::ProblemOrNothing {
         connection.finish_sending();
     }
-    match connection.receive(case.is_head, ANSWER_MAX) {
+    match connection.receive(case.is_head, RESPONSE_MAX) {
         Ok(response) => Ok(Some(response)),
         Err(HttpError::Closed { so_far }) if so_far.is_empty() => Ok(None),
         Err(HttpError::Io(_)) => Ok(None),
-        // What answers in HTTP/2 frames was spoken to in HTTP/2.
+        // The node responds to an HTTP/2 preface with HTTP/2 frames.
         Err(HttpError::Malformed { .. } | HttpError::Closed { .. })
             if case.bytes.starts_with(b"PRI * HTTP/2.0") =>
         {
@@ -69,11 +69,14 @@ fn send(address: SocketAddr, case: &Case) -> Result<Option<Response>, HttpError>
     }
 }
 
-fn judge(case: &Case, answer: Result<Option<Response>, HttpError>) -> Result<(), String> {
-    let response = match answer {
+fn check_response(
+    case: &Case,
+    response: Result<Option<Response>, HttpError>,
+) -> Result<(), String> {
+    let response = match response {
         Ok(Some(response)) => response,
         Ok(None) if case.shape == Shape::ProblemOrNothing => return Ok(()),
-        Ok(None) => return Err("closed without an answer".to_owned()),
+        Ok(None) => return Err("closed without a response".to_owned()),
         Err(error) => return Err(error.to_string()),
     };
     if !case.statuses.contains(&response.status) {
@@ -99,7 +102,7 @@ fn judge(case: &Case, answer: Result<Option<Response>, HttpError>) -> Result<(),
 }
 
 #[test]
-fn every_tabled_request_is_refused_as_documented() {
+fn invalid_requests_are_rejected_as_documented() {
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
@@ -109,32 +112,32 @@ fn every_tabled_request_is_refused_as_documented() {
         tables::headers(),
         tables::lists(),
         tables::routes(),
-        tables::too_much(),
+        tables::oversized(),
         tables::malformed(),
-        tables::odd(),
+        tables::unusual(),
     ]
     .concat();
-    eprintln!("{} tabled requests", cases.len());
+    eprintln!("{} requests in the tables", cases.len());
     assert!(
         cases.len() >= 500,
         "the tables have shrunk to {}",
         cases.len()
     );
-    let wrong: Vec<String> = cases
+    let failures: Vec<String> = cases
         .iter()
         .filter_map(|case| {
-            let verdict = judge(case, send(node.http, case));
+            let verdict = check_response(case, send(node.http, case));
             verdict
                 .err()
-                .map(|wrong| format!("{}\n    {wrong}", case.what))
+                .map(|error| format!("{}\n    {error}", case.description))
         })
         .collect();
     assert!(
-        wrong.is_empty(),
-        "{} of {} wrong:\n{}",
-        wrong.len(),
+        failures.is_empty(),
+        "{} of {} failed:\n{}",
+        failures.len(),
         cases.len(),
-        wrong.join("\n")
+        failures.join("\n")
     );
     assert_still_serves(node, pid);
     for target in ["/kv/default/big", "/kv/default/m"] {

@@ -1,4 +1,4 @@
-//! Senders that are slow, and those that only keep connections open.
+//! Slow senders and idle connections.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -9,7 +9,7 @@ use torc_e2e::http::{Client, Connection, Request};
 use torc_e2e::wait;
 use torc_e2e::workload::is_long;
 
-use super::{ANSWER_MAX, assert_still_serves};
+use super::{RESPONSE_MAX, assert_still_serves};
 
 /// Short limits, so that the test need not wait for the defaults.
 const CONFIG: &str = "\
@@ -31,40 +31,40 @@ fn start() -> Cluster {
 }
 
 #[test]
-fn slow_senders_are_cut_off_and_delay_nobody() {
+fn slow_senders_time_out_without_delaying_others() {
     let cluster = start();
     let node = &cluster.nodes[0];
     let pid = node.pid();
     let open = || Connection::open(node.http, REQUEST_MAX).expect("connect");
-    let mut heads: Vec<_> = (0..20).map(|_| Some(open())).collect();
-    let mut bodies: Vec<_> = (0..20)
+    let mut slow_headers: Vec<_> = (0..20).map(|_| Some(open())).collect();
+    let mut slow_bodies: Vec<_> = (0..20)
         .map(|number| {
             let mut connection = open();
-            let head = format!(
+            let header = format!(
                 "PUT /kv/default/slow-{number} HTTP/1.1\r\nhost: t\r\ncontent-length: 100\r\n\r\n"
             );
-            connection.send(head.as_bytes()).expect("send the head");
+            connection.send(header.as_bytes()).expect("send the header");
             Some(connection)
         })
         .collect();
-    let head = b"GET /kv/default/here HTTP/1.1\r\nhost: t\r\nx-slow: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
+    let header = b"GET /kv/default/here HTTP/1.1\r\nhost: t\r\nx-slow: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
     let mut healthy = Client::new(node.http, REQUEST_MAX);
     let mut slowest = Duration::ZERO;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut sent = 0;
     wait::until("all slow senders to be cut off", CUT_OFF_MAX, || {
-        let byte = [*head.get(sent).unwrap_or(&b'a')];
+        let byte = [*header.get(sent).unwrap_or(&b'a')];
         sent += 1;
-        drip(&mut heads, byte, &mut answers);
-        drip(&mut bodies, *b"x", &mut answers);
-        let began = Instant::now();
-        let answer = healthy.send(&Request::get("/kv/default/here"));
-        slowest = slowest.max(began.elapsed());
+        drip(&mut slow_headers, byte, &mut responses);
+        drip(&mut slow_bodies, *b"x", &mut responses);
+        let started = Instant::now();
+        let response = healthy.send(&Request::get("/kv/default/here"));
+        slowest = slowest.max(started.elapsed());
         assert!(
-            matches!(&answer, Ok(answer) if answer.status == 200),
-            "{answer:?}"
+            matches!(&response, Ok(response) if response.status == 200),
+            "{response:?}"
         );
-        match heads.iter().chain(&bodies).flatten().count() {
+        match slow_headers.iter().chain(&slow_bodies).flatten().count() {
             0 => Ok(()),
             open => Err(format!("{open} are still open")),
         }
@@ -73,19 +73,19 @@ fn slow_senders_are_cut_off_and_delay_nobody() {
         slowest < Duration::from_secs(2),
         "a healthy request took {slowest:?}"
     );
-    for answer in &answers {
+    for response in &responses {
         assert!(
-            answer.is_empty() || answer.starts_with("HTTP/1.1 408 "),
-            "{answer}"
+            response.is_empty() || response.starts_with("HTTP/1.1 408 "),
+            "{response}"
         );
     }
-    let explained = answers
+    let timeouts = responses
         .iter()
-        .filter(|answer| answer.starts_with("HTTP/1.1 408 "))
+        .filter(|response| response.starts_with("HTTP/1.1 408 "))
         .count();
     assert!(
-        explained >= 20,
-        "408 for {explained} of 20 slow bodies: {answers:?}"
+        timeouts >= 20,
+        "408 for {timeouts} of 20 slow bodies: {responses:?}"
     );
     for number in 0..20 {
         assert_eq!(node.get(&format!("/kv/default/slow-{number}")), None);
@@ -93,35 +93,35 @@ fn slow_senders_are_cut_off_and_delay_nobody() {
     assert_still_serves(node, pid);
 }
 
-/// One more byte on each connection; takes those away that the node has answered or closed.
-fn drip(connections: &mut [Option<Connection>], byte: [u8; 1], answers: &mut Vec<String>) {
+/// Sends one more byte on each connection, and removes those that the node has responded on or closed.
+fn drip(connections: &mut [Option<Connection>], byte: [u8; 1], responses: &mut Vec<String>) {
     for slot in connections {
         let Some(connection) = slot else { continue };
         if connection.is_stale() || connection.send(&byte).is_err() {
-            let said = connection
-                .receive_until_closed(ANSWER_MAX)
+            let received = connection
+                .receive_until_closed(RESPONSE_MAX)
                 .expect("the node to close");
-            answers.push(String::from_utf8_lossy(&said).into_owned());
+            responses.push(String::from_utf8_lossy(&received).into_owned());
             *slot = None;
         }
     }
 }
 
 #[test]
-fn more_connections_than_allowed_do_not_lock_out_those_that_work() {
+fn excess_connections_do_not_block_active_ones() {
     let cluster = start();
     let node = &cluster.nodes[0];
     let pid = node.pid();
     let mut healthy = Client::new(node.http, REQUEST_MAX);
     let mut is_served = || match healthy.send(&Request::get("/kv/default/here")) {
-        Ok(answer) if answer.status == 200 => Ok(()),
-        Ok(answer) => Err(format!("{} {}", answer.status, answer.text())),
+        Ok(response) if response.status == 200 => Ok(()),
+        Ok(response) => Err(format!("{} {}", response.status, response.text())),
         Err(error) => Err(error.to_string()),
     };
     is_served().expect("a healthy request before");
     let mut idle = Vec::new();
     for _ in 0..300 {
-        // Beyond the limit a connection may be refused, closed, or left waiting: all are bounds.
+        // A connection over the limit may be refused, closed or left waiting. Each of these enforces the limit.
         idle.extend(Connection::open(node.http, REQUEST_MAX));
     }
     is_served().expect("a healthy request on its old connection");
@@ -132,72 +132,72 @@ fn more_connections_than_allowed_do_not_lock_out_those_that_work() {
     assert_still_serves(node, pid);
 }
 
-/// How long one of many slow senders takes from one byte to its next.
-const BETWEEN_BYTES: Duration = Duration::from_secs(5);
-/// Nodes that share the slow senders.
+/// The interval between two bytes of one slow sender.
+const BYTE_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of nodes that the slow senders are spread over.
 const NODES: usize = 3;
-/// Requests from which a p99 is taken.
-const TIMED: usize = 2_000;
+/// The number of requests in one p99 measurement.
+const SAMPLES: usize = 2_000;
 
-/// p99 of healthy requests, the best of three rounds: other programs disturb some.
+/// Returns the p99 latency of healthy requests. Takes the best of three rounds, because other programs add noise.
 fn healthy_p99(node: &Node) -> Duration {
     let rounds = (0..3).map(|_| p99_of_a_round(node));
     rounds.min().expect("three rounds")
 }
 
-/// One after the other; each must be answered.
+/// Returns the p99 latency of sequential requests, each of which must succeed.
 fn p99_of_a_round(node: &Node) -> Duration {
     let mut client = Client::new(node.http, REQUEST_MAX);
-    let mut waits: Vec<_> = (0..TIMED)
+    let mut latencies: Vec<_> = (0..SAMPLES)
         .map(|_| {
-            let began = Instant::now();
-            let answer = client.send(&Request::get("/kv/default/here"));
-            let waited = began.elapsed();
+            let started = Instant::now();
+            let response = client.send(&Request::get("/kv/default/here"));
+            let latency = started.elapsed();
             assert!(
-                matches!(&answer, Ok(answer) if answer.status == 200),
-                "{answer:?}"
+                matches!(&response, Ok(response) if response.status == 200),
+                "{response:?}"
             );
-            waited
+            latency
         })
         .collect();
-    waits.sort_unstable();
-    waits[TIMED * 99 / 100]
+    latencies.sort_unstable();
+    latencies[SAMPLES * 99 / 100]
 }
 
-/// Tells the other thread to end, also when this one panics.
-struct Over<'a>(&'a AtomicBool);
+/// Tells the other thread to stop when dropped, even during a panic.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Sends a byte on every connection again and again, evenly spread, until told to stop.
-fn keep_dripping(connections: &mut [Connection], is_over: &AtomicBool) {
-    let pause = BETWEEN_BYTES / 100;
-    let share = connections.len().div_ceil(100);
-    while !is_over.load(Ordering::Relaxed) {
-        for some in connections.chunks_mut(share) {
-            for connection in some {
-                connection.send(b"a").expect("the node to take a slow byte");
+/// Repeatedly sends one byte on every connection, at an even pace, until told to stop.
+fn keep_dripping(connections: &mut [Connection], should_stop: &AtomicBool) {
+    let pause = BYTE_INTERVAL / 100;
+    let chunk_size = connections.len().div_ceil(100);
+    while !should_stop.load(Ordering::Relaxed) {
+        for chunk in connections.chunks_mut(chunk_size) {
+            for connection in chunk {
+                connection.send(b"a").expect("the node to accept a byte");
             }
             thread::sleep(pause);
-            if is_over.load(Ordering::Relaxed) {
+            if should_stop.load(Ordering::Relaxed) {
                 break;
             }
         }
     }
 }
 
-/// The long form needs leave to open 20,000 files (`ulimit -n`): each node gives connections a quarter of them.
+/// The long form needs a limit of 20,000 open files (`ulimit -n`), because each node uses a quarter for connections.
 #[test]
-fn a_crowd_of_slow_senders_is_served_beside_the_healthy() {
-    let crowd = if is_long() { 10_000 } else { 500 };
-    // They may take their time here: all of them are there for as long as the others are timed.
+fn many_slow_senders_are_served_beside_healthy_clients() {
+    let senders = if is_long() { 10_000 } else { 500 };
+    // A long header timeout keeps all slow senders connected throughout the measurement.
     let config = format!(
         "[limits]\nheader_timeout = \"10m\"\nconnections = {}\n",
-        crowd / NODES + 64
+        senders / NODES + 64
     );
     let options = Options {
         config: Some(config),
@@ -210,35 +210,35 @@ fn a_crowd_of_slow_senders_is_served_beside_the_healthy() {
     // Only the long form compares latencies.
     let baseline = || is_long().then(|| healthy_p99(node));
     let before = baseline();
-    let mut slow: Vec<_> = (0..crowd)
+    let mut slow: Vec<_> = (0..senders)
         .map(|number| {
             let address = cluster.nodes[number % NODES].http;
             let mut connection = Connection::open(address, REQUEST_MAX).expect("connect");
             connection
                 .send(b"GET /kv/default/here HTTP/1.1\r\nhost: t\r\nx-slow: ")
-                .expect("send the beginning of a head");
+                .expect("send a partial header");
             connection
         })
         .collect();
-    let is_over = AtomicBool::new(false);
+    let should_stop = AtomicBool::new(false);
     let during = thread::scope(|scope| {
-        scope.spawn(|| keep_dripping(&mut slow, &is_over));
-        let _over = Over(&is_over);
+        scope.spawn(|| keep_dripping(&mut slow, &should_stop));
+        let _stop = StopOnDrop(&should_stop);
         healthy_p99(node)
     });
-    // Whoever is slow is served all the same, once the request is whole.
+    // A slow sender is still served once its request is complete.
     for connection in &mut slow {
         connection.send(b"\r\n\r\n").expect("send the end");
-        let answer = connection.receive(false, REQUEST_MAX);
+        let response = connection.receive(false, REQUEST_MAX);
         assert!(
-            matches!(&answer, Ok(answer) if answer.status == 200),
-            "{answer:?}"
+            matches!(&response, Ok(response) if response.status == 200),
+            "{response:?}"
         );
     }
     drop(slow);
     let after = baseline();
     eprintln!(
-        "p99 of healthy requests: {before:?} before, {during:?} beside {crowd} slow senders, {after:?} after"
+        "p99 of healthy requests: {before:?} before, {during:?} beside {senders} slow senders, {after:?} after"
     );
     if let Some(baseline) = before.max(after) {
         assert!(during <= 2 * baseline, "{during:?}");

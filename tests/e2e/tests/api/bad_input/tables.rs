@@ -1,24 +1,24 @@
-//! The tables: each row of the error table of the HTTP interface, spelled out in requests.
+//! Test cases for each row of the HTTP API's error table.
 
 use torc_e2e::http::Request;
 
-/// What the answer must look like apart from its status.
+/// The expected response, apart from its status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shape {
     /// A problem document.
     Problem,
-    /// A problem document and an `Allow` field.
+    /// A problem document and an `Allow` header.
     ProblemWithAllow,
-    /// A problem document, or nothing: the HTTP parser itself refuses some things.
+    /// A problem document or nothing, because the HTTP parser itself rejects some input.
     ProblemOrNothing,
-    /// Anything; compatible routes answer in their own way, and what works is no error.
+    /// Any body: the legacy routes have their own error format, and a successful response is not an error.
     Any,
 }
 
-/// One request and what must come back.
+/// A request and its expected response.
 #[derive(Debug, Clone)]
 pub(crate) struct Case {
-    pub(crate) what: String,
+    pub(crate) description: String,
     pub(crate) bytes: Vec<u8>,
     pub(crate) is_head: bool,
     pub(crate) statuses: &'static [u16],
@@ -28,13 +28,13 @@ pub(crate) struct Case {
 const READS: [&str; 2] = ["GET", "HEAD"];
 const WRITES: [&str; 2] = ["PUT", "DELETE"];
 const KEYED: [&str; 4] = ["GET", "HEAD", "PUT", "DELETE"];
-/// What a parser may say to what is not HTTP; silence and closing are answers too.
+/// The statuses that a parser may return for input that is not HTTP. It may also stay silent or close the connection.
 pub(crate) const NOT_HTTP: &[u16] = &[400, 404, 405, 408, 411, 413, 414, 417, 431, 501, 505];
 
 fn case(request: &Request, statuses: &'static [u16], shape: Shape) -> Case {
     let target: String = request.target().chars().take(80).collect();
     Case {
-        what: format!("{} {target}", request.method()),
+        description: format!("{} {target}", request.method()),
         bytes: request.encode(),
         is_head: request.method() == "HEAD",
         statuses,
@@ -49,7 +49,7 @@ fn request(method: &str, target: &str) -> Request {
     }
 }
 
-/// Every method with every value of a query parameter: all 400.
+/// Combines every method with every value of a query parameter. Each case expects 400.
 fn queries(methods: &[&str], name: &str, values: &[&str]) -> Vec<Case> {
     let mut cases = Vec::new();
     for value in values {
@@ -82,7 +82,7 @@ pub(crate) fn parameters() -> Vec<Case> {
         "%",
         "%zz",
     ];
-    let lengths_of_time = [
+    let durations = [
         "",
         "s",
         "-1s",
@@ -103,11 +103,11 @@ pub(crate) fn parameters() -> Vec<Case> {
     [
         queries(&READS, "r", &quorums),
         queries(&WRITES, "w", &quorums),
-        queries(&["PUT"], "ttl", &lengths_of_time),
-        queries(&KEYED, "deadline", &lengths_of_time),
+        queries(&["PUT"], "ttl", &durations),
+        queries(&KEYED, "deadline", &durations),
         queries(&KEYED, "deadline", &["10"]),
         queries(&READS, "wait", &["10"]),
-        queries(&READS, "wait", &lengths_of_time),
+        queries(&READS, "wait", &durations),
         queries(&WRITES, "sloppy", &["maybe", "2", "tru", "%00", "-1"]),
         queries(&WRITES, "durability", &["none", "osx", "0", "%00"]),
     ]
@@ -259,8 +259,8 @@ pub(crate) fn lists() -> Vec<Case> {
 
 pub(crate) fn routes() -> Vec<Case> {
     let mut cases = Vec::new();
-    let odd = ["PATCH", "TRACE", "FOO", "PROPFIND", "LOCK", "get"];
-    for method in odd.iter().chain(&["POST"]) {
+    let unsupported = ["PATCH", "TRACE", "FOO", "PROPFIND", "LOCK", "get"];
+    for method in unsupported.iter().chain(&["POST"]) {
         let request = request(method, "/kv/default/k");
         cases.push(case(&request, &[405], Shape::ProblemWithAllow));
     }
@@ -269,12 +269,12 @@ pub(crate) fn routes() -> Vec<Case> {
         &[400],
         Shape::Problem,
     ));
-    for method in odd.iter().chain(&["PUT", "POST"]) {
+    for method in unsupported.iter().chain(&["PUT", "POST"]) {
         let request = request(method, "/kv/default");
         cases.push(case(&request, &[405], Shape::ProblemWithAllow));
     }
     for path in ["/health", "/health/live", "/health/ready"] {
-        for method in odd.iter().chain(&["PUT", "DELETE", "POST"]) {
+        for method in unsupported.iter().chain(&["PUT", "DELETE", "POST"]) {
             cases.push(case(
                 &request(method, path),
                 &[405],
@@ -283,11 +283,11 @@ pub(crate) fn routes() -> Vec<Case> {
         }
     }
     for path in ["/kv", "/cache/stats"] {
-        for method in odd.iter().chain(&["POST"]) {
+        for method in unsupported.iter().chain(&["POST"]) {
             cases.push(case(&request(method, path), &[405], Shape::Any));
         }
     }
-    let nowhere = [
+    let missing = [
         "/nope",
         "/kvs",
         "/KV/default/k",
@@ -311,7 +311,7 @@ pub(crate) fn routes() -> Vec<Case> {
         "/cache",
         "/cache/x",
     ];
-    for path in nowhere {
+    for path in missing {
         cases.push(case(&Request::get(path), &[404], Shape::Problem));
         cases.push(case(&Request::new("HEAD", path), &[404], Shape::Problem));
     }
@@ -323,7 +323,7 @@ pub(crate) fn routes() -> Vec<Case> {
         ));
         cases.push(case(&request(method, "/nope"), &[404], Shape::Problem));
     }
-    let compatible = [
+    let legacy = [
         Request::get("/kv"),
         Request::get("/kv?key="),
         Request::get("/kv?key=%"),
@@ -341,24 +341,24 @@ pub(crate) fn routes() -> Vec<Case> {
         Request::put("/kv", [0xff, 0xfe, 0x00]),
     ];
     cases.extend(
-        compatible
+        legacy
             .iter()
             .map(|request| case(request, &[400, 404, 422], Shape::Any)),
     );
     cases
 }
 
-pub(crate) fn too_much() -> Vec<Case> {
+pub(crate) fn oversized() -> Vec<Case> {
     let mut cases = Vec::new();
-    let over = vec![b'x'; 1024 * 1024 + 1];
+    let too_large = vec![b'x'; 1024 * 1024 + 1];
     cases.push(case(
-        &Request::put("/kv/default/big", over.clone()),
+        &Request::put("/kv/default/big", too_large.clone()),
         &[413],
         Shape::Problem,
     ));
     let mut chunked =
         b"PUT /kv/default/big HTTP/1.1\r\nhost: t\r\ntransfer-encoding: chunked\r\n\r\n".to_vec();
-    for chunk in over.chunks(64 * 1024) {
+    for chunk in too_large.chunks(64 * 1024) {
         chunked.extend(format!("{:x}\r\n", chunk.len()).into_bytes());
         chunked.extend(chunk);
         chunked.extend(b"\r\n");
@@ -378,8 +378,8 @@ pub(crate) fn too_much() -> Vec<Case> {
     ] {
         let head =
             format!("PUT /kv/default/big HTTP/1.1\r\nhost: t\r\ncontent-length: {length}\r\n\r\n");
-        let what = format!("a body of {length} bytes announced");
-        cases.push(raw(&what, head.as_bytes(), &[413], Shape::Problem));
+        let description = format!("a body of {length} bytes announced");
+        cases.push(raw(&description, head.as_bytes(), &[413], Shape::Problem));
     }
     for length in [20_000, 70_000, 200_000, 2_000_000] {
         let target = format!("/kv/default/{}", "a".repeat(length));
@@ -413,9 +413,9 @@ pub(crate) fn too_much() -> Vec<Case> {
     cases
 }
 
-fn raw(what: &str, bytes: &[u8], statuses: &'static [u16], shape: Shape) -> Case {
+fn raw(description: &str, bytes: &[u8], statuses: &'static [u16], shape: Shape) -> Case {
     Case {
-        what: what.to_owned(),
+        description: description.to_owned(),
         bytes: bytes.to_vec(),
         is_head: false,
         statuses,
@@ -423,7 +423,7 @@ fn raw(what: &str, bytes: &[u8], statuses: &'static [u16], shape: Shape) -> Case
     }
 }
 
-/// What is hardly HTTP any more.
+/// Returns requests that are not valid HTTP.
 pub(crate) fn malformed() -> Vec<Case> {
     let lines = [
         "GET\r\n\r\n",
@@ -481,7 +481,7 @@ pub(crate) fn malformed() -> Vec<Case> {
             )
         })
         .collect();
-    // Control characters in a target, in a field name, and in a field value.
+    // Control characters in a target, a header name and a header value.
     for byte in (0..0x20)
         .chain([0x7f])
         .filter(|byte| !matches!(byte, b'\t' | b'\n' | b'\r'))
@@ -501,15 +501,15 @@ pub(crate) fn malformed() -> Vec<Case> {
             ),
         ] {
             let bytes = [before, &[byte], after].concat();
-            let what = format!("{:?}", String::from_utf8_lossy(&bytes));
-            cases.push(raw(&what, &bytes, NOT_HTTP, Shape::ProblemOrNothing));
+            let description = format!("{:?}", String::from_utf8_lossy(&bytes));
+            cases.push(raw(&description, &bytes, NOT_HTTP, Shape::ProblemOrNothing));
         }
     }
     cases
 }
 
-/// Odd, but HTTP allows it: the answer matters less than that there is one below 500.
-pub(crate) fn odd() -> Vec<Case> {
+/// Returns unusual requests that HTTP allows. Each must get a response with a status below 500.
+pub(crate) fn unusual() -> Vec<Case> {
     const BELOW_500: &[u16] = &[
         200, 204, 206, 400, 404, 405, 406, 408, 411, 414, 415, 417, 431,
     ];

@@ -1,11 +1,11 @@
-//! Odd but good input: it must work, byte for byte. And input that ends too early.
+//! Unusual but valid input is preserved byte for byte, and truncated input is rejected.
 
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use torc_e2e::cluster::{REQUEST_MAX, shown};
 use torc_e2e::http::{Connection, Request};
 
-use super::{ANSWER_MAX, assert_still_serves, one_node};
+use super::{RESPONSE_MAX, assert_still_serves, one_node};
 
 #[test]
 fn binary_keys_and_empty_values_are_kept_byte_for_byte() {
@@ -54,14 +54,14 @@ fn binary_keys_and_empty_values_are_kept_byte_for_byte() {
     node.put("/kv/default/value", "");
     let head = node.ask(&Request::new("HEAD", "/kv/default/value"));
     assert!(
-        matches!(&head, Ok(answer) if answer.status == 200),
+        matches!(&head, Ok(response) if response.status == 200),
         "{}",
         shown(head)
     );
 }
 
 #[test]
-fn a_body_that_ends_too_early_writes_nothing() {
+fn truncated_body_writes_nothing() {
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
@@ -81,13 +81,13 @@ fn a_body_that_ends_too_early_writes_nothing() {
         let head = format!("PUT {target} HTTP/1.1\r\nhost: t\r\n{body}");
         connection.send(head.as_bytes()).expect("send");
         connection.finish_sending();
-        let said = connection
-            .receive_until_closed(ANSWER_MAX)
+        let received = connection
+            .receive_until_closed(RESPONSE_MAX)
             .expect("the node to close");
         assert!(
-            !said.starts_with(b"HTTP/1.1 2"),
+            !received.starts_with(b"HTTP/1.1 2"),
             "{body:?}: {}",
-            String::from_utf8_lossy(&said)
+            String::from_utf8_lossy(&received)
         );
         assert_eq!(node.get(&target), None, "{body:?} was written");
     }
@@ -95,7 +95,7 @@ fn a_body_that_ends_too_early_writes_nothing() {
 }
 
 #[test]
-fn a_client_that_asks_first_is_answered_before_it_sends() {
+fn expect_continue_gets_a_response_before_the_body() {
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let head = |target: &str, length: usize| {
@@ -109,19 +109,19 @@ fn a_client_that_asks_first_is_answered_before_it_sends() {
         .expect("send");
     assert_eq!(
         connection
-            .receive_status(ANSWER_MAX)
-            .expect("leave to send"),
+            .receive_status(RESPONSE_MAX)
+            .expect("100 Continue"),
         100
     );
     connection.send(b"hello").expect("send");
     assert_eq!(
         connection
-            .receive(false, ANSWER_MAX)
-            .expect("an answer")
+            .receive(false, RESPONSE_MAX)
+            .expect("a response")
             .status,
         204
     );
-    // What will be refused anyway is refused before it is sent.
+    // A request that would fail anyway is rejected before its body is sent.
     for (target, length, status) in [
         ("/kv/default/asked", 10_000_000, 413),
         ("/kv/Bad/asked", 5, 400),
@@ -132,7 +132,7 @@ fn a_client_that_asks_first_is_answered_before_it_sends() {
             .send(head(target, length).as_bytes())
             .expect("send");
         assert_eq!(
-            connection.receive_status(ANSWER_MAX).expect("an answer"),
+            connection.receive_status(RESPONSE_MAX).expect("a response"),
             status,
             "{target}"
         );
@@ -140,7 +140,7 @@ fn a_client_that_asks_first_is_answered_before_it_sends() {
 }
 
 #[test]
-fn a_batch_answers_each_line_on_its_own() {
+fn batch_returns_a_status_per_line() {
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let lines = [
@@ -165,16 +165,20 @@ fn a_batch_answers_each_line_on_its_own() {
     let request = Request::new("POST", "/kv/default/_batch")
         .header("content-type", "application/x-ndjson")
         .body(body);
-    let answer = node.ask(&request).expect("an answer");
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    let text = answer.text();
-    let answers: Vec<serde_json::Value> = text
+    let response = node.ask(&request).expect("a response");
+    assert_eq!(response.status, 200, "{}", response.text());
+    let text = response.text();
+    let responses: Vec<serde_json::Value> = text
         .lines()
         .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}")))
         .collect();
-    assert_eq!(answers.len(), lines.len(), "{text}");
-    for ((line, status), answer) in lines.iter().zip(&answers) {
-        assert_eq!(answer["status"].as_u64(), Some(*status), "{line}: {answer}");
+    assert_eq!(responses.len(), lines.len(), "{text}");
+    for ((line, status), response) in lines.iter().zip(&responses) {
+        assert_eq!(
+            response["status"].as_u64(),
+            Some(*status),
+            "{line}: {response}"
+        );
     }
 }
 
@@ -196,7 +200,7 @@ fn http_2_by_prior_knowledge_serves_keys_and_problems() {
                 .await
                 .expect("a handshake");
         tokio::spawn(connection);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for (method, path, body) in [
             ("PUT", "/kv/default/two", "over h2"),
             ("GET", "/kv/default/two", ""),
@@ -208,7 +212,7 @@ fn http_2_by_prior_knowledge_serves_keys_and_problems() {
                 .uri(format!("http://{}{path}", node.http))
                 .body(Full::new(bytes::Bytes::from(body)))
                 .expect("a request");
-            let response = sender.send_request(request).await.expect("an answer");
+            let response = sender.send_request(request).await.expect("a response");
             let status = response.status().as_u16();
             let body = response
                 .into_body()
@@ -216,18 +220,18 @@ fn http_2_by_prior_knowledge_serves_keys_and_problems() {
                 .await
                 .expect("a body")
                 .to_bytes();
-            answers.push((status, String::from_utf8_lossy(&body).into_owned()));
+            responses.push((status, String::from_utf8_lossy(&body).into_owned()));
         }
-        answers
+        responses
     };
-    let answers = runtime
-        .block_on(async { tokio::time::timeout(ANSWER_MAX, exchange).await })
-        .expect("answers in time");
-    assert_eq!(answers[0].0, 204, "{answers:?}");
-    assert_eq!(answers[1], (200, "over h2".to_owned()));
-    assert_eq!(answers[2].0, 400, "{answers:?}");
-    assert_eq!(answers[3].0, 405, "{answers:?}");
-    for (status, body) in &answers[2..] {
+    let responses = runtime
+        .block_on(async { tokio::time::timeout(RESPONSE_MAX, exchange).await })
+        .expect("responses before the timeout");
+    assert_eq!(responses[0].0, 204, "{responses:?}");
+    assert_eq!(responses[1], (200, "over h2".to_owned()));
+    assert_eq!(responses[2].0, 400, "{responses:?}");
+    assert_eq!(responses[3].0, 405, "{responses:?}");
+    for (status, body) in &responses[2..] {
         let problem: serde_json::Value = serde_json::from_str(body).expect("a problem document");
         assert_eq!(problem["status"].as_u64(), Some(u64::from(*status)));
     }

@@ -10,7 +10,8 @@ use torc_e2e::ports;
 use torc_e2e::services::nginx::Proxy;
 
 use super::{
-    DIALOG, administer, answer, assert_clean, assert_fits, fill_dialog, go_to, open, start,
+    DIALOG, admin_request, assert_clean, assert_fits, fill_dialog, go_to, open, start,
+    submit_dialog,
 };
 
 const ADMIN: &str = "a-secret-for-the-console";
@@ -25,7 +26,7 @@ fn sign_in(browser: &mut Browser, secret: &str) {
 fn take_secret(browser: &mut Browser) -> String {
     browser.shows("dialog [name=secret]", "torc_");
     let secret = browser.eval("document.querySelector('dialog [name=secret]').value");
-    answer(browser, "Copy it now", "confirm");
+    submit_dialog(browser, "Copy it now", "confirm");
     secret.as_str().expect("text").to_owned()
 }
 
@@ -36,7 +37,7 @@ fn status_of(node: &Node, secret: &str, method: &str) -> u16 {
 }
 
 #[test]
-fn one_sign_in_opens_what_the_role_allows() {
+fn sign_in_shows_the_pages_of_the_role() {
     if Browser::is_missing() {
         return;
     }
@@ -48,9 +49,12 @@ fn one_sign_in_opens_what_the_role_allows() {
         json!({"name": "graphs", "role": "metrics", "secret": "a-secret-for-the-graphs"}),
         json!({"name": "reader", "role": "read", "prefix": "app/", "secret": "a-secret-for-the-reader"}),
     ] {
-        assert_eq!(administer(node, "", "POST", "/tokens", &token).status, 201);
+        assert_eq!(
+            admin_request(node, "", "POST", "/tokens", &token).status,
+            201
+        );
     }
-    let enabled = administer(node, ADMIN, "POST", "/auth/enable", &json!({}));
+    let enabled = admin_request(node, ADMIN, "POST", "/auth/enable", &json!({}));
     assert_eq!(enabled.status, 204);
 
     open(browser, node.admin, "page=metrics");
@@ -90,33 +94,33 @@ fn one_sign_in_opens_what_the_role_allows() {
 fn tokens_are_created_changed_and_revoked(browser: &mut Browser, node: &Node) {
     browser.activate("#new-token");
     fill_dialog(browser, &[("token", "app"), ("prefix", "app/")]);
-    answer(browser, "New token", "confirm");
+    submit_dialog(browser, "New token", "confirm");
     let first = take_secret(browser);
     assert_eq!(status_of(node, &first, "PUT"), 403);
 
     browser.activate("[aria-label='Edit app']");
     browser.choose("dialog [name=role]", "admin");
-    answer(browser, "Token app", "confirm");
+    submit_dialog(browser, "Token app", "confirm");
     browser.shows(DIALOG, "only read and write tokens can be limited");
     browser.choose("dialog [name=role]", "read");
     fill_dialog(browser, &[("expires", "30d")]);
-    answer(browser, "Token app", "confirm");
+    submit_dialog(browser, "Token app", "confirm");
     browser.shows("#tokens", "in 30 d");
     assert_eq!(status_of(node, &first, "GET"), 200, "the secret is kept");
     assert_fits(browser, "tokens");
 
     browser.activate("[aria-label='Edit app']");
     browser.choose("dialog [name=role]", "write");
-    answer(browser, "Token app", "confirm");
+    submit_dialog(browser, "Token app", "confirm");
     let second = take_secret(browser);
     assert_eq!(status_of(node, &first, "GET"), 401);
     assert_eq!(status_of(node, &second, "PUT"), 204);
-    let listed = administer(node, &second, "GET", "/auth", &json!({})).json();
+    let listed = admin_request(node, &second, "GET", "/auth", &json!({})).json();
     assert_eq!(listed["token"]["prefix"], "app/");
     assert!(listed["token"]["expires_ms"].is_u64(), "{listed}");
 
     browser.activate("[aria-label='Revoke app']");
-    answer(browser, "Revoke the token app?", "confirm");
+    submit_dialog(browser, "Revoke the token app?", "confirm");
     browser.shows("#tokens-note", "Revoked");
     assert_eq!(status_of(node, &second, "GET"), 401);
 }
@@ -127,11 +131,14 @@ fn the_last_admin_token_is_replaced_but_not_demoted(browser: &mut Browser, node:
         ("/tokens/absent", json!({}), 404),
         ("/tokens/reader", json!({"prefix": ADMIN}), 400),
     ] {
-        assert_eq!(administer(node, ADMIN, "PUT", path, &body).status, status);
+        assert_eq!(
+            admin_request(node, ADMIN, "PUT", path, &body).status,
+            status
+        );
     }
     browser.activate("[aria-label='Edit ops']");
     browser.click("dialog [name=rotate]");
-    answer(browser, "Token ops", "confirm");
+    submit_dialog(browser, "Token ops", "confirm");
     let secret = take_secret(browser);
     assert_eq!(status_of(node, ADMIN, "GET"), 401);
     go_to(browser, "buckets");

@@ -1,4 +1,4 @@
-//! The API reference, and stored values as a browser treats them.
+//! The API reference, and how a browser handles stored values.
 
 use serde_json::json;
 use torc_e2e::browser::Browser;
@@ -9,7 +9,7 @@ use torc_e2e::netns::{self, Netns};
 use super::start;
 
 #[test]
-fn the_document_can_be_browsed_and_tried() {
+fn api_reference_lists_routes_and_sends_requests() {
     if Browser::is_missing() {
         return;
     }
@@ -29,12 +29,12 @@ fn the_document_can_be_browsed_and_tried() {
             0
         );
     }
-    // Tried out: the request goes to this node and is answered.
+    // "Try it out" sends a request to this node and shows the response.
     browser.eval("Array.from(document.querySelectorAll('.opblock-summary-path')).find((p) => p.dataset.path === '/ring').closest('.opblock').id = 'ring'");
     browser.click("#ring .opblock-summary-control");
     browser.click("#ring .try-out__btn");
     browser.click("#ring .execute");
-    browser.until("an answer", "document.querySelector('#ring .live-responses-table .response .response-col_status')?.innerText.startsWith('200') === true");
+    browser.until("a response", "document.querySelector('#ring .live-responses-table .response .response-col_status')?.innerText.startsWith('200') === true");
     browser.picture("docs.png");
 
     assert_eq!(browser.complaints(), <&[String]>::default());

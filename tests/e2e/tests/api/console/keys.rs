@@ -5,7 +5,7 @@ use torc_e2e::browser::Browser;
 use torc_e2e::cluster::Node;
 use torc_e2e::http::Request;
 
-use super::{DIALOG, administer, answer, assert_clean, assert_fits, go_to, open, start};
+use super::{DIALOG, admin_request, assert_clean, assert_fits, go_to, open, start, submit_dialog};
 
 #[track_caller]
 fn press(browser: &mut Browser, button: &str, outcome: &str) {
@@ -34,7 +34,7 @@ fn the_editor_loses_nothing_and_renders_no_markup() {
     bytes_and_metadata_are_kept(browser, node);
     an_emptied_ttl_keeps_the_expiry(browser, node);
     json_is_checked_and_formatted(browser, node);
-    a_failed_read_leaves_no_other_value(browser);
+    a_failed_read_clears_the_editor(browser);
 
     node.put("/kv/carts/cart", "tea");
     node.put("/kv/carts/cart", "<b>milk</b>");
@@ -49,7 +49,7 @@ fn the_editor_loses_nothing_and_renders_no_markup() {
     assert_eq!(browser.eval(pages), json!(["Overview", "Keys", "Changes"]));
     open(browser, node.http, "page=tokens");
     browser.shows("#denied", "on the admin listener");
-    a_gained_expiry_is_reported(browser, node);
+    an_added_expiry_is_reported(browser, node);
     assert_clean(browser, node.http);
 }
 
@@ -89,7 +89,7 @@ fn errors_are_explained(browser: &mut Browser) {
     press(browser, "#put", "Stored 1 byte as gone");
     for button in ["cancel", "confirm"] {
         browser.activate("#delete");
-        answer(browser, "Delete gone?", button);
+        submit_dialog(browser, "Delete gone?", button);
     }
     browser.shows("#result", "Deleted gone");
     press(browser, "#get", "It was deleted");
@@ -97,7 +97,7 @@ fn errors_are_explained(browser: &mut Browser) {
 }
 
 fn unusual_keys(browser: &mut Browser, node: &Node) {
-    // Browsers resolve `..` in a URL, however it is written.
+    // Browsers resolve `..` in a URL, however it is encoded.
     browser.fill("#key", "..");
     put(browser, "up", "Stored 2 bytes as ..");
     assert_eq!(node.get("/kv/default/..").expect("a value"), b"up");
@@ -162,9 +162,9 @@ fn json_is_checked_and_formatted(browser: &mut Browser, node: &Node) {
     browser.fill("#value", "{\"a\":");
     browser.shows("#syntax", "Invalid JSON");
     browser.activate("#put");
-    answer(browser, "Store invalid JSON?", "cancel");
+    submit_dialog(browser, "Store invalid JSON?", "cancel");
     browser.activate("#keys .file");
-    answer(browser, "Discard your changes?", "cancel");
+    submit_dialog(browser, "Discard your changes?", "cancel");
 
     browser.fill("#value", r#"{"b":12345678901234567891,"1":["\", {",{ }]}"#);
     browser.activate("#format");
@@ -178,14 +178,14 @@ fn json_is_checked_and_formatted(browser: &mut Browser, node: &Node) {
     assert_fits(browser, "keys");
 }
 
-fn a_failed_read_leaves_no_other_value(browser: &mut Browser) {
+fn a_failed_read_clears_the_editor(browser: &mut Browser) {
     browser.fill("#key", &"k".repeat(1025));
     press(browser, "#get", "Status");
     assert_eq!(browser.eval("document.querySelector('#value').value"), "");
 }
 
-fn a_gained_expiry_is_reported(browser: &mut Browser, node: &Node) {
-    let created = administer(node, "", "PUT", "/buckets/brief", &json!({"ttl": "1h"}));
+fn an_added_expiry_is_reported(browser: &mut Browser, node: &Node) {
+    let created = admin_request(node, "", "PUT", "/buckets/brief", &json!({"ttl": "1h"}));
     assert_eq!(created.status, 201);
     browser.until(
         "the new bucket",
@@ -208,7 +208,7 @@ fn a_linearizable_key_is_never_overwritten_unseen() {
     let (cluster, mut browser) = start(1);
     cluster.create_linearizable_bucket("atomic");
     let (node, browser) = (&cluster.nodes[0], &mut browser);
-    // A TTL of `never` takes the path through a batch.
+    // The editor sends a TTL of `never` as a batch.
     for (key, ttl) in [("plain", ""), ("batched", "never")] {
         let path = format!("/kv/atomic/{key}");
         open(browser, node.admin, &format!("bucket=atomic&key={key}"));
@@ -224,7 +224,7 @@ fn a_linearizable_key_is_never_overwritten_unseen() {
         put(browser, "again", "Stored 5 bytes");
         node.put(&path, "newer");
         browser.activate("#delete");
-        answer(browser, "Delete", "confirm");
+        submit_dialog(browser, "Delete", "confirm");
         browser.shows("#result", "was changed since you read it");
         press(browser, "#put", "Nothing was stored (412)");
         assert_eq!(node.get(&path).unwrap(), b"newer");
@@ -252,11 +252,11 @@ fn folders_are_filtered_counted_deleted_and_followed() {
 
     browser.fill("#key", "config/flags/");
     browser.activate("#delete");
-    answer(browser, "Delete 3 keys?", "cancel");
+    submit_dialog(browser, "Delete 3 keys?", "cancel");
     assert!(node.get("/kv/default/config/flags/a").is_some());
     browser.activate("#delete");
     browser.shows(DIALOG, "config/flags/c/d");
-    answer(browser, "Delete 3 keys?", "confirm");
+    submit_dialog(browser, "Delete 3 keys?", "confirm");
     browser.shows("#result", "Deleted 3 keys");
     press(browser, "#delete", "Nothing was deleted");
 
@@ -264,15 +264,19 @@ fn folders_are_filtered_counted_deleted_and_followed() {
     browser.shows("#keys .folder", "old/");
     browser.activate("#keys .folder");
     browser.activate("#delete-folder");
-    answer(browser, "Delete 1 key?", "confirm");
+    submit_dialog(browser, "Delete 1 key?", "confirm");
     browser.shows("#list-note", "No matching keys");
-    let left = node.ask(&Request::get("/kv/default")).unwrap().json();
-    assert_eq!(left["keys"].as_array().map(Vec::len), Some(1), "{left}");
+    let remaining = node.ask(&Request::get("/kv/default")).unwrap().json();
+    assert_eq!(
+        remaining["keys"].as_array().map(Vec::len),
+        Some(1),
+        "{remaining}"
+    );
 
     go_to(browser, "changes");
     browser.shows("#changes-note", "has no change log");
     let log = json!({"changes": "1MiB"});
-    let changed = administer(node, "", "PUT", "/buckets/default", &log);
+    let changed = admin_request(node, "", "PUT", "/buckets/default", &log);
     assert_eq!(changed.status, 200);
     browser.until(
         "the stream, once the node has applied the setting",

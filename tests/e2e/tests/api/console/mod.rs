@@ -15,7 +15,7 @@ use torc_e2e::browser::Browser;
 use torc_e2e::cluster::{Cluster, Node, Options};
 use torc_e2e::http::{Request, Response};
 
-/// The uppermost dialog.
+/// The topmost dialog.
 const DIALOG: &str = "dialog[open]:last-of-type";
 
 fn browser() -> Browser {
@@ -25,7 +25,7 @@ fn browser() -> Browser {
     browser
 }
 
-/// A browser can keep a node from the CPU for longer than the default deadline.
+/// Returns options with a long deadline, because a browser can starve a node of CPU for longer than the default.
 fn options() -> Options {
     Options {
         arguments: ["--set", "deadline=10s"].map(str::to_owned).into(),
@@ -47,7 +47,7 @@ fn go_to(browser: &mut Browser, page: &str) {
 
 /// Waits for a dialog with this text, and presses its `confirm` or `cancel` button.
 #[track_caller]
-fn answer(browser: &mut Browser, text: &str, button: &str) {
+fn submit_dialog(browser: &mut Browser, text: &str, button: &str) {
     browser.shows(DIALOG, text);
     browser.activate(&format!("{DIALOG} .{button}"));
 }
@@ -60,7 +60,7 @@ fn fill_dialog(browser: &mut Browser, fields: &[(&str, &str)]) {
 
 /// Sends JSON to the admin listener.
 #[track_caller]
-fn administer(node: &Node, secret: &str, method: &str, path: &str, body: &Value) -> Response {
+fn admin_request(node: &Node, secret: &str, method: &str, path: &str, body: &Value) -> Response {
     let request = Request::new(method, path)
         .header("content-type", "application/json")
         .header("authorization", &format!("Bearer {secret}"));
@@ -68,7 +68,7 @@ fn administer(node: &Node, secret: &str, method: &str, path: &str, body: &Value)
     response.expect("a response")
 }
 
-/// Checks at both widths that nothing sticks out of the page or a card, and keeps screenshots.
+/// Checks at both widths that nothing overflows the page or a card, and saves screenshots.
 #[track_caller]
 fn assert_fits(browser: &mut Browser, name: &str) {
     let fits = "[...document.querySelectorAll('html, .card')].every((e) => e.scrollWidth <= e.clientWidth)";

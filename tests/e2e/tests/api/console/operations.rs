@@ -7,7 +7,8 @@ use torc_e2e::http::Request;
 use torc_e2e::wait;
 
 use super::{
-    DIALOG, administer, answer, assert_clean, assert_fits, fill_dialog, go_to, open, start,
+    DIALOG, admin_request, assert_clean, assert_fits, fill_dialog, go_to, open, start,
+    submit_dialog,
 };
 
 const THIRD_NODE: &str = "#nodes tbody tr:nth-child(3)";
@@ -101,7 +102,7 @@ fn plans_are_explained(browser: &mut Browser, cluster: &Cluster) {
     node.assert_command("ring plan leave:node-3", 0, &printed);
     assert_fits(browser, "ring");
     browser.activate("#plan button");
-    answer(browser, &warning, "cancel");
+    submit_dialog(browser, &warning, "cancel");
     browser.until("no dialog", "!document.querySelector('dialog')");
     browser.activate("#staged button");
 
@@ -110,7 +111,7 @@ fn plans_are_explained(browser: &mut Browser, cluster: &Cluster) {
     browser.fill("#change-to", "4321");
     browser.activate("#change-form button");
     browser.activate("#plan button");
-    answer(browser, "Set the weight of node-2 to 4321", "confirm");
+    submit_dialog(browser, "Set the weight of node-2 to 4321", "confirm");
     browser.shows("#plan", "Committed");
     go_to(browser, "overview");
     browser.shows("#nodes", "4,321");
@@ -128,14 +129,14 @@ fn buckets_are_created_changed_and_deleted() {
     open(browser, node.admin, "page=buckets");
     browser.activate("#new-bucket");
     fill_dialog(browser, &[("bucket", "default"), ("ttl", "soon")]);
-    answer(browser, "New bucket", "confirm");
+    submit_dialog(browser, "New bucket", "confirm");
     browser.shows(DIALOG, "already exists");
     fill_dialog(browser, &[("bucket", "users"), ("changes", "1MiB")]);
-    answer(browser, "New bucket", "confirm");
+    submit_dialog(browser, "New bucket", "confirm");
     browser.shows(DIALOG, "must be a positive duration");
     fill_dialog(browser, &[("ttl", "1h"), ("replicas", "2")]);
     browser.choose("dialog [name=conflict]", "siblings");
-    answer(browser, "New bucket", "confirm");
+    submit_dialog(browser, "New bucket", "confirm");
     browser.shows("#buckets", "log 1MiB");
     let created = stored().json();
     let settings = ["conflict", "n", "ttl"].map(|name| &created[name]);
@@ -144,16 +145,16 @@ fn buckets_are_created_changed_and_deleted() {
     let backup = "#buckets tbody tr:nth-child(2) [data-label='Last backup']";
     assert_eq!(browser.text(backup), "never");
     let report = json!({"buckets": ["users"]});
-    assert!(administer(node, "", "POST", "/backup", &report).status < 300);
+    assert!(admin_request(node, "", "POST", "/backup", &report).status < 300);
     browser.shows(backup, "ago");
 
     browser.activate("[aria-label='Edit users']");
     fill_dialog(browser, &[("replicas", "1"), ("ttl", "")]);
     browser.click("dialog [name=read_only]");
-    answer(browser, "Bucket users", "confirm");
+    submit_dialog(browser, "Bucket users", "confirm");
     browser.shows(DIALOG, "Save it separately");
     fill_dialog(browser, &[("replicas", "2")]);
-    answer(browser, "Bucket users", "confirm");
+    submit_dialog(browser, "Bucket users", "confirm");
     browser.shows("#buckets-note", "ttl = none, read_only = true");
     browser.shows("#buckets", "read-only");
     assert_eq!(stored().json()["changes"], "1MiB");
@@ -161,8 +162,8 @@ fn buckets_are_created_changed_and_deleted() {
 
     browser.activate("[aria-label='Edit users']");
     fill_dialog(browser, &[("replicas", "1")]);
-    answer(browser, "Bucket users", "confirm");
-    answer(browser, "Set the replicas of users to 1", "confirm");
+    submit_dialog(browser, "Bucket users", "confirm");
+    submit_dialog(browser, "Set the replicas of users to 1", "confirm");
     browser.shows("#buckets tbody tr:nth-child(2) [data-label=Replicas]", "1");
     browser.activate("#buckets-note a");
     browser.shows("#progress", "No change is running");
@@ -174,11 +175,11 @@ fn buckets_are_created_changed_and_deleted() {
         ("users", "#buckets-note", "Deleted"),
     ] {
         fill_dialog(browser, &[("bucket", name)]);
-        answer(browser, "Delete the bucket users?", "confirm");
+        submit_dialog(browser, "Delete the bucket users?", "confirm");
         browser.shows(selector, text);
     }
     let is_gone = "!document.querySelector('#buckets').innerText.includes('users')";
-    browser.until("the bucket to go", is_gone);
+    browser.until("the bucket to disappear", is_gone);
     assert_eq!(stored().status, 404);
     assert_clean(browser, node.admin);
 }
@@ -199,10 +200,10 @@ fn nodes_are_grouped_by_region() {
     open(browser, admin, "page=buckets");
     browser.activate("#new-bucket");
     fill_dialog(browser, &[("bucket", "wide"), ("replicas", "eu=1,mars=1")]);
-    answer(browser, "New bucket", "confirm");
+    submit_dialog(browser, "New bucket", "confirm");
     browser.shows("dialog .notice", "mars");
     fill_dialog(browser, &[("replicas", "ap=1,eu=1,us=1")]);
-    answer(browser, "New bucket", "confirm");
+    submit_dialog(browser, "New bucket", "confirm");
     browser.shows("#buckets", "ap=1,eu=1,us=1");
 
     go_to(browser, "overview");

@@ -1,4 +1,4 @@
-//! Who speaks to the peer port without belonging there: refused, logged once, counted, harmless.
+//! Invalid connections to the peer port are refused, logged once and counted, and do not harm the node.
 
 mod stranger;
 
@@ -15,8 +15,8 @@ use torc_e2e::workload::{Random, seed};
 use torc_protocol::wire::WIRE_VERSION;
 
 const REFUSED: &str = "torc_peer_refused_total";
-/// Year in which certificates end that are valid now.
-const LATER: i32 = 2099;
+/// The expiry year of valid certificates.
+const VALID_UNTIL: i32 = 2099;
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
@@ -32,8 +32,8 @@ fn refused(node: &Node, reason: &str) -> f64 {
     counted.unwrap_or(0.0)
 }
 
-/// Runs `misbehave` several times and checks that each time is counted under `reason` and that the
-/// log does not repeat itself.
+/// Runs `misbehave` several times. Checks that each attempt is counted under `reason`, and that the warning is not
+/// logged every time.
 #[track_caller]
 fn assert_refused(
     node: &Node,
@@ -45,8 +45,8 @@ fn assert_refused(
     let counted = refused(node, reason);
     let logged = node.log().len();
     for _ in 0..TIMES {
-        if let Err(wrong) = misbehave() {
-            panic!("{what}: {wrong}");
+        if let Err(error) = misbehave() {
+            panic!("{what}: {error}");
         }
     }
     wait::until(
@@ -54,7 +54,7 @@ fn assert_refused(
         READY_MAX,
         || match refused(node, reason) - counted {
             more if more >= TIMES as f64 => Ok(()),
-            more => Err(format!("{more} more; {:?}", all_refused(node))),
+            more => Err(format!("{more} more; {:?}", refusal_metrics(node))),
         },
     );
     let log = node.log_since(logged);
@@ -64,14 +64,14 @@ fn assert_refused(
         .count();
     assert!(
         lines <= 2,
-        "{what}: {lines} warnings for {TIMES} times the same:\n{log}"
+        "{what}: {lines} warnings for {TIMES} identical attempts:\n{log}"
     );
     assert!(!log.contains("panicked"), "{what}: {log}");
 }
 
-fn all_refused(node: &Node) -> String {
+fn refusal_metrics(node: &Node) -> String {
     let metrics = node.ask_admin(&torc_e2e::http::Request::get("/metrics"));
-    let text = metrics.map(|answer| answer.text()).unwrap_or_default();
+    let text = metrics.map(|response| response.text()).unwrap_or_default();
     text.lines()
         .filter(|line| line.starts_with(REFUSED))
         .collect::<Vec<_>>()
@@ -85,7 +85,7 @@ fn one_node() -> Cluster {
 }
 
 #[track_caller]
-fn assert_unharmed(cluster: &Cluster, pid: u32) {
+fn assert_still_serves(cluster: &Cluster, pid: u32) {
     let node = &cluster.nodes[0];
     assert_eq!(node.pid(), pid);
     assert_eq!(node.members().expect("members").len(), 1);
@@ -98,7 +98,7 @@ fn assert_unharmed(cluster: &Cluster, pid: u32) {
     );
 }
 
-/// A handshake that must not lead to a usable connection.
+/// Attempts a handshake, which must not produce a usable connection.
 fn handshake_fails(
     node: &Node,
     credentials: Option<&Credentials>,
@@ -106,7 +106,7 @@ fn handshake_fails(
 ) -> Result<(), String> {
     runtime().block_on(async {
         let endpoint = endpoint(credentials, alpn);
-        // With TLS 1.3 the client is done before the server has judged it; the refusal comes next.
+        // With TLS 1.3, the client finishes the handshake before the server verifies it, so the refusal comes later.
         let outcome = match dial(&endpoint, node.peer).await {
             Ok(connection) => closed(&connection).await,
             Err(refusal) if refusal == "no answer" => Err(refusal),
@@ -117,7 +117,7 @@ fn handshake_fails(
     })
 }
 
-/// First bytes after a good handshake that must end the connection.
+/// Sends `bytes` after a successful handshake. The node must close the connection.
 fn first_bytes_fail(node: &Node, credentials: &Credentials, bytes: &[u8]) -> Result<(), String> {
     runtime().block_on(async {
         let endpoint = endpoint(Some(credentials), ALPN);
@@ -129,14 +129,14 @@ fn first_bytes_fail(node: &Node, credentials: &Credentials, bytes: &[u8]) -> Res
 }
 
 #[test]
-fn certificates_and_versions_that_do_not_belong_are_refused_at_the_handshake() {
+fn handshake_refuses_bad_certificates_and_protocols() {
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
     let own = authority(cluster.pki());
     let foreign = foreign_authority();
-    let ours = certificate(&own, Some("node-9"), LATER);
-    let theirs = certificate(&foreign, Some("node-9"), LATER);
+    let ours = certificate(&own, Some("node-9"), VALID_UNTIL);
+    let theirs = certificate(&foreign, Some("node-9"), VALID_UNTIL);
     let expired = certificate(&own, Some("node-9"), 2021);
     let table = [
         ("another authority", "certificate", Some(&theirs), ALPN),
@@ -149,7 +149,7 @@ fn certificates_and_versions_that_do_not_belong_are_refused_at_the_handshake() {
         ),
         ("another protocol", "wire_version", Some(&ours), b"h3"),
         (
-            "a later protocol",
+            "a newer protocol",
             "wire_version",
             Some(&ours),
             b"torc-peer/2",
@@ -160,16 +160,16 @@ fn certificates_and_versions_that_do_not_belong_are_refused_at_the_handshake() {
             handshake_fails(node, credentials, alpn)
         });
     }
-    assert_unharmed(&cluster, pid);
+    assert_still_serves(&cluster, pid);
 }
 
 #[test]
-fn greetings_and_frames_that_do_not_belong_are_refused_after_it() {
+fn invalid_hellos_and_frames_are_refused() {
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
     let own = authority(cluster.pki());
-    let credentials = certificate(&own, Some("node-9"), LATER);
+    let credentials = certificate(&own, Some("node-9"), VALID_UNTIL);
     let good = Hello::good("node-9");
     let mut too_long = good.encode();
     too_long[..2].copy_from_slice(&u16::MAX.to_le_bytes());
@@ -177,7 +177,7 @@ fn greetings_and_frames_that_do_not_belong_are_refused_after_it() {
     let followed_by = |bytes: &[u8]| [&good.encode()[..], bytes].concat();
     let table: Vec<(&str, &str, Vec<u8>)> = vec![
         (
-            "a later greeting",
+            "a newer hello version",
             "wire_version",
             Hello {
                 version: 2,
@@ -213,7 +213,7 @@ fn greetings_and_frames_that_do_not_belong_are_refused_after_it() {
             .encode(),
         ),
         (
-            "no greeting",
+            "no hello",
             "malformed_hello",
             b"\x10\x00GET / HTTP/1.1\r\n".to_vec(),
         ),
@@ -226,10 +226,10 @@ fn greetings_and_frames_that_do_not_belong_are_refused_after_it() {
             }
             .encode(),
         ),
-        ("an empty greeting", "malformed_hello", vec![0, 0]),
-        ("a greeting that is too long", "malformed_hello", too_long),
+        ("an empty hello", "malformed_hello", vec![0, 0]),
+        ("a hello that is too long", "malformed_hello", too_long),
         (
-            "a name that is no name",
+            "an invalid name",
             "malformed_hello",
             Hello {
                 name: "a b\n".into(),
@@ -268,30 +268,30 @@ fn greetings_and_frames_that_do_not_belong_are_refused_after_it() {
             first_bytes_fail(node, &credentials, bytes)
         });
     }
-    let nameless = certificate(&own, None, LATER);
+    let nameless = certificate(&own, None, VALID_UNTIL);
     assert_refused(
         node,
         "certificate",
-        "a certificate that is no node's",
+        "a certificate without a node name",
         || first_bytes_fail(node, &nameless, &good.encode()),
     );
-    assert_unharmed(&cluster, pid);
+    assert_still_serves(&cluster, pid);
 }
 
 #[test]
-fn random_frames_and_datagrams_neither_end_nor_hang_the_node() {
+fn random_frames_and_datagrams_do_not_crash_or_hang_the_node() {
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let pid = node.pid();
     let seed = seed();
     let mut random = Random(seed);
-    let credentials = certificate(&authority(cluster.pki()), Some("node-9"), LATER);
+    let credentials = certificate(&authority(cluster.pki()), Some("node-9"), VALID_UNTIL);
     let hello = Hello::good("node-9").encode();
     for number in 0..200 {
         let length = 1 + random.below(200);
         let mut frame = (length as u32).to_le_bytes().to_vec();
         frame.extend((0..length).map(|_| random.next_u64() as u8));
-        // A frame that by chance means something keeps the connection open: then we close.
+        // A random frame may be valid and keep the connection open. In that case the test closes it.
         let outcome = runtime().block_on(async {
             let endpoint = endpoint(Some(&credentials), ALPN);
             let (connection, mut send, _receive) = send_first(&endpoint, node.peer, &hello).await?;
@@ -309,26 +309,26 @@ fn random_frames_and_datagrams_neither_end_nor_hang_the_node() {
             .map(|_| random.next_u64() as u8)
             .collect();
         if random.below(2) == 0 {
-            // The long header of a QUIC v1 packet, so that it is looked at more closely.
+            // Add the long header of a QUIC v1 packet, so that the node parses more of the datagram.
             datagram.splice(..0, [0xc3, 0, 0, 0, 1, 8]);
         }
-        // A full buffer on this side is no fault of the node's.
+        // Ignore errors: a full send buffer is not the node's fault.
         let _ = socket.send_to(&datagram, node.peer);
     }
-    assert_unharmed(&cluster, pid);
+    assert_still_serves(&cluster, pid);
 }
 
 #[test]
-fn silent_and_too_many_connections_end_and_leave_room() {
+fn silent_and_excess_connections_are_closed() {
     let mut cluster = Cluster::start(2, Options::default());
     cluster.nodes[0].put("/kv/default/k?w=all", "v");
-    let credentials = certificate(&authority(cluster.pki()), Some("node-9"), LATER);
+    let credentials = certificate(&authority(cluster.pki()), Some("node-9"), VALID_UNTIL);
     let target = cluster.nodes[0].peer;
     let still_open = runtime().block_on(async {
         let endpoint = endpoint(Some(&credentials), ALPN);
         let mut connections = Vec::new();
         for _ in 0..300 {
-            // Beyond the node's limit a dial may fail; that is the limit at work.
+            // Dialing may fail once the node's connection limit is reached.
             let Ok(Ok(connection)) =
                 tokio::time::timeout(Duration::from_secs(2), dial(&endpoint, target)).await
             else {
@@ -339,21 +339,21 @@ fn silent_and_too_many_connections_end_and_leave_room() {
         eprintln!("{} silent connections", connections.len());
         let mut open = 0;
         for connection in &connections {
-            // None has said a word; keep-alives must not keep such a one for ever.
+            // No connection has sent any data. Keep-alives must not keep such a connection open forever.
             open += usize::from(closed(connection).await.is_err());
         }
         endpoint.close(0_u32.into(), b"");
         open
     });
     assert_eq!(still_open, 0, "silent connections are kept open");
-    // Members find their way to each other all the same.
+    // Members can still connect to each other.
     cluster.nodes[0].put("/kv/default/k?w=all", "again");
     cluster.nodes[1].stop();
     cluster.nodes[1].start(&torc_e2e::cluster::Formation::Known);
-    wait::until("both replicas to take a write again", READY_MAX, || {
+    wait::until("both replicas to accept a write again", READY_MAX, || {
         let request = torc_e2e::http::Request::put("/kv/default/k?w=all", "v3");
         match cluster.nodes[0].ask(&request) {
-            Ok(answer) if answer.status == 204 => Ok(()),
+            Ok(response) if response.status == 204 => Ok(()),
             other => Err(torc_e2e::cluster::shown(other)),
         }
     });

@@ -1,4 +1,4 @@
-//! A QUIC client that is free to behave badly: any certificate, any protocol name, any bytes.
+//! A QUIC client that can misbehave: it sends any certificate, protocol name and bytes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -14,15 +14,15 @@ use rustls::{DigitallySignedStruct, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use torc_protocol::wire::WIRE_VERSION;
 
-/// Name of the protocol between nodes of this release.
+/// The ALPN name of this release's peer protocol.
 pub(crate) const ALPN: &[u8] = b"torc-peer/1";
-/// How long a node may take to refuse what it will not have.
+/// The maximum time that a node may take to refuse a connection.
 pub(crate) const REFUSED_MAX: Duration = Duration::from_secs(10);
 
-/// What a stranger shows of itself: a certificate and its key.
+/// A client certificate and its private key.
 pub(crate) type Credentials = (CertificateDer<'static>, Vec<u8>);
 
-/// The authority in a cluster's folder.
+/// Loads the certificate authority from a cluster's PKI directory.
 pub(crate) fn authority(pki: &Path) -> Issuer<'static, KeyPair> {
     let read = |name: &str| {
         let path = pki.join(name);
@@ -33,7 +33,7 @@ pub(crate) fn authority(pki: &Path) -> Issuer<'static, KeyPair> {
     Issuer::from_ca_cert_pem(&read("ca.pem"), key).expect("the authority's certificate")
 }
 
-/// An authority that the cluster does not know.
+/// Creates a certificate authority that the cluster does not trust.
 pub(crate) fn foreign_authority() -> Issuer<'static, KeyPair> {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::default();
@@ -41,17 +41,16 @@ pub(crate) fn foreign_authority() -> Issuer<'static, KeyPair> {
     Issuer::new(params, key)
 }
 
-/// A certificate for the node `name`; without a name, one that is no node's. `years` from now is when
-/// it ends.
+/// Issues a certificate for the node `name`, or without a node name. It expires at the start of `expiry_year`.
 pub(crate) fn certificate(
-    by: &Issuer<'static, KeyPair>,
+    issuer: &Issuer<'static, KeyPair>,
     name: Option<&str>,
-    ends: i32,
+    expiry_year: i32,
 ) -> Credentials {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::default();
     params.not_before = rcgen::date_time_ymd(2020, 1, 1);
-    params.not_after = rcgen::date_time_ymd(ends, 1, 1);
+    params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
     let dns = "peer.torc".try_into().expect("a DNS name");
     params.subject_alt_names = vec![SanType::DnsName(dns)];
     if let Some(name) = name {
@@ -64,11 +63,11 @@ pub(crate) fn certificate(
         rcgen::ExtendedKeyUsagePurpose::ServerAuth,
         rcgen::ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let certificate = params.signed_by(&key, by).expect("a certificate");
+    let certificate = params.signed_by(&key, issuer).expect("a certificate");
     (certificate.der().clone(), key.serialize_der())
 }
 
-/// Takes any server: strangers do not care whom they talk to.
+/// A verifier that accepts any server certificate.
 #[derive(Debug)]
 struct AnyServer(Arc<CryptoProvider>);
 
@@ -117,7 +116,7 @@ impl ServerCertVerifier for AnyServer {
     }
 }
 
-/// A socket from which to dial, with these credentials or none at all.
+/// Creates a client endpoint, with or without credentials.
 pub(crate) fn endpoint(credentials: Option<&Credentials>, alpn: &[u8]) -> quinn::Endpoint {
     let provider = Arc::new(ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -142,7 +141,7 @@ pub(crate) fn endpoint(credentials: Option<&Credentials>, alpn: &[u8]) -> quinn:
     endpoint
 }
 
-/// Dials; the error is what the other side said, or that it said nothing.
+/// Connects to `to`. The error is the peer's reason for refusing, or `no answer` after a timeout.
 pub(crate) async fn dial(endpoint: &quinn::Endpoint, to: SocketAddr) -> Result<Connection, String> {
     let connecting = endpoint
         .connect(to, "peer.torc")
@@ -154,7 +153,7 @@ pub(crate) async fn dial(endpoint: &quinn::Endpoint, to: SocketAddr) -> Result<C
     }
 }
 
-/// Dials and sends these bytes as the first ones.
+/// Connects, and sends `bytes` at the start of a new stream.
 pub(crate) async fn send_first(
     endpoint: &quinn::Endpoint,
     to: SocketAddr,
@@ -171,15 +170,15 @@ pub(crate) async fn send_first(
     Ok((connection, send, receive))
 }
 
-/// Waits until the other side has closed.
+/// Waits until the peer has closed the connection.
 pub(crate) async fn closed(connection: &Connection) -> Result<String, String> {
     let closed = tokio::time::timeout(REFUSED_MAX, connection.closed()).await;
     closed
-        .map(|why| why.to_string())
+        .map(|reason| reason.to_string())
         .map_err(|_| format!("not closed within {REFUSED_MAX:?}"))
 }
 
-/// What a node says first.
+/// The first message that a node sends.
 #[derive(Debug, Clone)]
 pub(crate) struct Hello {
     pub(crate) magic: [u8; 4],
@@ -191,7 +190,7 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    /// A greeting that this release accepts from a node that has no cluster yet.
+    /// Returns a hello that this release accepts from a node that has no cluster yet.
     pub(crate) fn good(name: &str) -> Self {
         let (version, wire) = (1, WIRE_VERSION);
         Self {

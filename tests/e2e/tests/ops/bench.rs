@@ -1,4 +1,4 @@
-//! `torc bench`: from one command to a report, with clusters of its own, and nothing left behind.
+//! `torc bench` starts its own clusters, produces a report and leaves nothing behind.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -13,13 +13,13 @@ use torc_e2e::http::{Client, Request};
 use torc_e2e::process::{spawn, torc};
 use torc_e2e::wait;
 
-/// Unoptimised nodes on a busy machine, started, loaded, killed and started again.
+/// The timeout for a whole run, in which unoptimised nodes on a busy machine are started, loaded, killed and restarted.
 const DONE_MAX: Duration = Duration::from_secs(240);
 
-/// Runs `torc bench` to its end; `home` holds all that it may leave.
+/// Runs `torc bench` to completion. All files that it creates are under `home`.
 fn bench(home: &Path, arguments: &[&str]) -> Output {
     let temporary = home.join("tmp");
-    fs::create_dir_all(&temporary).expect("a folder for temporary files");
+    fs::create_dir_all(&temporary).expect("a directory for temporary files");
     let file = |name: &str| fs::File::create(home.join(name)).expect("a file for the output");
     let mut command = torc(home);
     command
@@ -32,24 +32,24 @@ fn bench(home: &Path, arguments: &[&str]) -> Output {
         .stderr(file("stderr"));
     let mut child = spawn(command);
     let read = |name: &str| fs::read(home.join(name)).unwrap_or_default();
-    let waited = wait::try_until("torc bench to end", DONE_MAX, || match child.try_wait() {
+    let waited = wait::try_until("torc bench to exit", DONE_MAX, || match child.try_wait() {
         Ok(Some(status)) => Ok(status),
         _ => Err(String::from_utf8_lossy(&read("stderr")).into_owned()),
     });
     let status = match waited {
         Ok(status) => status,
         Err(timed_out) => {
-            // Its nodes see its pipe close, and stop.
+            // Its nodes exit when its pipe closes.
             let _ = child.kill();
             let _ = child.wait();
             panic!("{timed_out}")
         }
     };
-    let left: Vec<_> = fs::read_dir(&temporary)
-        .expect("the folder")
+    let leftovers: Vec<_> = fs::read_dir(&temporary)
+        .expect("the directory")
         .flatten()
         .collect();
-    assert!(left.is_empty(), "left behind: {left:?}");
+    assert!(leftovers.is_empty(), "left behind: {leftovers:?}");
     Output {
         status,
         stdout: read("stdout"),
@@ -76,7 +76,7 @@ fn number(value: &Value, path: &str) -> f64 {
 
 #[test]
 fn a_run_with_a_killed_node_ends_in_a_report() {
-    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
     let arguments = "run --start 3 --records 200 --connections 8 --warm-up 200ms --duration 6s --kill-after 1s \
                      --return-after 1s --output json --html report.html --json result.json";
     let output = bench(
@@ -90,7 +90,7 @@ fn a_run_with_a_killed_node_ends_in_a_report() {
         let p50 = number(&result, &format!("/phases/run/kinds/{kind}/latency_us/p50"));
         assert!(p50 > 0.0 && p50 <= number(&result, "/latency_us/max"));
     }
-    // Two of three nodes are a quorum; what fails are the requests that the dead node was working on.
+    // Two of three nodes form a quorum, so only the requests in flight on the killed node fail.
     assert!(number(&result, "/availability/answered") > 0.5, "{result}");
     let written: Value =
         serde_json::from_slice(&fs::read(home.path().join("result.json")).expect("a file"))
@@ -118,7 +118,7 @@ impl Drop for Demo {
     }
 }
 
-/// A command that finds only the demo in `home`.
+/// Returns a command that sees only the demo in `home`.
 fn demo_command(home: &Path, arguments: &str) -> Command {
     let mut command = torc(home);
     command
@@ -135,15 +135,15 @@ fn start_demo(home: &Path, arguments: &str) -> Demo {
     command.stdout(fs::File::create(&log).expect("a log"));
     let demo = Demo(spawn(command));
     wait::until("the demo to be ready", DONE_MAX, || {
-        let said = fs::read_to_string(&log).unwrap_or_default();
-        said.contains("curl ").then_some(()).ok_or(said)
+        let printed = fs::read_to_string(&log).unwrap_or_default();
+        printed.contains("curl ").then_some(()).ok_or(printed)
     });
     demo
 }
 
 #[test]
 fn a_run_on_a_demo_spans_its_regions() {
-    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
     let run = |arguments: &str| {
         let output = demo_command(home.path(), arguments).output();
         output.expect("torc runs")
@@ -155,9 +155,9 @@ fn a_run_on_a_demo_spans_its_regions() {
     let bench = "bench run --demo --records 5 --connections 1 --warm-up 0s --duration 1s";
     let fails = |arguments: &str, code: i32, reason: &str| {
         let output = run(&format!("{bench} {arguments}"));
-        let said = String::from_utf8_lossy(&output.stderr);
+        let printed = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.code() == Some(code) && said.contains(reason),
+            output.status.code() == Some(code) && printed.contains(reason),
             "{arguments}: {output:?}"
         );
         output
@@ -171,15 +171,16 @@ fn a_run_on_a_demo_spans_its_regions() {
     fails("-r each", 3, "refused the first request: 503");
     let writes = "--no-load --mix put=1 -w each --output json";
     let output = fails(writes, 3, "every operation failed");
-    let result: Value = serde_json::from_slice(&output.stdout).expect("a report all the same");
+    let result: Value =
+        serde_json::from_slice(&output.stdout).expect("a report despite the errors");
     assert_eq!(result["errors"], result["operations"]);
     let local = run(&format!("{bench} -r local"));
     assert!(local.status.success(), "{local:?}");
 }
 
 #[test]
-fn a_run_on_a_demo_leaves_no_keys_or_buckets_even_with_a_node_down() {
-    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+fn demo_run_cleans_up_with_a_node_down() {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
     let command = |arguments: &str| demo_command(home.path(), arguments);
     let run = |arguments: &str| json(&command(arguments).output().expect("torc runs"));
     let _demo = start_demo(home.path(), "--nodes 3 --base-port 26081");
@@ -201,7 +202,7 @@ fn a_run_on_a_demo_leaves_no_keys_or_buckets_even_with_a_node_down() {
         get("/kv/default?prefix=user")["keys"],
         serde_json::json!([])
     );
-    wait::until("the temporary bucket to go", DONE_MAX, || {
+    wait::until("the temporary bucket to be deleted", DONE_MAX, || {
         let now = get("/ring")["buckets"].clone();
         (now == buckets).then_some(()).ok_or(now.to_string())
     });
@@ -209,7 +210,7 @@ fn a_run_on_a_demo_leaves_no_keys_or_buckets_even_with_a_node_down() {
 
 #[test]
 fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
-    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
     let arguments = "sweep --start 3 --n 2,3 --r 1,2 --w 2 --records 100 --connections 8 --warm-up 100ms --duration 1s --probes 400 \
                      --kill-after 1s --return-after 1s --after-return 2s --output json --html sweep.html";
     let output = bench(
@@ -220,24 +221,35 @@ fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
     let combinations = result["combinations"].as_array().expect("combinations");
     let names: Vec<_> = combinations
         .iter()
-        .map(|one| (one["n"].as_u64(), one["r"].as_u64(), one["w"].as_u64()))
+        .map(|combination| {
+            (
+                combination["n"].as_u64(),
+                combination["r"].as_u64(),
+                combination["w"].as_u64(),
+            )
+        })
         .collect();
     assert_eq!(
         names,
         [(2, 1, 2), (2, 2, 2), (3, 1, 2), (3, 2, 2)].map(|(n, r, w)| (Some(n), Some(r), Some(w))),
-        "a bucket of two replicas was made for it"
+        "the sweep creates a bucket with two replicas"
     );
-    for one in combinations {
+    for combination in combinations {
         assert!(
-            number(one, "/throughput") > 0.0 && number(one, "/staleness/probes") > 0.0,
-            "{one}"
+            number(combination, "/throughput") > 0.0
+                && number(combination, "/staleness/probes") > 0.0,
+            "{combination}"
         );
-        assert!(number(one, "/outage/availability/answered") > 0.0, "{one}");
-        let overlaps = number(one, "/r") + number(one, "/w") > number(one, "/n");
-        assert_eq!(one["overlaps"], overlaps, "{one}");
         assert!(
-            !overlaps || number(one, "/staleness/misses") <= 0.0,
-            "{one}"
+            number(combination, "/outage/availability/answered") > 0.0,
+            "{combination}"
+        );
+        let overlaps =
+            number(combination, "/r") + number(combination, "/w") > number(combination, "/n");
+        assert_eq!(combination["overlaps"], overlaps, "{combination}");
+        assert!(
+            !overlaps || number(combination, "/staleness/misses") <= 0.0,
+            "{combination}"
         );
     }
     let page = fs::read_to_string(home.path().join("sweep.html")).expect("a page");
@@ -251,9 +263,9 @@ fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
 }
 
 #[test]
-fn staleness_is_measured_through_all_nodes_though_one_is_named() {
+fn staleness_probes_use_all_nodes_given_one_address() {
     let cluster = Cluster::start(3, Options::default());
-    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
     let node = cluster.nodes[0].http.to_string();
     let arguments = "sweep --n 3 --r 1 --w 1 --records 100 --connections 8 --warm-up 100ms --duration 1s --probes 400 \
                      --output json --node";
@@ -268,19 +280,19 @@ fn staleness_is_measured_through_all_nodes_though_one_is_named() {
 
 #[test]
 fn no_load_goes_to_another_machine_by_accident() {
-    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
-    // An address that is set aside for documentation: nobody has it.
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
+    // 192.0.2.1 is reserved for documentation, so no host has it.
     for arguments in [
         &["run", "--node", "192.0.2.1:8081"][..],
         &["sweep", "--node", "192.0.2.1:8081"],
         &["compare", "--target", "redis=192.0.2.1:6379"],
     ] {
         let output = bench(home.path(), arguments);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {said}");
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {printed}");
         assert!(
-            said.contains("not this machine") && said.contains("--allow-remote"),
-            "{said}"
+            printed.contains("not this machine") && printed.contains("--allow-remote"),
+            "{printed}"
         );
     }
 }
@@ -309,7 +321,7 @@ fn the_scale_bench_passes_its_own_tests() {
 
 #[test]
 fn the_scale_bench_measures_a_cluster() {
-    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a folder");
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
     let file = home.path().join("result.json");
     let arguments = [
         torc_e2e::binary::torc().as_os_str(),

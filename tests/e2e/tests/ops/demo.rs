@@ -1,4 +1,4 @@
-//! `torc demo`: a cluster without set-up, whose printed commands work, and that leaves nothing behind.
+//! `torc demo` starts a cluster without setup, prints commands that work, and leaves nothing behind.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use torc_e2e::process::{spawn, torc, torc_at};
 use torc_e2e::{binary, wait};
 
-/// Three unoptimised nodes on two cores, from nothing.
+/// The timeout for a cold start of three unoptimised nodes on two cores.
 const STARTED_MAX: Duration = Duration::from_secs(60);
 const STOPPED_MAX: Duration = Duration::from_secs(20);
 
@@ -27,14 +27,15 @@ impl Demo {
     }
 
     fn pid(&self) -> i32 {
-        i32::try_from(self.child.id()).unwrap_or_else(|_| panic!("{} is no pid", self.child.id()))
+        i32::try_from(self.child.id())
+            .unwrap_or_else(|_| panic!("{} is not a valid pid", self.child.id()))
     }
 }
 
 impl Drop for Demo {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
-            eprintln!("the demo still runs; it said:\n{}", self.output());
+            eprintln!("the demo is still running; its output:\n{}", self.output());
             for pid in children_of(self.pid()) {
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
             }
@@ -44,11 +45,11 @@ impl Drop for Demo {
     }
 }
 
-/// Processes whose parent is `parent`.
+/// Returns the processes whose parent is `parent`.
 fn children_of(parent: i32) -> Vec<i32> {
     let is_child = |pid: &i32| {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // After the command's name, which may contain anything, come the state and the parent.
+        // The state and the parent ID follow the command name, which may contain any character.
         let rest = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
         rest.split(' ').nth(1).and_then(|field| field.parse().ok()) == Some(parent)
     };
@@ -59,10 +60,10 @@ fn children_of(parent: i32) -> Vec<i32> {
         .collect()
 }
 
-/// Every file below a folder.
-fn files_below(folder: &Path) -> Vec<PathBuf> {
+/// Returns every file under a directory.
+fn files_below(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
         match entry.file_type() {
             Ok(kind) if kind.is_dir() => found.extend(files_below(&path)),
@@ -72,7 +73,7 @@ fn files_below(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The curl commands that were printed, each from `curl` to the end of its line.
+/// Returns the printed curl commands, each from `curl` to the end of its line.
 fn curl_lines(output: &str) -> Vec<String> {
     output
         .lines()
@@ -83,26 +84,26 @@ fn curl_lines(output: &str) -> Vec<String> {
         .collect()
 }
 
-fn shell(command: &str, folder: &Path) -> Result<String, String> {
+fn shell(command: &str, directory: &Path) -> Result<String, String> {
     let output = Command::new("sh")
-        .current_dir(folder)
+        .current_dir(directory)
         .args(["-c", command])
         .output()
         .map_err(|error| format!("run sh: {error}"))?;
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     if output.status.success() {
-        Ok(said)
+        Ok(printed)
     } else {
-        Err(format!("{}: {said}{errors}", output.status))
+        Err(format!("{}: {printed}{errors}", output.status))
     }
 }
 
 #[test]
 fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
-    let home = TempDir::with_prefix("torc-e2e-demo-").expect("a folder");
+    let home = TempDir::with_prefix("torc-e2e-demo-").expect("a directory");
     let temporary = home.path().join("tmp");
-    fs::create_dir(&temporary).expect("a folder for temporary files");
+    fs::create_dir(&temporary).expect("a directory for temporary files");
     let output = home.path().join("output");
     let file = fs::File::create(&output).expect("a file for the output");
     let program = home.path().join("torc");
@@ -141,9 +142,9 @@ fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
         "no address printed: {}",
         demo.output()
     );
-    // Ready is said when all are members, not while they still join.
-    let said = demo.output();
-    let admin = said
+    // The demo reports that it is ready only after all nodes have joined.
+    let printed = demo.output();
+    let admin = printed
         .split("admin ")
         .nth(1)
         .and_then(|rest| rest.split_whitespace().next());
@@ -154,14 +155,14 @@ fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
     );
     let metrics = metrics.expect("metrics");
     assert!(metrics.contains("\ntorc_nodes_live 3"), "{metrics}");
-    let redis_cli = said.lines().find(|line| line.contains("redis-cli "));
+    let redis_cli = printed.lines().find(|line| line.contains("redis-cli "));
     let redis_cli = redis_cli.expect("a redis-cli command");
     if !torc_e2e::lacks(&["redis-cli"]) {
         assert_eq!(shell(redis_cli, home.path()).as_deref(), Ok("1\n"));
     }
-    // They were printed when the cluster was ready: each must work at once, in the printed order.
+    // The commands were printed once the cluster was ready, so each must work immediately, in the printed order.
     for line in &lines {
-        let said = shell(
+        let printed = shell(
             &line.replacen(
                 "curl ",
                 "curl --fail --silent --show-error --max-time 10 ",
@@ -169,17 +170,18 @@ fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
             ),
             home.path(),
         );
-        assert!(said.is_ok(), "{line}\n{said:?}\n{}", demo.output());
+        assert!(printed.is_ok(), "{line}\n{printed:?}\n{}", demo.output());
         eprintln!(
             "{line}\n  -> {}",
-            said.unwrap_or_default()
+            printed
+                .unwrap_or_default()
                 .chars()
                 .take(200)
                 .collect::<String>()
         );
     }
 
-    // An update while it runs: the file of that name is another one then.
+    // Simulate an upgrade, which replaces the binary while the demo runs.
     fs::remove_file(&program).expect("remove the binary");
     for change in ["kill", "restart"] {
         let mut command = torc(home.path());
@@ -199,7 +201,7 @@ fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
     let status = wait::until("the demo to stop", STOPPED_MAX, || {
         match demo.child.try_wait() {
             Ok(Some(status)) => Ok(status),
-            Ok(None) => Err("it runs".to_owned()),
+            Ok(None) => Err("still running".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     });
@@ -208,14 +210,14 @@ fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
         "Ctrl-C ended the demo with {status}: {}",
         demo.output()
     );
-    let left: Vec<_> = nodes
+    let leftovers: Vec<_> = nodes
         .iter()
         .filter(|pid| Path::new(&format!("/proc/{pid}")).exists())
         .collect();
-    assert!(left.is_empty(), "processes left behind: {left:?}");
+    assert!(leftovers.is_empty(), "processes left behind: {leftovers:?}");
     let files = files_below(&temporary);
     assert!(files.is_empty(), "files left behind: {files:?}");
-    // What it keeps per user (a development CA) is not data.
+    // The demo may keep per-user files (a development CA), but no data.
     let data: Vec<_> = files_below(home.path())
         .into_iter()
         .filter(|path| {

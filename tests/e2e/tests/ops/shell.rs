@@ -7,7 +7,7 @@ use std::process::Command;
 
 pub(crate) use torc_e2e::manual::root;
 
-/// A command that runs `script` in `directory`, with the checkout in `$ROOT`.
+/// Returns a command that runs `script` in `directory`, with the checkout in `$ROOT`.
 pub(crate) fn sh(directory: &Path, script: &str) -> Command {
     let mut command = Command::new("/bin/sh");
     command

@@ -1,4 +1,4 @@
-//! What `CLOUD/` promises and a machine without a cloud can check: the cost model's own tests.
+//! The part of `CLOUD/` that can be checked without a cloud: the cost model's own tests.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

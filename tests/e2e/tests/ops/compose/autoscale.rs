@@ -1,5 +1,5 @@
-//! The autoscaler on a real engine: load rises, a node joins the ring and takes its share; load falls, it
-//! leaves the ring and is stopped; workers follow the queue; nothing that was acknowledged is lost.
+//! The autoscaler on a real Docker engine. When load rises, a node joins the ring and takes its share. When load falls,
+//! the node leaves the ring and is stopped. Workers scale with the queue, and no acknowledged write is lost.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,16 +13,16 @@ use torc_e2e::http::{self, Client, HttpError, Request, Response};
 use torc_e2e::wait;
 
 use super::stack::{Compose, Stack, docker, has_engine};
-use super::{ANSWER_MAX, enqueue};
+use super::{RESPONSE_MAX, enqueue};
 
-/// For a change to be decided on and made.
+/// The timeout for the autoscaler to decide on a change and complete it.
 const CHANGE_MAX: Duration = Duration::from_secs(240);
 const WRITERS: usize = 4;
 const KEYS: usize = 100;
 const QUEUED: usize = 600;
 
-/// Requests for keys a second, on each node, over a few scrapes: what a load generator decides by itself, on
-/// a machine of any speed.
+/// The autoscaler's settings. Load is measured as key requests per second per node over a few scrapes, which the load
+/// generator controls regardless of the machine's speed.
 const VARIABLES: [(&str, &str); 8] = [
     ("TORC_DOCKER_SOCKET", "/var/run/docker.sock"),
     (
@@ -37,35 +37,35 @@ const VARIABLES: [(&str, &str); 8] = [
     ("TORC_AUTOSCALE_COOLDOWN", "10s"),
 ];
 
-/// Sends it again once where the connection was closed before anything was answered (Nginx closes idle
-/// connections when its list of nodes changes; what is written here may be written twice), and once where a
-/// node says that it is busy, did nothing, and would like to be asked later.
+/// Sends a request, with one retry for each of two cases. The first is a connection that closes before any response:
+/// Nginx closes idle connections when its node list changes, and these writes are safe to repeat. The second is a busy
+/// node that wrote nothing and responds with `Retry-After`.
 fn send(
     client: &mut Client,
     address: SocketAddr,
     request: &Request,
 ) -> Result<Response, HttpError> {
-    let answer = match client.send(request) {
+    let response = match client.send(request) {
         Err(HttpError::Closed { so_far }) if so_far.is_empty() => {
-            http::send(address, request, ANSWER_MAX)
+            http::send(address, request, RESPONSE_MAX)
         }
-        answer => answer,
+        response => response,
     }?;
-    if answer.header("retry-after").is_none() || answer.json()["outcome"] != "not-written" {
-        return Ok(answer);
+    if response.header("retry-after").is_none() || response.json()["outcome"] != "not-written" {
+        return Ok(response);
     }
-    eprintln!("asked again: {} {}", request.target(), answer.text());
+    eprintln!("retrying: {} {}", request.target(), response.text());
     thread::sleep(Duration::from_millis(500));
-    http::send(address, request, ANSWER_MAX)
+    http::send(address, request, RESPONSE_MAX)
 }
 
-/// What was acknowledged last of each key, and what failed.
-type Written = (BTreeMap<String, u64>, Vec<String>);
+/// The last acknowledged value of each key, and the failures.
+type WriteResults = (BTreeMap<String, u64>, Vec<String>);
 
-/// Clients that write rising numbers to keys of their own, and read them.
+/// Clients that write increasing numbers to their own keys, and read them back.
 struct Writers {
     stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Written>>,
+    threads: Vec<JoinHandle<WriteResults>>,
 }
 
 impl Writers {
@@ -80,7 +80,7 @@ impl Writers {
         Self { stop, threads }
     }
 
-    fn finish(self) -> Written {
+    fn finish(self) -> WriteResults {
         self.stop.store(true, Ordering::Relaxed);
         let (mut acknowledged, mut failures) = (BTreeMap::new(), Vec::new());
         for thread in self.threads {
@@ -92,8 +92,8 @@ impl Writers {
     }
 }
 
-fn write(address: SocketAddr, writer: usize, stop: &AtomicBool) -> Written {
-    let mut client = Client::new(address, ANSWER_MAX);
+fn write(address: SocketAddr, writer: usize, stop: &AtomicBool) -> WriteResults {
+    let mut client = Client::new(address, RESPONSE_MAX);
     let (mut acknowledged, mut failures) = (BTreeMap::new(), Vec::new());
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -104,22 +104,30 @@ fn write(address: SocketAddr, writer: usize, stop: &AtomicBool) -> Written {
             number.to_string(),
         );
         match send(&mut client, address, &put) {
-            Ok(answer) if answer.status == 204 => {
+            Ok(response) if response.status == 204 => {
                 acknowledged.insert(key.clone(), number);
             }
-            Ok(answer) => failures.push(format!("PUT {key}: {} {}", answer.status, answer.text())),
+            Ok(response) => failures.push(format!(
+                "PUT {key}: {} {}",
+                response.status,
+                response.text()
+            )),
             Err(error) => failures.push(format!("PUT {key}: {error}")),
         }
         let get = Request::get(&format!("/kv/default/{key}?deadline=20s"));
         let floor = acknowledged.get(&key).copied().unwrap_or(0);
         match send(&mut client, address, &get) {
-            Ok(answer)
-                if answer.status == 200
-                    && answer
+            Ok(response)
+                if response.status == 200
+                    && response
                         .text()
                         .parse::<u64>()
                         .is_ok_and(|found| found >= floor) => {}
-            Ok(answer) => failures.push(format!("GET {key}: {} {}", answer.status, answer.text())),
+            Ok(response) => failures.push(format!(
+                "GET {key}: {} {}",
+                response.status,
+                response.text()
+            )),
             Err(error) => failures.push(format!("GET {key}: {error}")),
         }
         thread::sleep(Duration::from_millis(20));
@@ -127,26 +135,26 @@ fn write(address: SocketAddr, writer: usize, stop: &AtomicBool) -> Written {
     (acknowledged, failures)
 }
 
-fn ask(address: SocketAddr, target: &str) -> Result<Value, String> {
-    let answer = http::send(address, &Request::get(target), ANSWER_MAX);
-    answer
-        .map(|answer| answer.json())
+fn get_json(address: SocketAddr, target: &str) -> Result<Value, String> {
+    let response = http::send(address, &Request::get(target), RESPONSE_MAX);
+    response
+        .map(|response| response.json())
         .map_err(|error| error.to_string())
 }
 
-/// The first number that a query finds.
+/// Returns the first value in the result of a Prometheus query.
 fn number(stack: &Stack, query: &str) -> Result<f64, String> {
     let escaped: Vec<_> = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let escaped = escaped.concat();
-    let answer = ask(stack.prometheus, &format!("/api/v1/query?query={escaped}"))?;
-    let value = answer["data"]["result"][0]["value"][1].as_str();
+    let response = get_json(stack.prometheus, &format!("/api/v1/query?query={escaped}"))?;
+    let value = response["data"]["result"][0]["value"][1].as_str();
     value
         .and_then(|text| text.parse().ok())
-        .ok_or_else(|| format!("{query} finds nothing"))
+        .ok_or_else(|| format!("{query} has no result"))
 }
 
 fn members(stack: &Stack) -> Result<Vec<Value>, String> {
-    let ring = ask(stack.http, "/ring")?;
+    let ring = get_json(stack.http, "/ring")?;
     if ring["changing"] == true {
         return Err("the ring is changing".to_owned());
     }
@@ -158,7 +166,7 @@ fn name(member: &Value) -> &str {
     member["name"].as_str().unwrap_or_default()
 }
 
-/// A fourth member with a share of the ring that also gets requests; its name.
+/// Waits for a fourth member that owns a share of the ring and receives requests. Returns its name.
 fn wait_joined(stack: &Stack) -> String {
     let joined = wait::slowly_until("a node to join", CHANGE_MAX, || {
         let members = members(stack)?;
@@ -173,7 +181,7 @@ fn wait_joined(stack: &Stack) -> String {
         }
     });
     let query = "count(torc_ring_share{job=\"torc\"} > 0)";
-    wait::slowly_until("its figures", CHANGE_MAX, || match number(stack, query)? {
+    wait::slowly_until("its metrics", CHANGE_MAX, || match number(stack, query)? {
         four if four > 3.5 => Ok(()),
         fewer => Err(format!("{fewer}")),
     });
@@ -184,17 +192,18 @@ fn wait_joined(stack: &Stack) -> String {
             "count(torc_http_requests_total{method=\"PUT\",route=\"/kv/{bucket}/{key}\",status=\"204\"})",
         )?;
         match number(stack, query)? {
-            least if least > 0.0 && count > 3.5 => Ok(()),
-            least => Err(format!("{count} nodes, {least} a second")),
+            minimum if minimum > 0.0 && count > 3.5 => Ok(()),
+            minimum => Err(format!("{count} nodes, {minimum} per second")),
         }
     });
     joined
 }
 
-/// Three members and no container or volume more. As long as the node is a member, its container runs.
+/// Waits until three members remain and the node's container and volume are gone. The container must keep running while
+/// the node is a member.
 fn wait_left(stack: &Stack, node: &str) {
     wait::slowly_until("the node to leave", CHANGE_MAX, || {
-        // In this order: who has stopped must have left before.
+        // List the containers before the members: a stopped node must already have left.
         let running = docker(&["ps", "--format", "{{.Names}}"]);
         let members = members(stack)?;
         let is_member = members.iter().any(|member| name(member) == node);
@@ -203,7 +212,10 @@ fn wait_left(stack: &Stack, node: &str) {
             "{node} was stopped before it left the ring"
         );
         let nodes = stack.added();
-        let nodes: Vec<_> = nodes.iter().filter(|what| what.contains(node)).collect();
+        let nodes: Vec<_> = nodes
+            .iter()
+            .filter(|resource| resource.contains(node))
+            .collect();
         if members.len() == 3 && !is_member && nodes.is_empty() {
             Ok(())
         } else {
@@ -212,7 +224,7 @@ fn wait_left(stack: &Stack, node: &str) {
     });
 }
 
-/// Workers that hang; a queue that grows; one worker more, which empties it; then they work again.
+/// Pauses the workers so that the queue grows, waits for an added worker to drain it, then resumes them.
 fn workers_follow_the_queue(stack: &Stack) {
     let signal = |signal: &str, worker: &str| {
         docker(&["kill", "--signal", signal, worker]);
@@ -230,11 +242,11 @@ fn workers_follow_the_queue(stack: &Stack) {
         let added = stack.added();
         let containers = added
             .iter()
-            .filter_map(|what| what.strip_prefix("container "));
+            .filter_map(|resource| resource.strip_prefix("container "));
         let workers = containers.filter(|name| name.contains("-worker-"));
         workers.map(str::to_owned).collect()
     };
-    wait::slowly_until("a worker more", CHANGE_MAX, || {
+    wait::slowly_until("an added worker", CHANGE_MAX, || {
         added().pop().ok_or("no worker was added")
     });
     wait::slowly_until("the queue to be empty", CHANGE_MAX, || {
@@ -249,25 +261,25 @@ fn workers_follow_the_queue(stack: &Stack) {
     for at in 0..QUEUED {
         let target = format!("/kv/default/queued-{at}");
         wait::until(&target, CHANGE_MAX, || {
-            match http::send(stack.http, &Request::get(&target), ANSWER_MAX) {
-                Ok(answer) if answer.text() == at.to_string() => Ok(()),
-                Ok(answer) => Err(answer.text()),
+            match http::send(stack.http, &Request::get(&target), RESPONSE_MAX) {
+                Ok(response) if response.text() == at.to_string() => Ok(()),
+                Ok(response) => Err(response.text()),
                 Err(error) => Err(error.to_string()),
             }
         });
     }
-    wait::slowly_until("the worker to go", CHANGE_MAX, || {
-        let left = added();
-        if left.is_empty() {
+    wait::slowly_until("the worker to be removed", CHANGE_MAX, || {
+        let remaining = added();
+        if remaining.is_empty() {
             Ok(())
         } else {
-            Err(left.join(", "))
+            Err(remaining.join(", "))
         }
     });
 }
 
 #[test]
-fn nodes_follow_the_load_and_workers_the_queue_and_nothing_is_lost() {
+fn nodes_and_workers_scale_without_losing_writes() {
     if !has_engine() {
         return;
     }
@@ -281,11 +293,11 @@ fn nodes_follow_the_load_and_workers_the_queue_and_nothing_is_lost() {
     wait_left(&stack, &node);
     eprintln!("{node} has left");
     for (key, number) in &acknowledged {
-        let answer = ask(stack.http, &format!("/kv/default/{key}?deadline=20s"));
-        let found = answer.as_ref().ok().and_then(Value::as_u64);
+        let response = get_json(stack.http, &format!("/kv/default/{key}?deadline=20s"));
+        let found = response.as_ref().ok().and_then(Value::as_u64);
         if found.is_none_or(|found| found < *number) {
             failures.push(format!(
-                "{key}: {number} was acknowledged, and {answer:?} is there"
+                "{key}: {number} was acknowledged, but the read returned {response:?}"
             ));
         }
     }
@@ -298,13 +310,14 @@ fn nodes_follow_the_load_and_workers_the_queue_and_nothing_is_lost() {
     workers_follow_the_queue(&stack);
     for kind in ["node", "worker"] {
         for change in ["add", "remove"] {
-            let of = format!("torc_autoscale_changes_total{{kind=\"{kind}\",change=\"{change}\"");
+            let selector =
+                format!("torc_autoscale_changes_total{{kind=\"{kind}\",change=\"{change}\"");
             wait::slowly_until(
                 &format!("{change} {kind} in the metrics"),
                 CHANGE_MAX,
                 || {
-                    let done = number(&stack, &format!("{of},outcome=\"done\"}}"))?;
-                    let failed = number(&stack, &format!("{of},outcome=\"failed\"}}"))?;
+                    let done = number(&stack, &format!("{selector},outcome=\"done\"}}"))?;
+                    let failed = number(&stack, &format!("{selector},outcome=\"failed\"}}"))?;
                     assert!(failed < 0.5, "{failed} failed");
                     if done > 0.5 {
                         Ok(())
@@ -316,5 +329,5 @@ fn nodes_follow_the_load_and_workers_the_queue_and_nothing_is_lost() {
         }
     }
     stack.down();
-    assert_eq!(stack.left(), [""; 0]);
+    assert_eq!(stack.resources(), [""; 0]);
 }

@@ -1,4 +1,4 @@
-//! What the files of `docker/` promise, read off the files: no engine is needed.
+//! Static checks of the files in `docker/`. They need no Docker engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::super::shell::root;
 use super::stack::docker_folder;
 
-/// Whoever may be reached from outside.
+/// The services that are reachable from outside, with their published ports.
 const PUBLISHED: [(&str, &str); 4] = [
     (
         "nginx",
@@ -32,7 +32,7 @@ pub(super) fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// `compose.yaml` as it stands: variables are not filled in, fields of merged maps are.
+/// Parses `compose.yaml`. Merge keys are expanded, but variables are not substituted.
 pub(super) fn compose() -> Value {
     let text = read(&docker_folder().join("compose.yaml"));
     serde_saphyr::from_str(&text).unwrap_or_else(|error| panic!("compose.yaml: {error}"))
@@ -52,14 +52,14 @@ fn texts(value: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn only_nginx_prometheus_and_grafana_are_published_and_on_loopback_unless_told_otherwise() {
+fn only_front_services_are_published_and_default_to_loopback() {
     let file = compose();
     let mut published = BTreeMap::new();
-    let mut inside = BTreeSet::new();
+    let mut on_front_network = BTreeSet::new();
     for (name, service) in fields(&file["services"]) {
         assert!(
             service["network_mode"].is_null() || service["network_mode"] == "none",
-            "{name} has a network of its own kind: {}",
+            "{name} has a special network mode: {}",
             service["network_mode"]
         );
         let ports = texts(&service["ports"]);
@@ -72,16 +72,16 @@ fn only_nginx_prometheus_and_grafana_are_published_and_on_loopback_unless_told_o
         };
         assert_eq!(networks.contains(&"front"), name == "nginx", "{name}");
         if networks.iter().any(|network| network.ends_with("front")) {
-            inside.insert(name.as_str());
+            on_front_network.insert(name.as_str());
         }
     }
-    let mut wanted = BTreeMap::<_, Vec<_>>::new();
+    let mut expected = BTreeMap::<_, Vec<_>>::new();
     for (name, port) in PUBLISHED {
-        wanted.entry(name).or_default().push(port);
+        expected.entry(name).or_default().push(port);
     }
-    assert_eq!(published, wanted);
-    // All others are only on networks that have no way out, and none in.
-    assert_eq!(inside, published.keys().copied().collect());
+    assert_eq!(published, expected);
+    // All other services are only on internal networks, with no traffic in or out.
+    assert_eq!(on_front_network, published.keys().copied().collect());
     for (name, network) in fields(&file["networks"]) {
         assert_eq!(
             network["internal"] == true,
@@ -114,54 +114,54 @@ fn no_service_has_a_password_in_the_file_or_by_default() {
         .map(|(name, _)| name.clone())
         .collect();
     assert_eq!(secrets, defined, "each is used, and none is missing");
-    // Each comes out of secrets.sh, which draws it; git never sees it.
+    // secrets.sh generates each secret at random, and git ignores them.
     let script = read(&docker_folder().join("secrets.sh"));
     for name in &defined {
         assert!(
             script.contains(&format!("make {name} \"$(random)\"")),
             "{name}"
         );
-        let place = &file["secrets"][name]["file"];
-        assert_eq!(*place, format!("./secrets/{name}"), "{name}");
+        let path = &file["secrets"][name]["file"];
+        assert_eq!(*path, format!("./secrets/{name}"), "{name}");
     }
     assert!(
         read(&root().join(".gitignore"))
             .lines()
             .any(|line| line == "/docker/secrets")
     );
-    // RabbitMQ's `guest` is not made where another user is named.
+    // RabbitMQ does not create `guest` when another default user is set.
     let rabbit = read(&docker_folder().join("rabbitmq/rabbitmq.conf"));
     assert!(rabbit.contains("default_user = torc"));
     assert!(!rabbit.contains("default_pass"));
 }
 
 #[test]
-fn a_service_is_replaced_when_a_file_that_it_mounts_has_changed() {
+fn changing_a_mounted_file_replaces_its_service() {
     let file = compose();
     let script = read(&docker_folder().join("up.sh"));
-    let folders = script
+    let directories = script
         .lines()
         .find_map(|line| line.strip_prefix("for folder in ")?.strip_suffix("; do"));
-    let summed: BTreeSet<&str> = folders.expect("the folders").split(' ').collect();
+    let checksummed: BTreeSet<&str> = directories.expect("the directories").split(' ').collect();
     let mut mounted = BTreeSet::new();
     for (name, service) in fields(&file["services"]) {
         for volume in texts(&service["volumes"]) {
-            let Some((folder, _)) = volume
+            let Some((directory, _)) = volume
                 .strip_prefix("./")
                 .and_then(|path| path.split_once('/'))
             else {
                 continue;
             };
-            let sum = format!("${{TORC_FILES_{}:-}}", folder.to_uppercase());
+            let sum = format!("${{TORC_FILES_{}:-}}", directory.to_uppercase());
             assert_eq!(service["labels"]["torc.files"], sum, "{name}: {volume}");
-            mounted.insert(folder.to_owned());
+            mounted.insert(directory.to_owned());
         }
     }
-    assert!(mounted.iter().map(String::as_str).eq(summed));
+    assert!(mounted.iter().map(String::as_str).eq(checksummed));
 }
 
 #[test]
-fn started_by_hand_it_is_the_project_of_make() {
+fn manual_compose_uses_the_same_project_as_make() {
     let scripts = read(&docker_folder().join("lib.sh"));
     assert!(scripts.contains("project=${COMPOSE_PROJECT_NAME:-torc}"));
     for profile in ["core", "full", "offline"] {
@@ -174,12 +174,12 @@ fn started_by_hand_it_is_the_project_of_make() {
     }
 }
 
-/// The files that the image is built from, where the build would see them.
+/// Copies the image's build context to a temporary directory.
 fn context() -> TempDir {
-    let into = TempDir::with_prefix("torc-context-").expect("a folder");
+    let into = TempDir::with_prefix("torc-context-").expect("a directory");
     let rules = read(&root().join(".dockerignore"));
     let mut rules = rules.lines().filter(|line| !line.starts_with('#'));
-    assert_eq!(rules.next(), Some("*"), "nothing is in unless it is named");
+    assert_eq!(rules.next(), Some("*"), "everything is excluded by default");
     for rule in rules {
         let path = rule
             .strip_prefix('!')
@@ -189,15 +189,15 @@ fn context() -> TempDir {
     into
 }
 
-/// Copies a file or a folder; what is not there is passed over, as Docker does.
+/// Copies a file or directory. Ignores missing paths, as Docker does.
 fn copy(from: &Path, to: &Path) {
     if from.is_dir() {
-        for entry in fs::read_dir(from).expect("a folder") {
+        for entry in fs::read_dir(from).expect("a directory") {
             let name = entry.expect("an entry").file_name();
             copy(&from.join(&name), &to.join(&name));
         }
     } else if from.is_file() {
-        fs::create_dir_all(to.parent().expect("a parent")).expect("a folder");
+        fs::create_dir_all(to.parent().expect("a parent")).expect("a directory");
         fs::copy(from, to).unwrap_or_else(|error| panic!("{}: {error}", from.display()));
     }
 }
@@ -205,7 +205,7 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 fn the_build_context_holds_every_crate_and_nothing_secret() {
     let context = context();
-    // Cargo wants the manifests of all members, and a source for each target.
+    // Cargo needs the manifests of all members, and a source file for each target.
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
         .args([
@@ -224,27 +224,32 @@ fn the_build_context_holds_every_crate_and_nothing_secret() {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    // Every file that the sources take in is there. Tests come along, and are not built.
+    // Every file that the sources include is present. Tests are copied but not built.
     let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let packages = found["packages"].as_array().expect("packages");
     assert!(packages.len() > 8, "{} packages", packages.len());
-    for (given, made) in included(&root(), context.path()) {
-        assert!(made.is_file(), "{} is not in the context", given.display());
+    for (in_checkout, in_context) in included(&root(), context.path()) {
+        assert!(
+            in_context.is_file(),
+            "{} is not in the context",
+            in_checkout.display()
+        );
     }
     for secret in ["docker/secrets", ".git", "target"] {
         assert!(!context.path().join(secret).exists(), "{secret}");
     }
 }
 
-/// Where `include_str!` and `include_bytes!` of the sources in the context point: here, and there.
-fn included(here: &Path, there: &Path) -> Vec<(PathBuf, PathBuf)> {
-    let (mut found, mut folders) = (Vec::new(), vec![there.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder") {
+/// Returns each file that the context's sources embed with `include_str!` or `include_bytes!`, as its path in the
+/// checkout and its path in the context.
+fn included(checkout: &Path, context: &Path) -> Vec<(PathBuf, PathBuf)> {
+    let (mut found, mut directories) = (Vec::new(), vec![context.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(&directory).expect("a directory") {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
                 if !path.ends_with("e2e") && !path.ends_with("tests") {
-                    folders.push(path);
+                    directories.push(path);
                 }
             } else if path.extension().is_some_and(|end| end == "rs") {
                 for part in read(&path).split("include_").skip(1) {
@@ -252,14 +257,14 @@ fn included(here: &Path, there: &Path) -> Vec<(PathBuf, PathBuf)> {
                         .strip_prefix("str!(\"")
                         .or(part.strip_prefix("bytes!(\""));
                     if let Some((name, _)) = quoted.and_then(|rest| rest.split_once('"')) {
-                        let made = folder.join(name);
-                        let of = made.strip_prefix(there).unwrap_or(&made);
-                        found.push((here.join(of), made.clone()));
+                        let in_context = directory.join(name);
+                        let relative = in_context.strip_prefix(context).unwrap_or(&in_context);
+                        found.push((checkout.join(relative), in_context.clone()));
                     }
                 }
             }
         }
     }
-    assert!(!found.is_empty(), "the console's page is one of them");
+    assert!(!found.is_empty(), "the console's page must be embedded");
     found
 }

@@ -1,4 +1,4 @@
-//! `up.sh` and `down.sh` against a mock of docker, in a checkout made under umask 077, with only POSIX utilities.
+//! `up.sh` and `down.sh` against a mock of docker, in a checkout created under umask 077, with only POSIX utilities.
 
 use std::fs;
 use std::process::Command;
@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::super::shell::{fail, sh, write_executable};
 use super::stack::succeed;
 
-/// Keeps its state in files of `$STATE`. Pulls succeed if `$ONLINE` is set.
+/// A mock of docker that keeps its state in files under `$STATE`. Pulls succeed if `$ONLINE` is set.
 const DOCKER: &str = r#"#!/bin/sh
 cd "$STATE"
 case "$*" in
@@ -102,7 +102,7 @@ fn stand_ins_stay_until_their_volumes_are_removed() {
 }
 
 #[test]
-fn unmarked_volumes_are_judged_by_the_previous_image() {
+fn previous_image_decides_the_profile_of_unmarked_volumes() {
     for (label, profile) in [("0123abcd", "offline"), ("", "full")] {
         let script =
             format!(": >volumes; echo {label} >released-image; ONLINE=1 docker/up.sh full");
@@ -111,7 +111,7 @@ fn unmarked_volumes_are_judged_by_the_previous_image() {
 }
 
 #[test]
-fn containers_can_read_a_private_checkout_and_other_users_cannot_read_its_secrets() {
+fn up_makes_mounts_readable_and_keeps_secrets_private() {
     let checkout = Checkout::new();
     let find = "cd docker; find grafana nginx node offline prometheus rabbitmq redis ! -perm -004 -o -perm -100 ! -perm -001";
     assert_ne!(succeed(&mut checkout.command(find)), "");

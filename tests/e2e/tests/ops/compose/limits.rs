@@ -3,7 +3,7 @@
 use super::files::{compose, fields, read};
 use super::stack::docker_folder;
 
-/// The first number on the line that starts with `name`.
+/// Returns the first number on the line that starts with `name`.
 fn setting(file: &str, name: &str) -> u64 {
     let text = read(&docker_folder().join(file));
     let value = text.lines().find_map(|line| line.trim().strip_prefix(name));

@@ -1,5 +1,5 @@
-//! The whole platform in containers: the same files that a user starts, with stand-in images where no
-//! registry can be reached. Needs a Docker engine, and root (or sudo) to make the stand-ins the first time.
+//! The whole platform in containers, started from the same files that users run. Stand-in images are used when no
+//! registry is reachable. Needs a Docker engine, and root (or sudo) to build the stand-in images the first time.
 
 mod autoscale;
 mod brokers;
@@ -25,12 +25,12 @@ use torc_e2e::wait;
 
 use stack::{Compose, Stack, docker, docker_folder, has_engine, succeed};
 
-/// What the platform promises on a machine that is not busy with other things.
+/// The maximum startup time on an otherwise idle machine.
 const HEALTHY_SECONDS_MAX: u64 = 120;
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_MAX: Duration = Duration::from_secs(30);
 const SEEN_MAX: Duration = Duration::from_secs(60);
 
-/// Processes that wanted to run in the last minute, for each core.
+/// Returns the one-minute load average per core.
 fn load_per_core() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = text
@@ -40,18 +40,19 @@ fn load_per_core() -> f64 {
     load.unwrap_or(0.0) / thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64)
 }
 
-/// Networks that containers with a published port are on; all others have no way in or out.
+/// The name suffix of the networks for containers with a published port. All other networks are internal.
 const FRONT: &str = "_front";
 
-/// What a container can be reached by from outside: nothing, unless it is one of three, and those on loopback.
-fn check_reach(name: &str, container: &Value) -> bool {
+/// Checks that a container publishes ports only on loopback, and is otherwise only on internal networks. Returns
+/// whether it publishes a port, which only three services may do.
+fn check_exposure(name: &str, container: &Value) -> bool {
     let networks = &container["NetworkSettings"];
     let mut is_published = false;
     for (port, bindings) in networks["Ports"].as_object().into_iter().flatten() {
         for binding in bindings.as_array().into_iter().flatten() {
             assert_eq!(
                 binding["HostIp"], "127.0.0.1",
-                "{name} publishes {port} to the world"
+                "{name} publishes {port} beyond loopback"
             );
             is_published = true;
         }
@@ -68,8 +69,8 @@ fn check_reach(name: &str, container: &Value) -> bool {
     is_published
 }
 
-/// Nothing lets in whoever has no password, or the one that everybody knows.
-fn nobody_gets_in_by_default(stack: &Stack) {
+/// Checks that no service accepts a missing or well-known password.
+fn default_credentials_are_rejected(stack: &Stack) {
     let ask = |service: &str, command: &[&str]| {
         let container = stack.container(service);
         let mut all = Command::new("docker");
@@ -83,12 +84,12 @@ fn nobody_gets_in_by_default(stack: &Stack) {
             String::from_utf8_lossy(&text).into_owned(),
         )
     };
-    let (_, said) = ask("redis-1", &["redis-cli", "get", "x"]);
-    assert!(said.contains("NOAUTH"), "redis: {said}");
+    let (_, printed) = ask("redis-1", &["redis-cli", "get", "x"]);
+    assert!(printed.contains("NOAUTH"), "redis: {printed}");
     let master = ["sentinel", "get-master-addr-by-name", "torc"];
     let command = [&["redis-cli", "-p", "26379"][..], &master].concat();
-    let (_, said) = ask("sentinel-1", &command);
-    assert!(said.contains("NOAUTH"), "sentinel: {said}");
+    let (_, printed) = ask("sentinel-1", &command);
+    assert!(printed.contains("NOAUTH"), "sentinel: {printed}");
     let (_, users) = ask("rabbitmq-1", &["rabbitmqctl", "--silent", "list_users"]);
     let names: Vec<_> = users
         .lines()
@@ -98,11 +99,11 @@ fn nobody_gets_in_by_default(stack: &Stack) {
         names.contains(&"torc") && !names.contains(&"guest"),
         "rabbitmq: {users}"
     );
-    let (let_in, said) = ask(
+    let (is_authenticated, printed) = ask(
         "rabbitmq-1",
         &["rabbitmqctl", "authenticate_user", "torc", "torc"],
     );
-    assert!(!let_in, "rabbitmq: {said}");
+    assert!(!is_authenticated, "rabbitmq: {printed}");
 }
 
 fn service(container: &Value) -> String {
@@ -112,7 +113,7 @@ fn service(container: &Value) -> String {
         .to_owned()
 }
 
-/// What holds of every container, read off the running ones.
+/// Checks the properties that every running container must have.
 fn check_containers(stack: &Stack) {
     let mut published = BTreeSet::new();
     for container in stack.inspect() {
@@ -120,17 +121,20 @@ fn check_containers(stack: &Stack) {
         let host = &container["HostConfig"];
         assert!(
             host["Memory"].as_u64() > Some(0),
-            "{name} has no limit of memory"
+            "{name} has no memory limit"
         );
         assert!(
             host["NanoCpus"].as_u64() > Some(0),
-            "{name} has no limit of processors"
+            "{name} has no CPU limit"
         );
         assert!(
             host["PidsLimit"].as_i64() > Some(0),
-            "{name} has no limit of processes"
+            "{name} has no process limit"
         );
-        assert_eq!(host["ReadonlyRootfs"], true, "{name} can write its image");
+        assert_eq!(
+            host["ReadonlyRootfs"], true,
+            "{name} has a writable root file system"
+        );
         let user = container["Config"]["User"].as_str().unwrap_or_default();
         assert!(
             !matches!(user.split(':').next(), Some("" | "0" | "root")),
@@ -147,19 +151,19 @@ fn check_containers(stack: &Stack) {
         } else {
             assert_eq!(container["State"]["Health"]["Status"], "healthy", "{name}");
         }
-        if check_reach(&name, &container) {
+        if check_exposure(&name, &container) {
             published.insert(name.clone());
         }
-        // What was made for this installation is in files, never in what anybody may inspect.
+        // Generated secrets are only in files, never in the output of `docker inspect`.
         for secret in fs::read_dir(docker_folder().join("secrets")).expect("the secrets") {
             let secret = fs::read_to_string(secret.expect("an entry").path()).expect("a secret");
             assert!(
                 !container.to_string().contains(&secret),
-                "{name} shows a secret"
+                "{name} exposes a secret"
             );
         }
     }
-    published.remove("grafana"); // Where its image can be had.
+    published.remove("grafana"); // It runs only where its image is available.
     assert_eq!(published, ["nginx", "prometheus"].map(str::to_owned).into());
 }
 
@@ -172,13 +176,13 @@ fn with_long_deadline(request: Request) -> Request {
 fn enqueue(stack: &Stack, request: Request) {
     let request = with_long_deadline(request);
     wait::slowly_until("the queue to accept a write", SEEN_MAX, || {
-        let failure = match http::send(stack.http, &request, ANSWER_MAX) {
-            Ok(answer) if answer.status == 503 => answer.text(),
+        let failure = match http::send(stack.http, &request, RESPONSE_MAX) {
+            Ok(response) if response.status == 503 => response.text(),
             // Nginx closes connections when it reloads.
             Err(error @ http::HttpError::Closed { .. }) => error.to_string(),
-            answer => {
-                let answer = answer.expect("a response");
-                assert_eq!(answer.status, 202, "{}", answer.text());
+            response => {
+                let response = response.expect("a response");
+                assert_eq!(response.status, 202, "{}", response.text());
                 return Ok(());
             }
         };
@@ -189,15 +193,16 @@ fn enqueue(stack: &Stack, request: Request) {
 
 fn put(stack: &Stack, target: &str, value: &str) {
     let request = with_long_deadline(Request::put(target, value));
-    let answer = http::send(stack.http, &request, ANSWER_MAX)
+    let response = http::send(stack.http, &request, RESPONSE_MAX)
         .unwrap_or_else(|error| panic!("PUT {target}: {error}"));
-    assert_eq!(answer.status, 204, "PUT {target}: {}", answer.text());
+    assert_eq!(response.status, 204, "PUT {target}: {}", response.text());
 }
 
 fn only_the_console_port_administers(stack: &Stack) {
     let get = |address, host, path| {
         let request = Request::get(path).header("host", host);
-        http::send(address, &request, ANSWER_MAX).unwrap_or_else(|error| panic!("{path}: {error}"))
+        http::send(address, &request, RESPONSE_MAX)
+            .unwrap_or_else(|error| panic!("{path}: {error}"))
     };
     let page = get(stack.console, "localhost", "/").text();
     assert!(page.contains("data-listener=\"admin\""), "{page}");
@@ -225,25 +230,25 @@ impl Readers {
             .map(|_| {
                 let (stop, read) = (Arc::clone(&stop), Arc::clone(&read));
                 let address = stack.http;
-                let mut client = Client::new(address, ANSWER_MAX);
+                let mut client = Client::new(address, RESPONSE_MAX);
                 thread::spawn(move || {
                     let mut failures = Vec::new();
                     while !stop.load(Ordering::Relaxed) {
                         let request = Request::get(target);
-                        let answer = match client.send(&request) {
-                            // Nginx reloads as nodes come and go, and closes idle connections then: a
-                            // request that meets the close is sent again on a new connection, as every
-                            // HTTP client does (RFC 9112, section 9.3.1). Once.
+                        let response = match client.send(&request) {
+                            // Nginx reloads when the set of nodes changes, and closes idle connections. A request that
+                            // races with the close is retried once on a new connection, as HTTP clients do (RFC 9112,
+                            // section 9.3.1).
                             Err(http::HttpError::Closed { so_far }) if so_far.is_empty() => {
-                                http::send(address, &request, ANSWER_MAX)
+                                http::send(address, &request, RESPONSE_MAX)
                             }
-                            answer => answer,
+                            response => response,
                         };
-                        match answer {
-                            Ok(answer)
-                                if answer.status == 200 && answer.body == value.as_bytes() => {}
-                            Ok(answer) => {
-                                failures.push(format!("{} {}", answer.status, answer.text()));
+                        match response {
+                            Ok(response)
+                                if response.status == 200 && response.body == value.as_bytes() => {}
+                            Ok(response) => {
+                                failures.push(format!("{} {}", response.status, response.text()));
                             }
                             Err(error) => failures.push(error.to_string()),
                         }
@@ -281,7 +286,7 @@ impl Readers {
     }
 }
 
-/// How many nodes Nginx knows.
+/// Waits until Nginx has `count` upstream nodes.
 fn wait_upstreams(nginx: &str, count: usize) {
     wait::slowly_until(&format!("nginx to know {count} nodes"), SEEN_MAX, || {
         let servers = docker(&["exec", nginx, "cat", "/tmp/torc/servers.conf"]);
@@ -292,12 +297,12 @@ fn wait_upstreams(nginx: &str, count: usize) {
     });
 }
 
-fn a_node_is_killed_and_comes_back(stack: &Stack) {
+fn reads_survive_a_node_restart(stack: &Stack) {
     put(stack, "/kv/default/read%2Fme", "value");
     let readers = Readers::start(stack, "/kv/default/read%2Fme", "value");
     let (nginx, node) = (stack.container("nginx"), stack.container("node-2"));
     readers.wait(200);
-    // As if it had died: Compose itself would start again what is stopped by anything else.
+    // Simulate a crash with `docker kill`, because Compose would restart a container that stopped in any other way.
     docker(&["kill", &node]);
     readers.wait(200);
     wait_upstreams(&nginx, 2);
@@ -323,17 +328,17 @@ fn a_node_is_killed_and_comes_back(stack: &Stack) {
     });
 }
 
-/// The names of jobs of which every target answers.
+/// Waits until each Prometheus job has the given number of healthy targets.
 fn wait_scraped(stack: &Stack, jobs: &[(&str, usize)]) {
     wait::slowly_until("prometheus to reach everything", SEEN_MAX, || {
-        let answer = http::send(
+        let response = http::send(
             stack.prometheus,
             &Request::get("/api/v1/targets?state=active"),
-            ANSWER_MAX,
+            RESPONSE_MAX,
         )
         .map_err(|error| error.to_string())?
         .json();
-        let targets = answer["data"]["activeTargets"]
+        let targets = response["data"]["activeTargets"]
             .as_array()
             .ok_or("no targets")?;
         for (job, count) in jobs {
@@ -342,17 +347,17 @@ fn wait_scraped(stack: &Stack, jobs: &[(&str, usize)]) {
                 .filter(|target| target["labels"]["job"] == *job && target["health"] == "up");
             let up = up.count();
             if up != *count {
-                return Err(format!("{job}: {up} of {count} are up: {answer}"));
+                return Err(format!("{job}: {up} of {count} are up: {response}"));
             }
         }
         Ok(())
     });
 }
 
-/// Every replica of the write queue, on three brokers that are one cluster.
+/// Waits until the write queue has a replica on each of three clustered brokers.
 fn the_queue_is_on_three_brokers(stack: &Stack) {
     let broker = stack.container("rabbitmq-1");
-    wait::slowly_until("a copy of the queue on each broker", SEEN_MAX, || {
+    wait::slowly_until("a replica of the queue on each broker", SEEN_MAX, || {
         let columns = ["--silent", "name", "online"];
         let arguments = ["exec", &broker, "rabbitmqctl", "list_queues"];
         let listed = docker(&[&arguments[..], &columns[..]].concat());
@@ -366,10 +371,10 @@ fn the_queue_is_on_three_brokers(stack: &Stack) {
     });
 }
 
-/// Nginx, queue, worker, nodes, cache: they know each other.
+/// Checks that Nginx, the queue, the workers, the nodes and the cache are connected to each other.
 fn a_write_goes_through_queue_worker_and_cache(stack: &Stack) {
     let ask = |request: &Request| {
-        http::send(stack.http, request, ANSWER_MAX).map_err(|error| error.to_string())
+        http::send(stack.http, request, RESPONSE_MAX).map_err(|error| error.to_string())
     };
     wait::slowly_until("cache and queue of a node", SEEN_MAX, || {
         let health = ask(&Request::get("/health"))?.json();
@@ -383,27 +388,27 @@ fn a_write_goes_through_queue_worker_and_cache(stack: &Stack) {
     let put = Request::put("/kv", r#"{"data":{"key":"queued","value":"v"}}"#);
     enqueue(stack, put);
     wait::slowly_until("the queued write, from the cache", SEEN_MAX, || {
-        let answer = ask(&Request::get("/kv?key=queued"))?;
-        let data = &answer.json()["data"];
+        let response = ask(&Request::get("/kv?key=queued"))?;
+        let data = &response.json()["data"];
         if data["value"] == "v" && data["source"] == "cache" {
             Ok(())
         } else {
-            Err(answer.text())
+            Err(response.text())
         }
     });
 }
 
-/// What the Redis server of a container says of itself, or a sentinel of the master; nothing while it starts.
-fn ask_redis(container: &str, command: &str) -> String {
+/// Runs `redis-cli` in a Redis or sentinel container. The output is empty while the server starts.
+fn redis_cli(container: &str, command: &str) -> String {
     let password = "REDISCLI_AUTH=$(cat /run/secrets/redis_password)";
     let script = format!("{password} redis-cli {command} || true");
     docker(&["exec", container, "sh", "-c", &script])
 }
 
-/// Another server than the first one is the master when everything ends and begins again.
-fn it_comes_up_again_after_a_failover_of_redis(stack: &Stack) {
+/// Restarts the whole platform while a Redis server other than the first is the master.
+fn the_platform_restarts_after_a_redis_failover(stack: &Stack) {
     let (server, sentinel) = (stack.container("redis-1"), stack.container("sentinel-1"));
-    let master = || ask_redis(&sentinel, "-p 26379 sentinel get-master-addr-by-name torc");
+    let master = || redis_cli(&sentinel, "-p 26379 sentinel get-master-addr-by-name torc");
     let first = master();
     docker(&["kill", &server]);
     wait::slowly_until("another master", SEEN_MAX, || match master() {
@@ -412,19 +417,19 @@ fn it_comes_up_again_after_a_failover_of_redis(stack: &Stack) {
     });
     docker(&["start", &server]);
     wait::slowly_until("the old master to follow", SEEN_MAX, || {
-        let info = ask_redis(&server, "info replication");
+        let info = redis_cli(&server, "info replication");
         if info.contains("master_link_status:up") {
             Ok(())
         } else {
             Err(info)
         }
     });
-    stack.rest();
+    stack.stop();
     stack.up("full");
     let read = http::send(
         stack.http,
         &with_long_deadline(Request::get("/kv/default/while-it-is-away")),
-        ANSWER_MAX,
+        RESPONSE_MAX,
     );
     let read = read.unwrap_or_else(|error| panic!("{error}"));
     assert_eq!((read.status, read.text().as_str()), (200, "value"));
@@ -441,18 +446,18 @@ fn every_profile_is_valid_for_either_version_of_compose() {
         let arguments = ["-f", "compose.yaml", "--env-file", &variables];
         let mut seen = Vec::new();
         for compose in Compose::all() {
-            let ask = |what: &[&str]| {
+            let ask = |options: &[&str]| {
                 let mut command = compose.command();
                 command.current_dir(docker_folder()).args(arguments);
-                succeed(command.args(["--profile", profile, "config"]).args(what))
+                succeed(command.args(["--profile", profile, "config"]).args(options))
             };
-            assert_eq!(ask(&["-q"]).trim(), "", "{compose:?} has something to say");
+            assert_eq!(ask(&["-q"]).trim(), "", "{compose:?} printed warnings");
             let listed = ask(&["--services"]);
             let services: BTreeSet<String> = listed.lines().map(str::to_owned).collect();
             assert!(services.contains("nginx"), "{compose:?}: {services:?}");
             seen.push(services);
         }
-        // Version 1 lists them all, whatever the profile.
+        // Version 1 lists all services, regardless of the profile.
         if let [two, one] = &seen[..] {
             assert!(two.is_subset(one), "{seen:?}");
             assert!(profile != "full" || two == one, "{seen:?}");
@@ -466,9 +471,9 @@ fn the_platform_gets_healthy_survives_a_node_and_leaves_nothing() {
         return;
     }
     let mut stack = Stack::new(Compose::Two.or_other());
-    let busy = load_per_core();
-    let said = stack.up("full");
-    let seconds = said
+    let load = load_per_core();
+    let printed = stack.up("full");
+    let seconds = printed
         .lines()
         .find_map(|line| {
             line.strip_prefix("all healthy after ")?
@@ -477,18 +482,18 @@ fn the_platform_gets_healthy_survives_a_node_and_leaves_nothing() {
                 .parse::<u64>()
                 .ok()
         })
-        .unwrap_or_else(|| panic!("up.sh did not say how long it took: {said}"));
-    eprintln!("all healthy after {seconds} s; {busy:.1} processes a core wanted to run before");
-    // On a machine that is busy with other things the time says nothing about the platform.
+        .unwrap_or_else(|| panic!("up.sh did not print its duration: {printed}"));
+    eprintln!("all healthy after {seconds} s; the load per core before was {load:.1}");
+    // On a busy machine, the startup time says nothing about the platform.
     assert!(
-        seconds <= HEALTHY_SECONDS_MAX || busy > 1.5,
-        "healthy only after {seconds} s: {said}"
+        seconds <= HEALTHY_SECONDS_MAX || load > 1.5,
+        "healthy only after {seconds} s: {printed}"
     );
     check_containers(&stack);
-    nobody_gets_in_by_default(&stack);
+    default_credentials_are_rejected(&stack);
     assert!(
-        said.contains(&format!("Console: http://{}/", stack.console)),
-        "{said}"
+        printed.contains(&format!("Console: http://{}/", stack.console)),
+        "{printed}"
     );
     only_the_console_port_administers(&stack);
     wait_scraped(
@@ -503,9 +508,9 @@ fn the_platform_gets_healthy_survives_a_node_and_leaves_nothing() {
     );
     the_queue_is_on_three_brokers(&stack);
     a_write_goes_through_queue_worker_and_cache(&stack);
-    a_node_is_killed_and_comes_back(&stack);
+    reads_survive_a_node_restart(&stack);
     brokers::the_first_broker_rejoins_after_losing_its_volume(&stack);
-    it_comes_up_again_after_a_failover_of_redis(&stack);
+    the_platform_restarts_after_a_redis_failover(&stack);
     stack.down();
-    assert_eq!(stack.left(), [""; 0]);
+    assert_eq!(stack.resources(), [""; 0]);
 }

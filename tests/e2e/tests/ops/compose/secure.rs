@@ -61,5 +61,5 @@ fn every_service_works_with_tokens_and_tls() {
     stack.up("full");
     assert_eq!(succeed(&mut curl(token)), "queued");
     stack.down();
-    assert_eq!(stack.left(), [""; 0]);
+    assert_eq!(stack.resources(), [""; 0]);
 }

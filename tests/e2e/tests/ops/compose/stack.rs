@@ -1,4 +1,4 @@
-//! The platform of `docker/compose.yaml`, started and ended by the scripts that `make up` and `make down` run.
+//! The platform in `docker/compose.yaml`, started and stopped by the scripts behind `make up` and `make down`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -8,28 +8,28 @@ use std::{env, fs, thread};
 use serde_json::Value;
 use torc_e2e::{binary, ports};
 
-/// Which Compose: users have either.
+/// A major version of Compose. Users may have either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Compose {
     /// docker-compose 1.29, which Debian packages.
     One,
-    /// The plugin of docker, from version 2 on: the machine's, or that which `scripts/compose.sh` has fetched.
+    /// The docker plugin, version 2 or later: either the installed one or the one that `scripts/compose.sh` downloaded.
     Two,
 }
 
 impl Compose {
-    /// Those that this machine has.
+    /// Returns the versions installed on this machine.
     pub(crate) fn all() -> Vec<Self> {
         let all: Vec<_> = [Self::Two, Self::One]
             .into_iter()
-            .filter(|compose| compose.is_there())
+            .filter(|compose| compose.is_installed())
             .collect();
         assert!(!all.is_empty(), "no Compose: run scripts/services.sh");
         all
     }
 
-    /// This version if it is installed, else the other one. The long run swaps the versions, so that
-    /// each scenario is tested with both.
+    /// Returns this version if it is installed, or else the other one. The long run swaps the versions, so that each
+    /// scenario is tested with both.
     pub(crate) fn or_other(mut self) -> Self {
         if torc_e2e::workload::is_long() {
             self = match self {
@@ -45,13 +45,13 @@ impl Compose {
         all[0]
     }
 
-    fn is_there(self) -> bool {
+    fn is_installed(self) -> bool {
         let mut command = self.command();
-        let answer = command.arg("version").output();
-        answer.is_ok_and(|output| output.status.success())
+        let response = command.arg("version").output();
+        response.is_ok_and(|output| output.status.success())
     }
 
-    /// The program, without arguments.
+    /// Returns the Compose command, without arguments.
     pub(crate) fn command(self) -> Command {
         let mut command = match self {
             Self::One => Command::new("docker-compose"),
@@ -65,7 +65,7 @@ impl Compose {
         command
     }
 
-    /// By which the scripts take this one.
+    /// Returns the environment variables that make the scripts use this version.
     fn variables(self) -> Vec<(&'static str, String)> {
         match self {
             Self::One => vec![("TORC_COMPOSE", "1".to_owned())],
@@ -80,14 +80,14 @@ impl Compose {
     }
 }
 
-/// Where `scripts/compose.sh` has put the plugin.
+/// Returns the directory where `scripts/compose.sh` installed the plugin.
 fn fetched() -> Option<PathBuf> {
     let cache = env::var_os("TORC_CACHE_DIR")
         .map(PathBuf::from)
         .or_else(|| {
-            let of_user = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+            let user_cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
             let base =
-                of_user.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cache")))?;
+                user_cache.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cache")))?;
             Some(base.join("torc"))
         })?;
     let folder = cache.join("compose");
@@ -95,15 +95,15 @@ fn fetched() -> Option<PathBuf> {
     plugin.is_file().then_some(folder)
 }
 
-/// A name of our own, so that nothing of a user's own platform is touched.
+/// A separate image name, so that the tests do not affect a user's own platform.
 const IMAGE: &str = "torc:e2e";
 
 pub(crate) fn docker_folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docker")
 }
 
-/// Whether there is a Docker engine. Without one these tests cannot say anything: a failure where that must
-/// not pass unnoticed (`CI=true`), unless `TORC_WITHOUT_DOCKER=1` says that it is known.
+/// Returns whether a Docker engine is available. Without one, the test is skipped. With `CI=true` it fails instead,
+/// unless `TORC_WITHOUT_DOCKER=1` is set.
 pub(crate) fn has_engine() -> bool {
     if env::var("TORC_WITHOUT_DOCKER").is_ok_and(|value| value == "1") {
         eprintln!("SKIPPED: TORC_WITHOUT_DOCKER=1 is set");
@@ -126,7 +126,7 @@ pub(crate) fn succeed(command: &mut Command) -> String {
     let out = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         output.status.success(),
-        "{command:?} ended with {}\n{out}{}",
+        "{command:?} exited with {}\n{out}{}",
         output.status,
         String::from_utf8_lossy(&output.stderr)
     );
@@ -146,18 +146,18 @@ pub(crate) struct Stack {
     pub(crate) prometheus: SocketAddr,
     grafana: SocketAddr,
     side_net: String,
-    /// Further variables of the scripts.
+    /// Extra environment variables for the scripts.
     pub(crate) variables: Vec<(&'static str, &'static str)>,
     down: bool,
-    /// What `make down` said at the end.
-    last_words: String,
+    /// The output of the final `make down`.
+    down_output: String,
 }
 
 impl Stack {
     pub(crate) fn new(compose: Compose) -> Self {
         let http = ports::free();
         Self {
-            // One of its own each time: what a test that failed leaves is not the next one's cluster.
+            // A unique name, so that a test never reuses the cluster that a failed test left behind.
             project: format!("torc-e2e-{}-{}", std::process::id(), http.port()),
             compose,
             http,
@@ -167,7 +167,7 @@ impl Stack {
             side_net: super::subnet::free(http.port()),
             variables: Vec::new(),
             down: false,
-            last_words: String::new(),
+            down_output: String::new(),
         }
     }
 
@@ -194,7 +194,7 @@ impl Stack {
         command
     }
 
-    /// `make up PROFILE=...`, with the tested binary and without asking a registry. Returns what it said.
+    /// Runs `make up PROFILE=...` with the binary under test and without contacting a registry. Returns its output.
     #[track_caller]
     pub(crate) fn up(&self, profile: &str) -> String {
         let mut command = self.script("up.sh");
@@ -206,38 +206,38 @@ impl Stack {
         succeed(&mut command)
     }
 
-    /// `make down`.
+    /// Runs `make down`, which keeps the data.
     #[track_caller]
-    pub(crate) fn rest(&self) {
+    pub(crate) fn stop(&self) {
         succeed(&mut self.script("down.sh"));
     }
 
-    /// `make down DATA=1`.
+    /// Runs `make down DATA=1`.
     #[track_caller]
     pub(crate) fn down(&mut self) {
         self.down = true;
-        self.last_words = succeed(self.script("down.sh").arg("--data"));
+        self.down_output = succeed(self.script("down.sh").arg("--data"));
     }
 
-    /// What is there of this project: containers, volumes, networks, those that were added too. Not an empty
-    /// network that the engine miscounts: `make down` has named it.
-    pub(crate) fn left(&self) -> Vec<String> {
-        let of_compose = format!("label=com.docker.compose.project={}", self.project);
-        let mut left = self.added();
+    /// Returns the project's containers, volumes and networks, including those that the autoscaler added. Omits an
+    /// empty network that the engine wrongly counts as in use, which `make down` has reported.
+    pub(crate) fn resources(&self) -> Vec<String> {
+        let compose_label = format!("label=com.docker.compose.project={}", self.project);
+        let mut resources = self.added();
         let lists: [&[&str]; 3] = [
             &["ps", "-a", "--format", "container {{.Names}}"],
             &["volume", "ls", "--format", "volume {{.Name}}"],
             &["network", "ls", "--format", "network {{.Name}}"],
         ];
-        left.extend(lists.iter().flat_map(|list| {
-            let text = docker(&[list, &["--filter", of_compose.as_str()][..]].concat());
+        resources.extend(lists.iter().flat_map(|list| {
+            let text = docker(&[list, &["--filter", compose_label.as_str()][..]].concat());
             text.lines().map(str::to_owned).collect::<Vec<_>>()
         }));
-        left.retain(|what| !self.last_words.contains(&format!("kept the {what}:")));
-        left
+        resources.retain(|resource| !self.down_output.contains(&format!("kept the {resource}:")));
+        resources
     }
 
-    /// Containers and volumes that the autoscaler has added.
+    /// Returns the containers and volumes that the autoscaler has added.
     pub(crate) fn added(&self) -> Vec<String> {
         let label = format!("label=torc.project={}", self.project);
         let lists: [&[&str]; 2] = [
@@ -253,7 +253,7 @@ impl Stack {
             .collect()
     }
 
-    /// Name of the container of a service; both versions of Compose put a label on it.
+    /// Returns the name of a service's container, using a label that both versions of Compose set.
     pub(crate) fn container(&self, service: &str) -> String {
         let project = format!("label=com.docker.compose.project={}", self.project);
         let label = format!("label=com.docker.compose.service={service}");
@@ -271,7 +271,7 @@ impl Stack {
         name.trim().to_owned()
     }
 
-    /// `docker inspect` of every container.
+    /// Returns `docker inspect` of every container.
     pub(crate) fn inspect(&self) -> Vec<Value> {
         let label = format!("label=com.docker.compose.project={}", self.project);
         let ids = docker(&["ps", "-aq", "--filter", &label]);
@@ -286,9 +286,9 @@ impl Drop for Stack {
     fn drop(&mut self) {
         if thread::panicking() {
             for container in self
-                .left()
+                .resources()
                 .iter()
-                .filter_map(|what| what.strip_prefix("container "))
+                .filter_map(|resource| resource.strip_prefix("container "))
             {
                 let log = Command::new("docker")
                     .args(["logs", "--tail", "15", container])
@@ -309,12 +309,12 @@ impl Drop for Stack {
             }
         }
         if !self.down {
-            let ended = self.script("down.sh").arg("--data").output();
-            if !ended.is_ok_and(|output| output.status.success()) {
+            let result = self.script("down.sh").arg("--data").output();
+            if !result.is_ok_and(|output| output.status.success()) {
                 eprintln!("the platform {} could not be taken down", self.project);
             }
         }
-        // The layers below stay in the builder's cache.
+        // The parent layers stay in the build cache.
         let _ = Command::new("docker")
             .args(["rmi", "--no-prune", IMAGE])
             .output();

@@ -36,7 +36,7 @@ fn kill_when(command: Command, directory: &Path, text: &str) {
 }
 
 #[test]
-fn an_incremental_backup_is_small_records_deletions_and_survives_pruning() {
+fn incremental_backup_is_small_and_survives_pruning() {
     let mut cluster = start(1);
     let dest = cluster.folder().join("dest");
     fill(&cluster, "default", 1_000, 1_024);
@@ -214,12 +214,12 @@ fn a_missing_manifest_is_reported_even_if_its_backup_wrote_no_segment() {
 }
 
 #[test]
-fn a_killed_backup_spares_earlier_ones_and_backup_and_restore_resume() {
+fn killed_backup_and_restore_resume_without_damage() {
     let cluster = start(1);
     let root = cluster.folder();
     ok(&cluster, "put old value");
     ok(&cluster, "backup create dest");
-    // At the rate below, the first bucket takes a moment and the second one minutes.
+    // At the rate below, the first bucket finishes quickly and the second takes minutes.
     ok(&cluster, "bucket create a");
     fill(&cluster, "a", 5, 10);
     fill(&cluster, "default", 200, 1_024);
@@ -333,7 +333,7 @@ fn prune_refuses_a_destination_without_backups() {
 }
 
 #[test]
-fn a_backup_reads_the_values_that_a_node_does_not_fetch() {
+fn backup_falls_back_to_reads_when_fetch_fails() {
     let cluster = start(1);
     fill(&cluster, "default", 3, 10);
     let expected = export(&cluster, "default");

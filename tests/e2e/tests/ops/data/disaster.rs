@@ -147,7 +147,7 @@ fn a_backup_under_load_and_faults_restores_into_one_node_and_five() {
     wait::until("the backup to start", TIMEOUT, || {
         fs::read_dir(directory.path().join("partial"))
     });
-    // Paused, the backup cannot finish before the faults have begun, however slow the machine is.
+    // Pause the backup so that it cannot finish before the faults begin, however slow the machine is.
     let pid = Pid::from_raw(backup.id().cast_signed());
     kill(pid, Signal::SIGSTOP).unwrap();
     cluster.add().launch(&Formation::Join(vec![seed]));
@@ -223,7 +223,7 @@ fn a_bucket_with_weak_quorums_is_read_from_all_replicas_or_with_a_warning() {
 
 #[test]
 fn revisions_restart_above_the_backup_for_absent_keys_too() {
-    // Far more than the clock, which revisions follow, advances during the test.
+    // Revisions follow the clock. This is far more than the clock advances during the test.
     const BUMP: u64 = 1_000_000_000_000;
     let cluster = start(3);
     let revision = |bucket: &str, line: Value| {
@@ -258,7 +258,7 @@ fn a_key_above_the_sibling_limit_is_named_and_does_not_block_the_restore() {
     ok(&cluster, "bucket create carts --conflict siblings");
     ok(&cluster, "put other value -w all --deadline 30s");
     ok(&cluster, "put -b carts small value -w all --deadline 30s");
-    // Each of two replicas accepts 60 values while it knows nothing of the other's.
+    // Two replicas each accept 60 values without seeing the other's.
     let puts = vec![json!({ "op": "put", "key": "full", "value": "v", "w": 1 }); 60];
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();

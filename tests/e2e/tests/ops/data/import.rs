@@ -50,7 +50,7 @@ fn an_export_is_imported_exactly_through_a_pipe() {
 }
 
 #[test]
-fn expired_keys_are_counted_apart_and_an_export_of_nothing_else_is_an_error() {
+fn import_counts_expired_keys_and_fails_if_all_expired() {
     let cluster = start(1);
     let write = |name: &str, records: &[&str]| {
         fs::write(cluster.folder().join(name), records.join("\n")).unwrap();
@@ -105,7 +105,7 @@ fn a_repeated_import_that_finds_a_difference_names_its_checkpoint() {
 }
 
 #[test]
-fn a_repeated_import_does_not_take_a_deleted_key_for_expired() {
+fn repeated_import_tells_deleted_keys_from_expired_ones() {
     let cluster = start(1);
     let path = cluster.folder().join("rows");
     fs::write(

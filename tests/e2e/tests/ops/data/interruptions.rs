@@ -62,7 +62,7 @@ struct World<'a> {
     source: &'a Cluster,
     target: &'a Cluster,
     dest: &'a Path,
-    /// What each backup that exited with 0 must hold.
+    /// The expected contents of each backup that exited with 0.
     backups: BTreeMap<String, State>,
 }
 
@@ -87,7 +87,7 @@ impl World<'_> {
         keys
     }
 
-    /// Runs a command slowly, and kills it shortly after `progress` has grown by a random part of `steps`.
+    /// Runs a rate-limited command, and kills it shortly after `progress` has grown by a random fraction of `steps`.
     fn interrupt(
         &mut self,
         cluster: &Cluster,
@@ -209,7 +209,8 @@ impl World<'_> {
             self.change_target(&mut written);
             self.change_target(&mut written);
         }
-        // A refusal leaves a way forward. Pruning may have left only a newer backup of the same keys.
+        // After a refused restore, `--only-missing` must still work. Pruning may have left only a newer backup of the
+        // same keys.
         let id = self
             .back_up(self.source)
             .expect("a backup of a healthy cluster");
@@ -245,7 +246,7 @@ fn assert_holds(state: &State, expected: &State, what: &str) {
 }
 
 #[test]
-fn exit_0_means_complete_and_nothing_is_overwritten_unasked() {
+fn interrupted_runs_complete_without_overwriting_client_writes() {
     let (source, target, dest) = (start(1), start(1), TempDir::new().unwrap());
     let mut world = World {
         rng: StdRng::seed_from_u64(seed()),

@@ -144,7 +144,7 @@ fn export(cluster: &Cluster, bucket: &str) -> Vec<String> {
     lines
 }
 
-/// Sends a batch, and repeats the lines that find the cluster unavailable.
+/// Sends a batch, and retries the lines that fail with 503.
 fn batch(node: &Node, bucket: &str, lines: &[Value]) -> Vec<Value> {
     let mut replies = BTreeMap::new();
     wait::until("a batch to succeed", TIMEOUT, || {

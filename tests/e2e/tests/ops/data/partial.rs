@@ -15,7 +15,7 @@ use super::{TIMEOUT, export, fails, fill, ok, report, start, torc, warns};
 const BACKUP_TIME: &str = "torc_backup_last_success_timestamp_seconds";
 
 /// Runs commands while a process is paused, then waits for it.
-fn meanwhile(cluster: &Cluster, child: Child, commands: &[&str]) -> (Option<i32>, String) {
+fn run_while_paused(cluster: &Cluster, child: Child, commands: &[&str]) -> (Option<i32>, String) {
     let pid = Pid::from_raw(child.id().cast_signed());
     kill(pid, Signal::SIGSTOP).expect("pause");
     for command in commands {
@@ -82,7 +82,7 @@ fn a_bucket_that_is_deleted_or_recreated_meanwhile_is_named() {
         .unwrap()
         .read_exact(&mut [0])
         .unwrap();
-    let (code, errors) = meanwhile(&cluster, exporting, &recreate);
+    let (code, errors) = run_while_paused(&cluster, exporting, &recreate);
     assert!(
         code == Some(1) && errors.contains("export is incomplete"),
         "{errors}"
@@ -107,7 +107,7 @@ fn a_bucket_that_is_deleted_or_recreated_meanwhile_is_named() {
         let running = process::spawn(torc(&cluster, &create));
         let directory = cluster.folder().join(dest).join("partial");
         wait::until("the backup to start", TIMEOUT, || fs::read_dir(&directory));
-        let (code, errors) = meanwhile(&cluster, running, commands);
+        let (code, errors) = run_while_paused(&cluster, running, commands);
         assert!(
             code == Some(expected) && errors.contains(message),
             "{errors}"
@@ -124,7 +124,7 @@ fn a_bucket_that_is_deleted_or_recreated_meanwhile_is_named() {
 }
 
 #[test]
-fn the_time_of_a_backup_outlives_the_node_that_it_was_reported_to() {
+fn backup_time_survives_decommissioning_its_node() {
     let cluster = start(2);
     let [first, second] = [0, 1].map(|at| &cluster.nodes[at]);
     ok(

@@ -1,10 +1,10 @@
-//! An HTTP/1.1 proxy that answers some requests itself.
+//! An HTTP/1.1 proxy that responds to some requests itself.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 
-/// A status line and a body, or `None` to pass the request on.
+/// A status line and a body, or `None` to forward the request.
 type Reply = Option<(&'static str, String)>;
 
 /// Starts a proxy that shows each request's header and body to `intercept`.
@@ -16,7 +16,7 @@ pub(super) fn start(
     let address = listener.local_addr().expect("an address");
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            // The client reports a broken exchange.
+            // Ignore errors, because the client reports a failed request.
             let _ = serve(&client, server, &mut intercept);
         }
     });

@@ -95,7 +95,7 @@ fn a_backup_of_an_unfinished_restore_is_partial_and_does_not_replace_its_source(
     interrupt(&target, &restore, "default");
     fails(&target, &backup, "`default` had an unfinished restore");
     fails(&source, &format!("{restore} --into copy"), "is partial");
-    // As on another machine.
+    // Remove the local state, to simulate another machine.
     fs::remove_dir_all(target.folder().join(".local/state")).unwrap();
     warns(&target, &restore, "resuming the interrupted restore");
     assert!(export(&target, "default") == expected);
@@ -270,7 +270,7 @@ fn fencing_tokens_rise_whichever_backup_is_restored_into_a_deleted_bucket() {
     }
     assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
 
-    // A rebuilt cluster knows nothing of these tokens, but the newer backup does.
+    // A rebuilt cluster has no record of these tokens, but the newer backup does.
     let rebuilt = start(1);
     let dest = cluster.folder().join("dest");
     ok(

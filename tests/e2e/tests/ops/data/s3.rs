@@ -9,10 +9,10 @@ use torc_e2e::{ports, process, wait};
 
 use super::{Running, TIMEOUT, export, fill, ok, pipe, proxy, start, torc};
 
-/// More than the ten retries that the S3 library makes by default.
+/// The number of throttled uploads. It exceeds the S3 library's default of ten retries.
 const SLOW_DOWNS: usize = 11;
 
-/// Starts a proxy that answers the first uploads with 503, and every `POST` with 405.
+/// Starts a proxy that responds to the first uploads with 503, and to every `POST` with 405.
 fn start_proxy(server: SocketAddr) -> SocketAddr {
     let mut slow_downs = 0;
     proxy::start(server, move |header, _| {

@@ -1,4 +1,4 @@
-//! What the manifests say about torc, and about each other, against what is so.
+//! The manifests are consistent with torc and with each other.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,16 +30,16 @@ fn list(value: &Value) -> &[Value] {
 fn text(value: &Value) -> &str {
     value
         .as_str()
-        .unwrap_or_else(|| panic!("{value} is no text"))
+        .unwrap_or_else(|| panic!("{value} is not a string"))
 }
 
 pub(crate) fn script(name: &str) -> String {
     text(&find("ConfigMap", "torc")["data"][name]).to_owned()
 }
 
-/// What a command of torc prints.
-fn says(arguments: &[&str]) -> String {
-    let home = TempDir::new().expect("a folder");
+/// Runs a torc command, and returns its standard output.
+fn run_torc(arguments: &[&str]) -> String {
+    let home = TempDir::new().expect("a directory");
     let output = torc(home.path())
         .args(arguments)
         .output()
@@ -48,7 +48,7 @@ fn says(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// A port of the pod by name or number.
+/// Returns the name, number and protocol of the pod's port with this name or number.
 fn port(wanted: &Value) -> (String, u64, String) {
     let pod = pod();
     let node = node(&pod);
@@ -63,7 +63,7 @@ fn port(wanted: &Value) -> (String, u64, String) {
     )
 }
 
-/// Port of a listener in torc.toml.
+/// Returns the port of a listener in torc.toml.
 fn listener(name: &str) -> u64 {
     let settings = script("torc.toml");
     let line = settings
@@ -75,11 +75,11 @@ fn listener(name: &str) -> u64 {
 
 #[test]
 fn the_settings_are_valid_and_the_variables_are_settings() {
-    let folder = TempDir::new().expect("a folder");
+    let folder = TempDir::new().expect("a directory");
     let file = folder.path().join("torc.toml");
     let pod = pod();
     let node = node(&pod);
-    // What the variables add has a say in whether the file is right.
+    // The settings from environment variables affect whether the file is valid.
     let advertised = list(&node["env"]).iter().filter_map(|variable| {
         let name = text(&variable["name"]).strip_prefix("TORC_ADVERTISE_")?;
         let value = text(&variable["value"]).replace("$(TORC_NAME)", "torc-0");
@@ -88,11 +88,11 @@ fn the_settings_are_valid_and_the_variables_are_settings() {
             name.to_ascii_lowercase()
         ))
     });
-    let whole = script("torc.toml") + &advertised.collect::<String>();
-    // Generated files stand in for the mounted ones.
+    let config = script("torc.toml") + &advertised.collect::<String>();
+    // Generated files replace the mounted ones.
     let pki = folder.path().join("pki").display().to_string();
-    says(&["pki", "init", "--out", &pki]);
-    says(&[
+    run_torc(&["pki", "init", "--out", &pki]);
+    run_torc(&[
         "pki",
         "issue",
         "torc-0",
@@ -105,10 +105,10 @@ fn the_settings_are_valid_and_the_variables_are_settings() {
     let security = format!(
         "admin_token_file = '{pki}/token'\ntls.cert = '{pki}/torc-0.pem'\ntls.key = '{pki}/torc-0.key'\n"
     );
-    fs::write(&file, whole + &security).expect("write");
-    says(&["config", "check", file.to_str().expect("a path")]);
+    fs::write(&file, config + &security).expect("write");
+    run_torc(&["config", "check", file.to_str().expect("a path")]);
 
-    let settings = says(&["config", "default"]);
+    let settings = run_torc(&["config", "default"]);
     let (mut known, mut prefix) = (BTreeSet::new(), String::new());
     for line in settings.lines() {
         if let Some(section) = line.strip_prefix('[') {
@@ -130,10 +130,10 @@ fn the_settings_are_valid_and_the_variables_are_settings() {
             && !["TORC_CONFIG", "TORC_TOKEN_FILE", "TORC_CA"].contains(&name)
         {
             let setting = setting.to_ascii_lowercase();
-            assert!(known.contains(setting.as_str()), "{name} is no setting");
+            assert!(known.contains(setting.as_str()), "{name} is not a setting");
         }
     }
-    // The image sets it too, and a variable hides what the file says.
+    // The image sets `TORC_DATA` too, and a variable overrides the file.
     assert!(image().contains("ENV TORC_DATA="));
     assert!(
         list(&node["env"])
@@ -147,7 +147,7 @@ fn image() -> String {
     fs::read_to_string(path).expect("the Dockerfile")
 }
 
-/// The commands of torc in a script: the words that name each, and what follows on its line.
+/// Returns each torc command in a script: its subcommand words, and the rest of its line.
 fn commands(script: &str) -> Vec<(Vec<&str>, Vec<&str>)> {
     let is_word = |word: &&&str| word.chars().all(|c| c.is_ascii_lowercase());
     let code = script
@@ -161,7 +161,7 @@ fn commands(script: &str) -> Vec<(Vec<&str>, Vec<&str>)> {
             .collect();
         for (at, word) in words.iter().enumerate() {
             let rest = &words[at + 1..];
-            // `on` is what scale.sh calls `kubectl exec torc-0 … -- torc` by.
+            // `on` is scale.sh's wrapper for `kubectl exec torc-0 … -- torc`.
             let named: Vec<&str> = rest.iter().take_while(is_word).copied().collect();
             let is_namespace = at > 0 && words[at - 1] == "--namespace";
             if matches!(*word, "torc" | "on") && !is_namespace && !named.is_empty() {
@@ -173,7 +173,7 @@ fn commands(script: &str) -> Vec<(Vec<&str>, Vec<&str>)> {
 }
 
 #[test]
-fn the_scripts_give_commands_and_flags_that_exist() {
+fn scripts_use_existing_commands_and_flags() {
     let read = |name: &str| fs::read_to_string(folder().join(name)).expect(name);
     let scripts = [
         script("start.sh"),
@@ -185,7 +185,7 @@ fn the_scripts_give_commands_and_flags_that_exist() {
     ];
     let mut given = BTreeSet::new();
     for (words, rest) in scripts.iter().flat_map(|script| commands(script)) {
-        let help = says(&[words.as_slice(), &["--help"]].concat());
+        let help = run_torc(&[words.as_slice(), &["--help"]].concat());
         for flag in rest.iter().filter(|word| word.starts_with("--")) {
             assert!(help.contains(flag), "{words:?} has no {flag}");
         }
@@ -216,26 +216,26 @@ fn ports_agree_from_the_listener_to_the_policy() {
     }
     for service in ["torc", "torc-peers"] {
         let service = find("Service", service);
-        for open in list(&service["spec"]["ports"]) {
-            let (_, number, protocol) = port(&open["targetPort"]);
-            assert_eq!(open["port"], number);
-            assert_eq!(open["protocol"], protocol);
+        for exposed in list(&service["spec"]["ports"]) {
+            let (_, number, protocol) = port(&exposed["targetPort"]);
+            assert_eq!(exposed["port"], number);
+            assert_eq!(exposed["protocol"], protocol);
         }
     }
     let policy = find("NetworkPolicy", "torc");
-    let inward: Vec<_> = list(&policy["spec"]["ingress"])
+    let ingress: Vec<_> = list(&policy["spec"]["ingress"])
         .iter()
         .flat_map(|rule| list(&rule["ports"]))
-        .map(|open| {
-            let (name, _, protocol) = port(&open["port"]);
-            assert_eq!(open["protocol"], protocol);
+        .map(|exposed| {
+            let (name, _, protocol) = port(&exposed["port"]);
+            assert_eq!(exposed["protocol"], protocol);
             name
         })
         .collect();
-    assert_eq!(inward, ["peer", "http", "admin"]);
-    let outward = &policy["spec"]["egress"][0]["ports"][0];
-    assert_eq!(outward["port"], listener("peer"));
-    assert_eq!(outward["protocol"], "UDP");
+    assert_eq!(ingress, ["peer", "http", "admin"]);
+    let egress = &policy["spec"]["egress"][0]["ports"][0];
+    assert_eq!(egress["port"], listener("peer"));
+    assert_eq!(egress["protocol"], "UDP");
     let annotations = &pod()["metadata"]["annotations"];
     assert_eq!(
         annotations["prometheus.io/port"],
@@ -249,7 +249,7 @@ fn every_selector_selects_the_pods() {
     let labels = pod()["metadata"]["labels"].clone();
     let set = find("StatefulSet", "torc")["spec"].clone();
     let spread = &set["template"]["spec"]["topologySpreadConstraints"][0];
-    let apart = &set["template"]["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    let anti_affinity = &set["template"]["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
         [0];
     let policy = find("NetworkPolicy", "torc")["spec"].clone();
     let selectors = [
@@ -258,7 +258,7 @@ fn every_selector_selects_the_pods() {
         find("Service", "torc-peers")["spec"]["selector"].clone(),
         find("PodDisruptionBudget", "torc")["spec"]["selector"]["matchLabels"].clone(),
         spread["labelSelector"]["matchLabels"].clone(),
-        apart["labelSelector"]["matchLabels"].clone(),
+        anti_affinity["labelSelector"]["matchLabels"].clone(),
         policy["podSelector"]["matchLabels"].clone(),
         policy["ingress"][0]["from"][0]["podSelector"]["matchLabels"].clone(),
         policy["egress"][0]["to"][0]["podSelector"]["matchLabels"].clone(),
@@ -273,7 +273,7 @@ fn every_selector_selects_the_pods() {
 }
 
 #[test]
-fn a_pod_is_found_under_the_name_that_it_gives() {
+fn advertised_pod_names_match_the_headless_service() {
     let set = find("StatefulSet", "torc");
     let service = find("Service", text(&set["spec"]["serviceName"]));
     assert_eq!(service["spec"]["clusterIP"], "None");
@@ -301,7 +301,7 @@ fn a_pod_is_found_under_the_name_that_it_gives() {
         value("TORC_ADVERTISE_HTTP"),
         format!("$(TORC_NAME).{domain}:{http}")
     );
-    // scale.sh changes how many there are, and never goes below these.
+    // scale.sh changes the number of pods, but always keeps these three.
     let seeds: Vec<String> = (0..3)
         .map(|number| format!("torc-{number}.{domain}:{peer}"))
         .collect();
@@ -309,24 +309,24 @@ fn a_pod_is_found_under_the_name_that_it_gives() {
     assert_eq!(given.split_whitespace().collect::<Vec<_>>(), seeds);
     assert_eq!(
         set["spec"]["podManagementPolicy"], "Parallel",
-        "one after the other would wait for the first one, which waits for a majority"
+        "an ordered start would wait for the first pod, which waits for a majority"
     );
 }
 
 #[test]
-fn what_is_mounted_is_there_and_the_data_outlives_the_pod() {
+fn mounted_volumes_exist_and_data_outlives_the_pod() {
     let set = find("StatefulSet", "torc")["spec"].clone();
     let pod = &set["template"]["spec"];
     let claims = list(&set["volumeClaimTemplates"]);
-    let mut there: BTreeSet<&str> = list(&pod["volumes"])
+    let mut volumes: BTreeSet<&str> = list(&pod["volumes"])
         .iter()
         .map(|volume| text(&volume["name"]))
         .collect();
-    there.extend(claims.iter().map(|claim| text(&claim["metadata"]["name"])));
+    volumes.extend(claims.iter().map(|claim| text(&claim["metadata"]["name"])));
     let containers = [&pod["initContainers"][0], &pod["containers"][0]];
     for container in containers {
         for mount in list(&container["volumeMounts"]) {
-            assert!(there.contains(text(&mount["name"])), "{mount}");
+            assert!(volumes.contains(text(&mount["name"])), "{mount}");
         }
         let command = text(&container["command"][1]);
         let name = command
@@ -367,7 +367,7 @@ fn the_pods_are_confined_and_run_as_the_user_of_the_image() {
 }
 
 #[test]
-fn a_pod_has_the_time_that_it_needs_to_stop_in_order() {
+fn grace_period_covers_graceful_shutdown() {
     let pod = pod()["spec"].clone();
     let sleep = pod["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]
         .as_u64()
@@ -375,7 +375,7 @@ fn a_pod_has_the_time_that_it_needs_to_stop_in_order() {
     let grace = pod["terminationGracePeriodSeconds"]
         .as_u64()
         .expect("a number");
-    let settings = says(&["config", "default"]);
+    let settings = run_torc(&["config", "default"]);
     let shutdown: u64 = settings
         .lines()
         .find_map(|line| {
@@ -384,13 +384,13 @@ fn a_pod_has_the_time_that_it_needs_to_stop_in_order() {
         })
         .and_then(|rest| rest.split('s').next()?.parse().ok())
         .expect("limits.shutdown");
-    // Requests in work, the shards' last words, and RocksDB's flush.
+    // The grace period covers in-flight requests, the shutdown of the shards, and RocksDB's flush.
     assert!(
         grace >= sleep + 2 * shutdown,
         "{grace} s for {sleep} s and {shutdown} s"
     );
-    let not_ready = &pod["containers"][0]["readinessProbe"];
-    assert!(not_ready["periodSeconds"].as_u64() <= Some(sleep));
+    let readiness = &pod["containers"][0]["readinessProbe"];
+    assert!(readiness["periodSeconds"].as_u64() <= Some(sleep));
 }
 
 #[test]
@@ -407,7 +407,7 @@ fn clients_at_the_connection_limit_do_not_get_a_pod_restarted() {
         let status = node.ask(&Request::get("/health/live"))?.status;
         (status == 503).then_some(()).ok_or(status.to_string())
     });
-    for (path, port) in &asked()[..2] {
+    for (path, port) in &probe_targets()[..2] {
         let response = match port.as_str() {
             "admin" => node.ask_admin(&Request::get(path)),
             _ => node.ask(&Request::get(path)),
@@ -416,17 +416,20 @@ fn clients_at_the_connection_limit_do_not_get_a_pod_restarted() {
     }
 }
 
-/// Paths that probes and Prometheus ask, in the order of [`ROUTES`].
-pub(crate) fn asked() -> Vec<(String, String)> {
+/// Returns the path and port name that each probe and Prometheus request, in the order of [`ROUTES`].
+pub(crate) fn probe_targets() -> Vec<(String, String)> {
     let pod = pod();
     let node = node(&pod);
     let probe = |name: &str| {
-        let asks = &node[name]["httpGet"];
-        (text(&asks["path"]).to_owned(), port(&asks["port"]).0)
+        let http_get = &node[name]["httpGet"];
+        (
+            text(&http_get["path"]).to_owned(),
+            port(&http_get["port"]).0,
+        )
     };
-    let mut asked: Vec<_> = ["startupProbe", "livenessProbe", "readinessProbe"]
+    let mut probe_targets: Vec<_> = ["startupProbe", "livenessProbe", "readinessProbe"]
         .map(probe)
         .into();
-    asked.push((ROUTES[2].to_owned(), "admin".to_owned()));
-    asked
+    probe_targets.push((ROUTES[2].to_owned(), "admin".to_owned()));
+    probe_targets
 }

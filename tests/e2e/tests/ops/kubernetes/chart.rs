@@ -8,7 +8,7 @@ use torc_e2e::cluster::{Cluster, Options};
 
 use super::super::compose::stack::succeed;
 use super::super::shell::{fail, root, sh};
-use super::manifests::faults;
+use super::manifests::violations;
 
 /// Runs a script that also finds the Helm of `scripts/helm.sh`.
 fn with_helm(directory: &Path, script: &str) -> Command {
@@ -45,7 +45,7 @@ fn render(values: &str) -> impl Fn(&str) -> Value + use<> {
         assert_eq!(document["metadata"]["namespace"], "other");
         // A custom resource has no schema in the core API.
         if document["kind"] != "ServiceMonitor" {
-            assert_eq!(faults(document), [""; 0], "{document}");
+            assert_eq!(violations(document), [""; 0], "{document}");
         }
     }
     move |kind| {

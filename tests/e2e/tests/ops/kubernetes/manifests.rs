@@ -21,7 +21,7 @@ pub(crate) fn parse(file: &str) -> Vec<Value> {
     serde_saphyr::from_multiple(&text).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
-/// Files that `kubectl apply -k` reads, in their order.
+/// Returns the files that `kubectl apply -k` reads, in order.
 pub(crate) fn resources() -> Vec<String> {
     let kustomization = parse("kustomization.yaml").remove(0);
     let listed = kustomization["resources"].as_array().expect("resources");
@@ -29,7 +29,7 @@ pub(crate) fn resources() -> Vec<String> {
     listed.iter().map(name).collect()
 }
 
-/// Every document that is applied, with the file that it stands in.
+/// Returns every applied document with the name of its file.
 pub(crate) fn documents() -> Vec<(String, Value)> {
     let each = resources().into_iter().flat_map(|file| {
         let documents = parse(&file).into_iter();
@@ -38,7 +38,7 @@ pub(crate) fn documents() -> Vec<(String, Value)> {
     each.collect()
 }
 
-/// The document of that kind and name.
+/// Returns the document with this kind and name.
 pub(crate) fn find(kind: &str, name: &str) -> Value {
     let found = documents()
         .into_iter()
@@ -48,17 +48,17 @@ pub(crate) fn find(kind: &str, name: &str) -> Value {
         .1
 }
 
-/// What the API would refuse of a document.
-pub(crate) fn faults(document: &Value) -> Vec<String> {
+/// Returns the reasons why the API would reject a document.
+pub(crate) fn violations(document: &Value) -> Vec<String> {
     match document["kind"].as_str() {
-        Some("ConfigMap") => schema::faults::<ConfigMap>(document),
-        Some("CronJob") => schema::faults::<CronJob>(document),
-        Some("Namespace") => schema::faults::<Namespace>(document),
-        Some("NetworkPolicy") => schema::faults::<NetworkPolicy>(document),
-        Some("PodDisruptionBudget") => schema::faults::<PodDisruptionBudget>(document),
-        Some("Service") => schema::faults::<Service>(document),
-        Some("ServiceAccount") => schema::faults::<ServiceAccount>(document),
-        Some("StatefulSet") => schema::faults::<StatefulSet>(document),
-        _ => vec![format!("nobody checks a {}", document["kind"])],
+        Some("ConfigMap") => schema::violations::<ConfigMap>(document),
+        Some("CronJob") => schema::violations::<CronJob>(document),
+        Some("Namespace") => schema::violations::<Namespace>(document),
+        Some("NetworkPolicy") => schema::violations::<NetworkPolicy>(document),
+        Some("PodDisruptionBudget") => schema::violations::<PodDisruptionBudget>(document),
+        Some("Service") => schema::violations::<Service>(document),
+        Some("ServiceAccount") => schema::violations::<ServiceAccount>(document),
+        Some("StatefulSet") => schema::violations::<StatefulSet>(document),
+        _ => vec![format!("no schema check for the kind {}", document["kind"])],
     }
 }

@@ -1,5 +1,5 @@
-//! `CLOUD/kubernetes`, without a Kubernetes: every document against the API's schemas, every name, port, path,
-//! flag and setting against what there is, and the scripts with real nodes behind a stand-in of kubectl.
+//! `CLOUD/kubernetes`, tested without Kubernetes. Every document is checked against the API's schemas, and every name,
+//! port, path, flag and setting against torc. The scripts run with real nodes and a mock of kubectl.
 
 mod agree;
 mod chart;
@@ -12,27 +12,27 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use manifests::{documents, faults, find, folder, parse, resources};
+use manifests::{documents, find, folder, parse, resources, violations};
 
 #[test]
 fn every_document_is_valid() {
     let documents = documents();
     assert!(documents.len() >= 8, "{} documents", documents.len());
     for (file, document) in documents {
-        assert_eq!(faults(&document), [""; 0], "{file}");
+        assert_eq!(violations(&document), [""; 0], "{file}");
     }
 }
 
 #[test]
-fn what_is_not_in_the_schema_is_found() {
+fn schema_violations_are_detected() {
     let good = find("StatefulSet", "torc");
     let container = "/spec/template/spec/containers/0";
     let set = |pointer: &str, name: &str, value: Value| {
         let mut bad = good.clone();
         bad.pointer_mut(pointer).expect(pointer)[name] = value;
-        faults(&bad)
+        violations(&bad)
     };
-    let wrong = [
+    let cases = [
         (set("/spec", "replica", json!(3)), "no such field"),
         (set("/spec", "replicas", json!("three")), "invalid type"),
         (
@@ -61,10 +61,12 @@ fn what_is_not_in_the_schema_is_found() {
         ),
         (set("", "apiVersion", json!("apps/v1beta1")), "apiVersion"),
     ];
-    for (faults, expected) in wrong {
+    for (violations, expected) in cases {
         assert!(
-            faults.iter().any(|fault| fault.contains(expected)),
-            "{expected}: {faults:?}"
+            violations
+                .iter()
+                .any(|violation| violation.contains(expected)),
+            "{expected}: {violations:?}"
         );
     }
 }
@@ -86,8 +88,8 @@ fn every_manifest_is_applied_and_the_images_are_named() {
     let mut listed = resources();
     listed.push("kustomization.yaml".to_owned());
     listed.sort();
-    let mut there: Vec<String> = fs::read_dir(folder())
-        .expect("the folder")
+    let mut present: Vec<String> = fs::read_dir(folder())
+        .expect("the directory")
         .map(|entry| {
             entry
                 .expect("an entry")
@@ -97,8 +99,8 @@ fn every_manifest_is_applied_and_the_images_are_named() {
         })
         .filter(|name| name.strip_suffix(".yaml").is_some())
         .collect();
-    there.sort();
-    assert_eq!(listed, there);
+    present.sort();
+    assert_eq!(listed, present);
     let image = &kustomization["images"][0];
     let pod = &find("StatefulSet", "torc")["spec"]["template"]["spec"];
     for container in [&pod["containers"][0], &pod["initContainers"][0]] {

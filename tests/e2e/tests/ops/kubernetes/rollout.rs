@@ -5,7 +5,8 @@ use std::fs;
 use super::super::shell::{sh, write_executable};
 use super::manifests::find;
 
-/// State is in files: `POD.new`, `POD.down`, `unsafe` (torc's verdict) and `broken` (new pods never get ready).
+/// A mock of kubectl. Its state is in files: `POD.new`, `POD.down`, `unsafe` (torc's verdict) and `broken` (new pods
+/// never become ready).
 const KUBECTL: &str = r#"#!/bin/sh
 shift 2
 case "$*" in

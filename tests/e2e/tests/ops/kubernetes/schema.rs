@@ -1,9 +1,9 @@
-//! One document against the API's schema, stricter than the API itself: an unknown field is an error, as with
-//! `kubectl apply --validate=strict`.
+//! Validates a document against the API's schema. It is stricter than the API itself: an unknown field is an error, as
+//! with `kubectl apply --validate=strict`.
 //!
-//! The types of k8s-openapi are made from the API's own description. They fill in required fields that are not
-//! there, so those are looked up in the schemas that the same types give. Neither knows the words that a field
-//! may hold, so those which the manifests use are listed here.
+//! The types of k8s-openapi are generated from the API's specification. They default missing required fields, so those
+//! are checked against the JSON schemas of the same types. Neither the types nor the schemas list a field's allowed
+//! values, so this file lists them for the fields that the manifests use.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ use schemars::generate::SchemaSettings;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// Fields with a closed set of words; from the descriptions of the fields in the API.
-const WORDS: &[(&str, &[&str])] = &[
+/// Fields with a fixed set of values, taken from the API's field descriptions.
+const ENUM_FIELDS: &[(&str, &[&str])] = &[
     ("accessModes", &["ReadWriteOnce", "ReadWriteOncePod"]),
     ("fsGroupChangePolicy", &["OnRootMismatch", "Always"]),
     ("medium", &["", "Memory"]),
@@ -30,30 +30,38 @@ const WORDS: &[(&str, &[&str])] = &[
     ("whenUnsatisfiable", &["DoNotSchedule", "ScheduleAnyway"]),
 ];
 
-/// What is wrong with the document; empty when it is valid.
-pub(crate) fn faults<T: DeserializeOwned + JsonSchema + Resource>(document: &Value) -> Vec<String> {
-    let mut faults = Vec::new();
-    let of_kind = [("apiVersion", T::API_VERSION), ("kind", T::KIND)];
-    for (field, expected) in of_kind {
+/// Returns the document's schema violations, or nothing if it is valid.
+pub(crate) fn violations<T: DeserializeOwned + JsonSchema + Resource>(
+    document: &Value,
+) -> Vec<String> {
+    let mut violations = Vec::new();
+    let type_fields = [("apiVersion", T::API_VERSION), ("kind", T::KIND)];
+    for (field, expected) in type_fields {
         if document[field] != expected {
-            faults.push(format!("{field} is not {expected}"));
+            violations.push(format!("{field} is not {expected}"));
         }
     }
-    let unknown = |path: serde_ignored::Path<'_>| faults.push(format!("{path}: no such field"));
+    let unknown = |path: serde_ignored::Path<'_>| violations.push(format!("{path}: no such field"));
     if let Err(error) = serde_ignored::deserialize::<_, _, T>(document, unknown) {
-        faults.push(error.to_string());
+        violations.push(error.to_string());
     }
     let schema = SchemaSettings::draft2020_12()
         .into_generator()
         .into_root_schema_for::<T>()
         .to_value();
-    missing(&schema, &schema, document, T::KIND, &mut faults);
-    words(document, T::KIND, &mut faults);
-    faults
+    check_required(&schema, &schema, document, T::KIND, &mut violations);
+    check_enums(document, T::KIND, &mut violations);
+    violations
 }
 
-/// Required fields that are not there.
-fn missing(root: &Value, schema: &Value, value: &Value, path: &str, faults: &mut Vec<String>) {
+/// Reports the required fields that are missing.
+fn check_required(
+    root: &Value,
+    schema: &Value,
+    value: &Value,
+    path: &str,
+    violations: &mut Vec<String>,
+) {
     let schema = match schema["$ref"].as_str() {
         Some(reference) => {
             let pointer = reference.trim_start_matches('#');
@@ -65,36 +73,42 @@ fn missing(root: &Value, schema: &Value, value: &Value, path: &str, faults: &mut
     for required in schema["required"].as_array().into_iter().flatten() {
         let name = required.as_str().expect("a name");
         if value.get(name).is_none_or(Value::is_null) {
-            faults.push(format!("{path}: `{name}` is missing"));
+            violations.push(format!("{path}: `{name}` is missing"));
         }
     }
     match value {
         Value::Object(fields) => {
             for (name, inner) in fields {
-                let of_field = match schema["properties"].get(name) {
+                let field_schema = match schema["properties"].get(name) {
                     Some(property) => property,
                     None => &schema["additionalProperties"],
                 };
-                missing(root, of_field, inner, &format!("{path}.{name}"), faults);
+                check_required(
+                    root,
+                    field_schema,
+                    inner,
+                    &format!("{path}.{name}"),
+                    violations,
+                );
             }
         }
         Value::Array(items) => {
             for (index, inner) in items.iter().enumerate() {
                 let path = format!("{path}.{index}");
-                missing(root, &schema["items"], inner, &path, faults);
+                check_required(root, &schema["items"], inner, &path, violations);
             }
         }
         _ => {}
     }
 }
 
-/// A fragment of a URI as a JSON pointer.
+/// Converts a URI fragment to a JSON pointer.
 fn unescape(pointer: &str) -> String {
     pointer.replace("%2F", "/").replace("%7E", "~")
 }
 
-fn words(value: &Value, path: &str, faults: &mut Vec<String>) {
-    let known: BTreeMap<_, _> = WORDS.iter().copied().collect();
+fn check_enums(value: &Value, path: &str, violations: &mut Vec<String>) {
+    let known: BTreeMap<_, _> = ENUM_FIELDS.iter().copied().collect();
     match value {
         Value::Object(fields) => {
             for (name, inner) in fields {
@@ -107,15 +121,15 @@ fn words(value: &Value, path: &str, faults: &mut Vec<String>) {
                     if let (Some(allowed), Some(word)) = (known.get(name.as_str()), word.as_str())
                         && !allowed.contains(&word)
                     {
-                        faults.push(format!("{path}: `{word}` is none of {allowed:?}"));
+                        violations.push(format!("{path}: `{word}` is none of {allowed:?}"));
                     }
                 }
-                words(inner, &path, faults);
+                check_enums(inner, &path, violations);
             }
         }
         Value::Array(items) => {
             for (index, inner) in items.iter().enumerate() {
-                words(inner, &format!("{path}.{index}"), faults);
+                check_enums(inner, &format!("{path}.{index}"), violations);
             }
         }
         _ => {}

@@ -1,6 +1,5 @@
-//! The scripts of the pods and of operators, run with real nodes: `start.sh` and `pki.sh` as the pod's
-//! containers run them, `bring-up.sh` and `scale.sh` with a stand-in of kubectl that has torc's commands carried
-//! out.
+//! The pod and operator scripts, run with real nodes. `start.sh` and `pki.sh` run as they do in the pod's containers.
+//! `bring-up.sh` and `scale.sh` use a mock of kubectl that executes their torc commands.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -16,12 +15,12 @@ use torc_e2e::{binary, ports, wait};
 use super::agree::{self, script};
 use super::manifests::folder;
 
-/// Unoptimised nodes on a busy machine.
+/// The startup timeout for unoptimised nodes on a busy machine.
 const READY_MAX: Duration = Duration::from_secs(60);
 const CHANGE_MAX: Duration = Duration::from_secs(180);
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 
-/// Four pods of which three are there at first.
+/// Four pods, of which three run initially.
 struct Pods {
     folder: TempDir,
     pods: Vec<Pod>,
@@ -43,7 +42,7 @@ struct Response {
 impl Drop for Pod {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -52,19 +51,19 @@ impl Drop for Pod {
 
 impl Pods {
     fn new() -> Self {
-        let folder = TempDir::new().expect("a folder");
+        let folder = TempDir::new().expect("a directory");
         let at = |name: &str| folder.path().join(name);
         for name in ["torc.toml", "start.sh"] {
             fs::write(at(name), script(name)).expect("write");
         }
-        fs::create_dir(at("bin")).expect("a folder");
+        fs::create_dir(at("bin")).expect("a directory");
         std::os::unix::fs::symlink(binary::torc(), at("bin/torc")).expect("link");
-        let made = torc(folder.path())
+        let output = torc(folder.path())
             .args(["pki", "init", "--out"])
             .arg(at("ca"))
             .output()
             .expect("run torc");
-        assert!(made.status.success(), "{made:?}");
+        assert!(output.status.success(), "{output:?}");
         let pod = |number: usize| Pod {
             name: format!("torc-{number}"),
             http: ports::free(),
@@ -108,13 +107,13 @@ impl Pods {
         }
     }
 
-    /// Where commands are looked for: the tested binary and the stand-in of kubectl first.
+    /// Returns a `PATH` that starts with the binary under test and the mock of kubectl.
     fn path(&self) -> String {
         let others = std::env::var("PATH").unwrap_or_default();
         format!("{}:{others}", self.at("bin").display())
     }
 
-    /// A command without the caller's own settings.
+    /// Returns a command that does not inherit the caller's `TORC_` variables.
     fn command(&self, program: &Path) -> Command {
         let mut command = bound(program);
         for (name, _) in std::env::vars_os() {
@@ -131,7 +130,7 @@ impl Pods {
         command
     }
 
-    /// What the init container does, with this pod's folders in place of the container's.
+    /// Runs the init container's script, with this pod's directories in place of the container's.
     fn issue(&self, number: usize) {
         let name = &self.pods[number].name;
         let (issue, pki) = (
@@ -139,9 +138,9 @@ impl Pods {
             self.at(&format!("{name}-pki")),
         );
         for folder in [&issue, &pki] {
-            // Empty again, as the folders in memory of a new pod are; the first time there is none.
+            // Start empty, like the in-memory volumes of a new pod. The directory does not exist on the first run.
             let _ = fs::remove_dir_all(folder);
-            fs::create_dir(folder).expect("a folder");
+            fs::create_dir(folder).expect("a directory");
         }
         let text = script("pki.sh")
             .replace("/ca/", &format!("{}/", self.at("ca").display()))
@@ -156,8 +155,8 @@ impl Pods {
             .output()
             .expect("run sh");
         assert!(output.status.success(), "{output:?}");
-        let entries = fs::read_dir(&pki).expect("a folder");
-        let mut left: Vec<String> = entries
+        let entries = fs::read_dir(&pki).expect("a directory");
+        let mut files: Vec<String> = entries
             .map(|entry| {
                 entry
                     .expect("an entry")
@@ -166,9 +165,9 @@ impl Pods {
                     .into_owned()
             })
             .collect();
-        left.sort();
+        files.sort();
         assert_eq!(
-            left,
+            files,
             [
                 "ca.pem".to_owned(),
                 format!("{name}.key"),
@@ -238,21 +237,23 @@ impl Pods {
 
     fn wait_exit(&mut self, number: usize) -> ExitStatus {
         let pod = &mut self.pods[number];
-        let mut child = pod.child.take().expect("it runs");
-        wait::until(&format!("{} to end", pod.name), READY_MAX, || {
-            match child.try_wait() {
+        let mut child = pod.child.take().expect("a running pod");
+        wait::until(
+            &format!("{} to exit", pod.name),
+            READY_MAX,
+            || match child.try_wait() {
                 Ok(Some(status)) => Ok(status),
-                Ok(None) => Err("it runs".to_owned()),
+                Ok(None) => Err("still running".to_owned()),
                 Err(error) => Err(error.to_string()),
-            }
-        })
+            },
+        )
     }
 
     fn ring(&self) -> serde_json::Value {
-        let answer = self
+        let response = self
             .send(self.pods[0].admin, "/ring", &[])
-            .expect("an answer");
-        serde_json::from_str(&answer.body).expect("JSON")
+            .expect("a response");
+        serde_json::from_str(&response.body).expect("JSON")
     }
 
     fn members(&self) -> Vec<String> {
@@ -266,7 +267,7 @@ impl Pods {
     }
 }
 
-/// `kubectl` that remembers what it was asked and what there is, and has the commands of `exec` carried out here.
+/// A mock of `install_mock_kubectl` that logs its calls, keeps its state in files, and runs `exec` commands locally.
 const KUBECTL: &str = r#"#!/bin/sh
 set -eu
 [ "$1" != --namespace ] || shift 2
@@ -301,16 +302,16 @@ esac
 "#;
 
 impl Pods {
-    fn kubectl(&self) {
+    fn install_mock_kubectl(&self) {
         let fake = self.at("fake");
-        fs::create_dir_all(fake.join("claims")).expect("a folder");
+        fs::create_dir_all(fake.join("claims")).expect("a directory");
         fs::write(fake.join("replicas"), "3").expect("write");
         fs::write(fake.join("log"), "").expect("write");
         let program = self.at("bin/kubectl");
         fs::write(&program, KUBECTL).expect("write");
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("chmod");
-        // A copy, because scale.sh writes into it.
-        fs::create_dir(self.at("manifests")).expect("a folder");
+        // Copy the manifests, because scale.sh modifies them.
+        fs::create_dir(self.at("manifests")).expect("a directory");
         for entry in fs::read_dir(folder()).expect("the manifests") {
             let entry = entry.expect("an entry");
             let into = self.at("manifests").join(entry.file_name());
@@ -318,7 +319,7 @@ impl Pods {
         }
     }
 
-    /// How many nodes `kubectl apply` would ask for.
+    /// Returns the number of nodes that `kubectl apply` would request.
     fn applied_count(&self) -> String {
         let set = fs::read_to_string(self.at("manifests/statefulset.yaml")).expect("read");
         let count = set
@@ -331,8 +332,8 @@ impl Pods {
         self.at("fake/claims").join(name)
     }
 
-    /// A script of operators; what it says goes into `script.log`.
-    fn operator(&self, script: &str, argument: &str) -> Child {
+    /// Starts an operator script, with its output in `script.log`.
+    fn spawn_script(&self, script: &str, argument: &str) -> Child {
         let log = File::create(self.at("script.log")).expect("a log");
         let nodes: Vec<String> = self.pods[..3]
             .iter()
@@ -350,29 +351,29 @@ impl Pods {
         spawn(command)
     }
 
-    /// Waits for its end; answers whether it succeeded and what it said.
-    fn ended(&self, mut script: Child) -> (bool, String) {
-        let said = || fs::read_to_string(self.at("script.log")).unwrap_or_default();
-        let status = wait::until("a script to end", CHANGE_MAX, || match script.try_wait() {
+    /// Waits for a script to exit. Returns whether it succeeded, and its output.
+    fn wait_script(&self, mut script: Child) -> (bool, String) {
+        let printed = || fs::read_to_string(self.at("script.log")).unwrap_or_default();
+        let status = wait::until("a script to exit", CHANGE_MAX, || match script.try_wait() {
             Ok(Some(status)) => Ok(status),
-            Ok(None) => Err(said()),
+            Ok(None) => Err(printed()),
             Err(error) => Err(error.to_string()),
         });
-        (status.success(), said())
+        (status.success(), printed())
     }
 
-    /// Waits until a script has had kubectl do something.
-    fn wait_for(&self, what: &str, look: impl Fn() -> bool) {
+    /// Waits until a script's kubectl calls make `condition` true.
+    fn wait_for(&self, what: &str, condition: impl Fn() -> bool) {
         wait::until(what, CHANGE_MAX, || {
-            let said = fs::read_to_string(self.at("script.log")).unwrap_or_default();
-            if look() { Ok(()) } else { Err(said) }
+            let printed = fs::read_to_string(self.at("script.log")).unwrap_or_default();
+            if condition() { Ok(()) } else { Err(printed) }
         });
     }
 
-    /// `bring-up.sh`, and pods as the StatefulSet starts them: all at once.
+    /// Runs `bring-up.sh`, and starts all pods at once, as the StatefulSet does.
     fn bring_up(&mut self) {
         let ca = self.at("ca").display().to_string();
-        let script = self.operator("bring-up.sh", &ca);
+        let script = self.spawn_script("bring-up.sh", &ca);
         let applied = self.at("fake/applied");
         self.wait_for("the manifests to be applied", || applied.exists());
         let bootstrap = fs::read_to_string(self.at("fake/bootstrap")).expect("the ConfigMap");
@@ -380,27 +381,27 @@ impl Pods {
             fs::write(self.claim(&format!("data-torc-{number}")), "").expect("write");
             self.start(number, &bootstrap);
         }
-        let (succeeded, said) = self.ended(script);
-        assert!(succeeded, "{said}");
+        let (succeeded, printed) = self.wait_script(script);
+        assert!(succeeded, "{printed}");
         let bootstrap = fs::read_to_string(self.at("fake/bootstrap")).expect("the ConfigMap");
-        assert_eq!(bootstrap, "none", "nobody may bootstrap any more");
-        let (succeeded, said) = self.ended(self.operator("bring-up.sh", &ca));
+        assert_eq!(bootstrap, "none", "no pod may bootstrap again");
+        let (succeeded, printed) = self.wait_script(self.spawn_script("bring-up.sh", &ca));
         assert!(
-            !succeeded && said.contains("was brought up already"),
-            "{said}"
+            !succeeded && printed.contains("was brought up already"),
+            "{printed}"
         );
     }
 
-    fn asked(&self) -> Vec<String> {
+    fn kubectl_calls(&self) -> Vec<String> {
         let log = fs::read_to_string(self.at("fake/log")).expect("a log");
         log.lines().map(str::to_owned).collect()
     }
 }
 
 #[test]
-fn pods_form_a_cluster_that_grows_and_shrinks_without_losing_a_key() {
+fn cluster_scales_up_and_down_without_losing_keys() {
     let mut pods = Pods::new();
-    pods.kubectl();
+    pods.install_mock_kubectl();
     pods.bring_up();
     assert_eq!(pods.members(), ["torc-0", "torc-1", "torc-2"]);
     let ring = pods.ring();
@@ -414,14 +415,14 @@ fn pods_form_a_cluster_that_grows_and_shrinks_without_losing_a_key() {
         .collect();
     zones.sort();
     assert_eq!(zones, ["zone-a", "zone-b", "zone-c"]);
-    for (path, port) in agree::asked() {
+    for (path, port) in agree::probe_targets() {
         let address = if port == "admin" {
             pods.pods[1].admin
         } else {
             pods.pods[1].http
         };
-        let answer = pods.send(address, &path, &[]).expect("an answer");
-        assert_eq!(answer.status, 200, "{path} on {port}");
+        let response = pods.send(address, &path, &[]).expect("a response");
+        assert_eq!(response.status, 200, "{path} on {port}");
     }
     let metrics = fs::read_to_string(pods.at("torc-metrics")).expect("the token");
     for (token, status) in [(metrics.as_str(), 200), ("wrong", 401)] {
@@ -432,79 +433,79 @@ fn pods_form_a_cluster_that_grows_and_shrinks_without_losing_a_key() {
     for number in 0..50 {
         let value = format!("value {number}");
         let http = pods.pods[number % 3].http;
-        // On a busy machine a node may refuse a request early, and says so; then it is made again.
+        // On a busy machine, a node may reject a request early and report that. The request is then retried.
         wait::until("a value to be stored", CHANGE_MAX, || {
-            let answer = pods.send(http, &key(number), &["-X", "PUT", "-d", &value])?;
-            match answer.status {
+            let response = pods.send(http, &key(number), &["-X", "PUT", "-d", &value])?;
+            match response.status {
                 204 => Ok(()),
-                status => Err(format!("{status} {}", answer.body)),
+                status => Err(format!("{status} {}", response.body)),
             }
         });
     }
 
-    let growing = pods.operator("scale.sh", "4");
+    let growing = pods.spawn_script("scale.sh", "4");
     let replicas = pods.at("fake/replicas");
-    let are_four = || fs::read_to_string(&replicas).is_ok_and(|text| text == "4");
-    pods.wait_for("the fourth pod to be asked for", are_four);
+    let has_four_replicas = || fs::read_to_string(&replicas).is_ok_and(|text| text == "4");
+    pods.wait_for("the fourth pod to be requested", has_four_replicas);
     fs::write(pods.claim("data-torc-3"), "").expect("write");
     pods.start(3, "none");
-    let (succeeded, said) = pods.ended(growing);
-    assert!(succeeded, "{said}");
+    let (succeeded, printed) = pods.wait_script(growing);
+    assert!(succeeded, "{printed}");
     assert_eq!(pods.members(), ["torc-0", "torc-1", "torc-2", "torc-3"]);
     assert_eq!(pods.applied_count(), "4");
 
-    let shrinking = pods.operator("scale.sh", "3");
+    let shrinking = pods.spawn_script("scale.sh", "3");
     assert!(
         pods.wait_exit(3).success(),
-        "a node that has left ends with 0"
+        "a node that has left exits with 0"
     );
-    let (succeeded, said) = pods.ended(shrinking);
-    assert!(succeeded, "{said}");
+    let (succeeded, printed) = pods.wait_script(shrinking);
+    assert!(succeeded, "{printed}");
     assert_eq!(pods.members(), ["torc-0", "torc-1", "torc-2"]);
     assert_eq!(pods.applied_count(), "3");
-    assert!(!pods.claim("data-torc-3").exists(), "its volume goes");
-    let asked = pods.asked();
+    assert!(!pods.claim("data-torc-3").exists(), "its volume is deleted");
+    let calls = pods.kubectl_calls();
     let at = |wanted: &str| {
-        let found = asked.iter().position(|line| line.contains(wanted));
-        found.unwrap_or_else(|| panic!("kubectl was not asked to {wanted}: {asked:#?}"))
+        let found = calls.iter().position(|line| line.contains(wanted));
+        found.unwrap_or_else(|| panic!("kubectl was not asked to {wanted}: {calls:#?}"))
     };
     let order = [
         at("torc ring leave torc-3 --yes"),
         at("--replicas=3"),
         at("delete persistentvolumeclaim data-torc-3"),
     ];
-    assert!(order.is_sorted(), "{asked:#?}");
+    assert!(order.is_sorted(), "{calls:#?}");
     for number in 0..50 {
         let http = pods.pods[(number + 1) % 3].http;
         let found = wait::until("a value to be read", CHANGE_MAX, || {
-            let answer = pods.send(http, &key(number), &[])?;
-            match answer.status {
-                503 => Err(answer.body),
-                _ => Ok(answer.body),
+            let response = pods.send(http, &key(number), &[])?;
+            match response.status {
+                503 => Err(response.body),
+                _ => Ok(response.body),
             }
         });
         assert_eq!(found, format!("value {number}"));
     }
 
-    // A second command finds nothing to do; a hand that took a pod away without leaving is noticed.
-    let (succeeded, said) = pods.ended(pods.operator("scale.sh", "3"));
-    assert!(succeeded, "{said}");
+    // A repeated command has nothing to do. A pod that was removed manually, without leaving the ring, is detected.
+    let (succeeded, printed) = pods.wait_script(pods.spawn_script("scale.sh", "3"));
+    assert!(succeeded, "{printed}");
     fs::write(&replicas, "2").expect("write");
-    let (succeeded, said) = pods.ended(pods.operator("scale.sh", "3"));
+    let (succeeded, printed) = pods.wait_script(pods.spawn_script("scale.sh", "3"));
     assert!(
-        !succeeded && said.contains("torc-2 was taken away without having left the ring"),
-        "{said}"
+        !succeeded && printed.contains("torc-2 was taken away without having left the ring"),
+        "{printed}"
     );
     assert!(pods.claim("data-torc-2").exists());
 }
 
 #[test]
-fn a_pod_without_its_volume_makes_no_second_cluster() {
+fn pod_without_its_volume_does_not_bootstrap_again() {
     let mut pods = Pods::new();
     fs::write(pods.at("torc-admin"), "0123456789abcdef").expect("write");
     pods.start(0, "torc-0");
     pods.wait_ready(0);
-    // bring-up.sh says "none" when it is done; the pod comes back with an empty volume.
+    // bring-up.sh sets the bootstrap pod to "none" when it finishes. The pod then restarts with an empty volume.
     drop(
         pods.pods[0]
             .child
@@ -522,5 +523,5 @@ fn a_pod_without_its_volume_makes_no_second_cluster() {
         }
     });
     let ready = pods.send(pods.pods[0].http, "/health/ready", &[]);
-    assert_eq!(ready.expect("an answer").status, 503);
+    assert_eq!(ready.expect("a response").status, 503);
 }

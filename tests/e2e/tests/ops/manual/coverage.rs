@@ -1,5 +1,5 @@
-//! Every code block of every page is run by a test or marked as untested, and every `torc` command, also
-//! in running text, has subcommands and flags that exist.
+//! Every code block of every page is run by a test or marked as untested. Every `torc` command, including those in
+//! prose, uses subcommands and flags that exist.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -82,7 +82,7 @@ fn unknown_words(code: &str, help: &BTreeMap<String, String>) -> Vec<String> {
     for part in lines.flat_map(|line| line.split(['|', ';', '&', '(', ')'])) {
         let words: Vec<_> = part.split_whitespace().collect();
         let arguments = match words.iter().rposition(|word| *word == "torc") {
-            // These take `torc` as a name.
+            // These programs use `torc` as a name, not as a command.
             Some(at) if !["cargo", "helm", "kubectl"].contains(&words[0]) => &words[at + 1..],
             _ => continue,
         };

@@ -1,5 +1,5 @@
-//! The read cache on real Redis servers and sentinels: what it may answer, how old, and that nobody
-//! notices when it is away.
+//! The read cache on real Redis servers and sentinels: which reads it serves, how stale they may be, and that clients
+//! are unaffected when it is down.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -12,14 +12,15 @@ use torc_e2e::http::{self, Request};
 use torc_e2e::services::redis::{Redis, Sentinels};
 use torc_e2e::wait;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
-fn folder() -> TempDir {
-    TempDir::with_prefix("torc-redis-").unwrap_or_else(|error| panic!("make a folder: {error}"))
+fn directory() -> TempDir {
+    TempDir::with_prefix("torc-redis-")
+        .unwrap_or_else(|error| panic!("create a directory: {error}"))
 }
 
-/// Options of nodes that use this Redis.
-fn with(lines: &str) -> Options {
+/// Returns node options with these lines in the `[cache]` section.
+fn cache_options(lines: &str) -> Options {
     Options {
         config: Some(format!("[cache]\n{lines}\n")),
         ..Options::default()
@@ -37,9 +38,9 @@ fn requests(node: &Node, result: &str) -> u64 {
         .map_or(0, |count| count as u64)
 }
 
-/// Value and source as the older service's clients see them; `None` for 404.
+/// Returns the value and its source from the legacy route, or `None` for 404.
 #[track_caller]
-fn compatible(node: &Node, key: &str) -> Option<(String, String)> {
+fn legacy_get(node: &Node, key: &str) -> Option<(String, String)> {
     let response = node
         .ask(&Request::get(&format!("/kv?key={key}")))
         .unwrap_or_else(|error| panic!("{error}"));
@@ -52,32 +53,32 @@ fn compatible(node: &Node, key: &str) -> Option<(String, String)> {
 }
 
 #[test]
-fn the_cache_answers_what_may_be_cached_and_nothing_else() {
+fn the_cache_serves_only_cacheable_reads() {
     if torc_e2e::lacks(&["redis-server"]) {
         return;
     }
-    let folder = folder();
-    let redis = Redis::start(folder.path(), None);
+    let directory = directory();
+    let redis = Redis::start(directory.path(), None);
     let address = redis.address;
     let cluster = Cluster::start(
         1,
-        with(&format!(
+        cache_options(&format!(
             "redis = \"{address}\"\nttl = \"1h\"\nbudget = \"1s\"\nkeys = 20\nvalue_bytes = \"1KiB\""
         )),
     );
     let node = &cluster.nodes[0];
     wait_connected(node);
 
-    // Written through: the first read finds it already.
+    // The cache is write-through, so the first read is already a hit.
     node.put("/kv/default/a", "one");
     assert_eq!(
         node.get("/kv/default/a?r=one").as_deref(),
         Some(&b"one"[..])
     );
-    assert_eq!(compatible(node, "a"), Some(("one".into(), "cache".into())));
+    assert_eq!(legacy_get(node, "a"), Some(("one".into(), "cache".into())));
     assert_eq!(requests(node, "hit"), 2);
 
-    // A quorum read never touches it, not even where one replica is the quorum.
+    // A quorum read never uses the cache, even if the quorum is one replica.
     for target in [
         "/kv/default/a",
         "/kv/default/a?r=quorum",
@@ -87,7 +88,7 @@ fn the_cache_answers_what_may_be_cached_and_nothing_else() {
     }
     assert_eq!((requests(node, "hit"), requests(node, "miss")), (2, 0));
 
-    // Overwritten and deleted.
+    // Overwrites and deletes reach the cache.
     node.put("/kv/default/a", "two");
     assert_eq!(
         node.get("/kv/default/a?r=one").as_deref(),
@@ -96,23 +97,23 @@ fn the_cache_answers_what_may_be_cached_and_nothing_else() {
     let deleted = node.ask(&Request::delete("/kv/default/a"));
     assert_eq!(deleted.map(|response| response.status), Ok(204));
     assert_eq!(node.get("/kv/default/a?r=one"), None);
-    assert_eq!(compatible(node, "a"), None);
+    assert_eq!(legacy_get(node, "a"), None);
 
-    // What the cache has lost is read from the store, and kept again.
+    // An entry that the cache has lost is read from the store and cached again.
     node.put("/kv/default/b", "three");
     redis.ask(&["FLUSHALL"]);
     assert_eq!(
-        compatible(node, "b"),
+        legacy_get(node, "b"),
         Some(("three".into(), "database".into()))
     );
-    wait::until("a read to fill the cache", SOON, || {
-        match compatible(node, "b") {
+    wait::until("a read to fill the cache", WAIT_MAX, || {
+        match legacy_get(node, "b") {
             Some((_, source)) if source == "cache" => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
 
-    // Capped in keys and in the size of a value; a large value ends what was cached.
+    // The number of keys and the value size are limited. A large value invalidates the cached entry.
     for number in 0..100 {
         node.put(&format!("/kv/default/many-{number}"), "x");
     }
@@ -120,7 +121,7 @@ fn the_cache_answers_what_may_be_cached_and_nothing_else() {
     let keys: u64 = size.trim().trim_start_matches(':').parse().unwrap_or(99);
     assert!((1..=20).contains(&keys), "{size}");
     node.put("/kv/default/b", vec![b'y'; 2_000]);
-    let (value, source) = compatible(node, "b").unwrap_or_default();
+    let (value, source) = legacy_get(node, "b").unwrap_or_default();
     assert_eq!((value.len(), source.as_str()), (2_000, "database"));
 
     let stats = node.ask(&Request::get("/cache/stats"));
@@ -128,12 +129,12 @@ fn the_cache_answers_what_may_be_cached_and_nothing_else() {
     assert_eq!(stats["max_keys_limit"], 20);
     assert!(stats["hits"].as_u64() >= Some(4), "{stats}");
     assert!(stats["misses"].as_u64() >= Some(1), "{stats}");
-    wait::until("figures of the cache", SOON, || {
+    wait::until("the cache's statistics", WAIT_MAX, || {
         let response = node.ask(&Request::get("/cache/stats"))?;
         let stats = response.json();
-        let counted = stats["keys_count"].as_u64() > Some(0);
-        let weighed = stats["memory_used_bytes"].as_u64() > Some(0);
-        if counted && weighed {
+        let has_keys = stats["keys_count"].as_u64() > Some(0);
+        let has_memory = stats["memory_used_bytes"].as_u64() > Some(0);
+        if has_keys && has_memory {
             Ok(())
         } else {
             Err(stats.to_string())
@@ -141,70 +142,73 @@ fn the_cache_answers_what_may_be_cached_and_nothing_else() {
     });
 }
 
-/// Greatest age of what that test's cache may answer.
+/// The maximum age of a cached value in the next test.
 const TTL: Duration = Duration::from_secs(2);
 
 #[test]
-fn nothing_is_older_than_the_cache_may_be() {
+fn nothing_is_older_than_the_cache_ttl() {
     if torc_e2e::lacks(&["redis-server"]) {
         return;
     }
-    let folder = folder();
-    let redis = Redis::start(folder.path(), None);
+    let directory = directory();
+    let redis = Redis::start(directory.path(), None);
     let config = format!(
         "redis = \"{}\"\nttl = \"2s\"\nbudget = \"1s\"\nbuckets = [\"default\"]",
         redis.address
     );
-    let mut cluster = Cluster::empty(with(&config));
+    let mut cluster = Cluster::empty(cache_options(&config));
     cluster.add().start(&Formation::Bootstrap);
     let peer = cluster.nodes[0].peer;
-    // A node without the cache: its writes do not reach it.
-    let apart = cluster.add();
-    apart.options = Options::default();
-    apart.start(&Formation::Join(vec![peer]));
+    // A node without the cache, whose writes therefore do not update it.
+    let uncached = cluster.add();
+    uncached.options = Options::default();
+    uncached.start(&Formation::Join(vec![peer]));
     cluster.wait_members(2);
-    let (cached, apart) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (cached, uncached) = (&cluster.nodes[0], &cluster.nodes[1]);
     wait_connected(cached);
 
     let mut hits = 0;
     for round in 0..3 {
         cached.put("/kv/default/k", format!("old {round}"));
-        let (_, source) = compatible(cached, "k").unwrap_or_default();
+        let (_, source) = legacy_get(cached, "k").unwrap_or_default();
         hits += u32::from(source == "cache");
-        apart.put("/kv/default/k", format!("new {round}"));
+        uncached.put("/kv/default/k", format!("new {round}"));
         let written = Instant::now();
         let wanted = format!("new {round}").into_bytes();
         loop {
-            let began = written.elapsed();
+            let elapsed = written.elapsed();
             let value = cached.get("/kv/default/k").unwrap_or_default();
             if value == wanted {
                 break;
             }
             assert!(
-                began < TTL,
-                "{:?} after {began:?}",
+                elapsed < TTL,
+                "{:?} after {elapsed:?}",
                 String::from_utf8_lossy(&value)
             );
-            // A read at a quorum has seen it all along.
-            let sure = cached.get("/kv/default/k?r=quorum").unwrap_or_default();
-            assert_eq!(sure, wanted);
+            // A quorum read returns the new value throughout.
+            let quorum_read = cached.get("/kv/default/k?r=quorum").unwrap_or_default();
+            assert_eq!(quorum_read, wanted);
         }
     }
     assert!(hits > 0, "the cache was never used");
 }
 
 #[test]
-fn a_redis_that_is_down_or_stands_still_is_not_noticed() {
+fn down_or_paused_redis_fails_no_request() {
     if torc_e2e::lacks(&["redis-server"]) {
         return;
     }
-    let folder = folder();
-    let mut redis = Redis::start(folder.path(), None);
+    let directory = directory();
+    let mut redis = Redis::start(directory.path(), None);
     let address = redis.address;
-    let cluster = Cluster::start(1, with(&format!("redis = \"{address}\"\nttl = \"1h\"")));
+    let cluster = Cluster::start(
+        1,
+        cache_options(&format!("redis = \"{address}\"\nttl = \"1h\"")),
+    );
     let node = &cluster.nodes[0];
     wait_connected(node);
-    let serves = |value: &str| {
+    let assert_serves = |value: &str| {
         node.put("/kv/default/k", value);
         for _ in 0..50 {
             let read = node.get("/kv/default/k?r=one").unwrap_or_default();
@@ -218,42 +222,42 @@ fn a_redis_that_is_down_or_stands_still_is_not_noticed() {
         Ok::<_, String>(status.as_str().unwrap_or("?").to_owned())
     };
     let wait_for = |wanted: &str| {
-        wait::until(&format!("the cache to be {wanted}"), SOON, || {
+        wait::until(&format!("the cache to be {wanted}"), WAIT_MAX, || {
             let seen = component()?;
             if seen == wanted { Ok(()) } else { Err(seen) }
         });
     };
-    serves("there");
+    assert_serves("there");
 
     redis.service.signal(Signal::SIGSTOP);
-    serves("standing still");
+    assert_serves("standing still");
     assert!(requests(node, "bypassed") > 0);
     wait_for("down");
-    serves("still standing still");
+    assert_serves("still standing still");
     redis.service.signal(Signal::SIGCONT);
     wait_for("ok");
-    // What it was told while it stood still must not come back from it as the newest.
-    serves("going on");
+    // Writes that Redis received while it was paused must not be served as the newest value.
+    assert_serves("going on");
 
     redis.service.kill();
-    serves("down");
+    assert_serves("down");
     wait_for("down");
-    redis = Redis::start_at(folder.path(), address, None);
+    redis = Redis::start_at(directory.path(), address, None);
     wait_for("ok");
-    serves("back");
+    assert_serves("back");
     let hits = requests(node, "hit");
-    wait::until("the cache to be used again", SOON, || {
-        serves("again");
+    wait::until("the cache to be used again", WAIT_MAX, || {
+        assert_serves("again");
         let now = requests(node, "hit");
         if now > hits { Ok(()) } else { Err(now) }
     });
     drop(redis);
 }
 
-/// Ends the load, also when the test fails: the scope waits for it.
-struct StopAtEnd<'a>(&'a AtomicBool);
+/// Stops the load when dropped, even if the test fails, because the scope waits for the load threads.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for StopAtEnd<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -264,10 +268,10 @@ fn a_failover_of_the_master_under_load_fails_no_request() {
     if torc_e2e::lacks(&["redis-sentinel"]) {
         return;
     }
-    let folder = folder();
-    let mut redis = Sentinels::start(folder.path());
+    let directory = directory();
+    let mut redis = Sentinels::start(directory.path());
     let config = format!("{}ttl = \"5s\"", redis.config());
-    let cluster = Cluster::start(3, with(&config));
+    let cluster = Cluster::start(3, cache_options(&config));
     cluster.nodes.iter().for_each(wait_connected);
     let old = redis.master_port();
 
@@ -275,7 +279,7 @@ fn a_failover_of_the_master_under_load_fails_no_request() {
     let (done, failed) = (AtomicU64::new(0), AtomicU64::new(0));
     let hits = || -> u64 { cluster.nodes.iter().map(|node| requests(node, "hit")).sum() };
     thread::scope(|scope| {
-        let _stops = StopAtEnd(&stop);
+        let _stop = StopOnDrop(&stop);
         for (at, node) in cluster.nodes.iter().enumerate() {
             let (stop, done, failed, address) = (&stop, &done, &failed, node.http);
             scope.spawn(move || {
@@ -300,32 +304,36 @@ fn a_failover_of_the_master_under_load_fails_no_request() {
         }
         let wait_done = |count: u64| {
             let from = done.load(Ordering::Relaxed);
-            wait::until("requests to go on", SOON, || {
+            wait::until("requests to continue", WAIT_MAX, || {
                 let now = done.load(Ordering::Relaxed) - from;
                 if now >= count { Ok(()) } else { Err(now) }
             });
         };
         wait_done(200);
         redis.servers[0].service.kill();
-        wait::until("another master", SOON, || match redis.master_port() {
+        wait::until("another master", WAIT_MAX, || match redis.master_port() {
             port if port.is_some() && port != old => Ok(()),
             port => Err(format!("{port:?}")),
         });
         cluster.nodes.iter().for_each(wait_connected);
         let before = hits();
         wait_done(200);
-        wait::until("the new master to be used", SOON, || {
+        wait::until("the new master to be used", WAIT_MAX, || {
             let now = hits();
             if now > before { Ok(()) } else { Err(now) }
         });
-        // Sentinels that are away are no reason to leave a master that is there.
+        // The nodes keep using a healthy master while the sentinels are down.
         redis.kill_sentinels();
         wait_done(200);
         let before = hits();
-        wait::until("the master to be used without its sentinels", SOON, || {
-            let now = hits();
-            if now > before { Ok(()) } else { Err(now) }
-        });
+        wait::until(
+            "the master to be used without its sentinels",
+            WAIT_MAX,
+            || {
+                let now = hits();
+                if now > before { Ok(()) } else { Err(now) }
+            },
+        );
     });
     assert_eq!(failed.load(Ordering::Relaxed), 0);
 }

@@ -1,5 +1,5 @@
-//! What Grafana would not show, or show wrongly, though every query finds something. Grafana itself is not
-//! packaged by Debian, so its files are checked for what it asks of them.
+//! Finds dashboard errors that would break the display even though every query returns data. Debian does not package
+//! Grafana, so the files are checked against its requirements instead.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::queries::docker;
 
-/// Kinds of panels that come with Grafana.
-const KINDS: [&str; 8] = [
+/// The panel types built into Grafana.
+const PANEL_TYPES: [&str; 8] = [
     "timeseries",
     "stat",
     "gauge",
@@ -19,9 +19,9 @@ const KINDS: [&str; 8] = [
     "state-timeline",
     "text",
 ];
-/// Columns of Grafana's grid.
+/// The number of columns in Grafana's grid.
 const COLUMNS: u64 = 24;
-/// Grafana's limit of a uid, in bytes.
+/// Grafana's maximum length of a uid, in bytes.
 const UID_MAX: usize = 40;
 
 fn parse(path: &str) -> Value {
@@ -45,7 +45,7 @@ fn number(value: &Value, name: &str) -> u64 {
         .unwrap_or_else(|| panic!("no number {name} in {value}"))
 }
 
-/// The one data source that is provisioned: that of the Prometheus of `compose.yaml`.
+/// Returns the only provisioned data source: the Prometheus in `compose.yaml`.
 fn source() -> Value {
     let file = parse("grafana/provisioning/datasources/prometheus.yml");
     assert_eq!(number(&file, "apiVersion"), 1);
@@ -61,41 +61,49 @@ fn source() -> Value {
     source.clone()
 }
 
-fn check_panel(of: &str, panel: &Value, source: &Value, taken: &mut BTreeSet<(u64, u64)>) {
+fn check_panel(
+    dashboard: &str,
+    panel: &Value,
+    source: &Value,
+    occupied: &mut BTreeSet<(u64, u64)>,
+) {
     let title = text(panel, "title");
-    let at = format!("{of} / {title}");
+    let at = format!("{dashboard} / {title}");
     assert!(
-        KINDS.contains(&text(panel, "type")),
+        PANEL_TYPES.contains(&text(panel, "type")),
         "{at}: {}",
         panel["type"]
     );
     let mut names = BTreeSet::new();
-    for asker in list(&panel["targets"]).iter().chain([panel]) {
-        let uses = &asker["datasource"];
-        assert_eq!(uses["uid"], source["uid"], "{at}");
-        assert_eq!(uses["type"], source["type"], "{at}");
+    for item in list(&panel["targets"]).iter().chain([panel]) {
+        let datasource = &item["datasource"];
+        assert_eq!(datasource["uid"], source["uid"], "{at}");
+        assert_eq!(datasource["type"], source["type"], "{at}");
     }
     for target in list(&panel["targets"]) {
         assert!(names.insert(text(target, "refId")), "{at}: {target}");
     }
-    assert!(!names.is_empty(), "{at} asks nothing");
-    let place = &panel["gridPos"];
-    let (x, y) = (number(place, "x"), number(place, "y"));
-    let (width, height) = (number(place, "w"), number(place, "h"));
+    assert!(!names.is_empty(), "{at} has no query");
+    let position = &panel["gridPos"];
+    let (x, y) = (number(position, "x"), number(position, "y"));
+    let (width, height) = (number(position, "w"), number(position, "h"));
     assert!(
         width > 0 && height > 0 && x + width <= COLUMNS,
-        "{at}: {place}"
+        "{at}: {position}"
     );
     for cell in (x..x + width).flat_map(|x| (y..y + height).map(move |y| (x, y))) {
-        assert!(taken.insert(cell), "{at} lies upon another panel: {place}");
+        assert!(
+            occupied.insert(cell),
+            "{at} overlaps another panel: {position}"
+        );
     }
 }
 
 #[test]
-fn dashboards_are_as_grafana_wants_them_and_ask_the_provisioned_source() {
+fn dashboards_are_valid_and_use_the_provisioned_source() {
     let source = source();
     let (mut uids, mut titles) = (BTreeSet::new(), BTreeSet::new());
-    for entry in fs::read_dir(docker().join("grafana/dashboards")).expect("the folder") {
+    for entry in fs::read_dir(docker().join("grafana/dashboards")).expect("the directory") {
         let path = entry.expect("an entry").path();
         let read = fs::read_to_string(&path).expect("read");
         let dashboard: Value = serde_json::from_str(&read).expect("JSON");
@@ -104,12 +112,12 @@ fn dashboards_are_as_grafana_wants_them_and_ask_the_provisioned_source() {
         assert!(uid.len() <= UID_MAX && uids.insert(uid.to_owned()), "{uid}");
         assert!(titles.insert(title.to_owned()), "{title}");
         assert!(number(&dashboard, "schemaVersion") >= 36, "{title}");
-        // A dashboard that is provisioned brings no id: it would be another one's.
+        // A provisioned dashboard must have no id, which could collide with another dashboard's.
         assert!(dashboard["id"].is_null(), "{title}");
-        let (mut ids, mut taken) = (BTreeSet::new(), BTreeSet::new());
+        let (mut ids, mut occupied) = (BTreeSet::new(), BTreeSet::new());
         for panel in list(&dashboard["panels"]) {
             assert!(ids.insert(number(panel, "id")), "{title}: {}", panel["id"]);
-            check_panel(title, panel, &source, &mut taken);
+            check_panel(title, panel, &source, &mut occupied);
         }
         assert!(!ids.is_empty(), "{title} has no panel");
         let mut variables = BTreeSet::new();
@@ -117,7 +125,7 @@ fn dashboards_are_as_grafana_wants_them_and_ask_the_provisioned_source() {
             assert_eq!(variable["datasource"]["uid"], source["uid"], "{title}");
             assert!(variables.insert(text(variable, "name")), "{title}");
         }
-        // Each variable that a query uses is there; those with two underscores are Grafana's own.
+        // Every variable that a query uses is defined. Those that start with two underscores are built into Grafana.
         for part in read
             .split('$')
             .skip(1)

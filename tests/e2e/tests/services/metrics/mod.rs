@@ -1,6 +1,5 @@
-//! Rules and dashboards of `docker/`: checked by promtool, and every query run against a real Prometheus that
-//! scrapes a real cluster in trouble. A query that finds nothing is an error: a metric that was renamed, a
-//! label that is not there.
+//! The rules and dashboards in `docker/`. promtool checks them, and every query runs against a real Prometheus that
+//! scrapes a degraded cluster. An empty result is an error, because it indicates a renamed metric or a missing label.
 
 mod grafana;
 mod queries;
@@ -21,12 +20,12 @@ use torc_e2e::services::prometheus::{Prometheus, Scraped, files};
 use torc_e2e::workload::{Load, Mix, seed};
 use torc_e2e::{ports, wait};
 
-use queries::{Query, docker, of_dashboards, selectors};
-use side::Side;
+use queries::{Query, dashboard_queries, docker, selectors};
+use side::SideServices;
 
-/// Values that are larger together than a node's write buffer.
-const LARGE: usize = 40;
-/// Until every query has found something: a few scrapes, on a machine that may be busy.
+/// The number of large values. Together they exceed a node's memtable.
+const LARGE_VALUES: usize = 40;
+/// The timeout for every query to return data: a few scrapes on a possibly busy machine.
 const FOUND_MAX: Duration = Duration::from_secs(120);
 
 fn run(mut command: Command) {
@@ -35,7 +34,7 @@ fn run(mut command: Command) {
         .unwrap_or_else(|error| panic!("run {command:?}: {error}"));
     assert!(
         output.status.success(),
-        "{command:?} ended with {}\n{}{}",
+        "{command:?} exited with {}\n{}{}",
         output.status,
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr)
@@ -75,7 +74,7 @@ fn promtool_accepts_configuration_and_rules_and_their_tests_pass() {
 }
 
 #[test]
-fn the_dashboards_are_what_their_tables_say() {
+fn dashboards_match_their_generator() {
     let mut check = Command::new(program("python3"));
     check
         .arg(docker().join("grafana/dashboards.py"))
@@ -83,10 +82,10 @@ fn the_dashboards_are_what_their_tables_say() {
     run(check);
 }
 
-/// Everything that must find something: panels as they are, recording rules by what they record, and of
-/// alerts, which are silent when all is well, the series that they read.
+/// Returns the queries that must return data: panel queries, the output of recording rules, and the input series of
+/// alerts, because an alert returns nothing while the cluster is healthy.
 fn expected(rules: &[Value]) -> Vec<Query> {
-    let mut all = of_dashboards();
+    let mut all = dashboard_queries();
     for rule in rules {
         let name = rule["name"].as_str().expect("a name");
         let expression = rule["query"].as_str().expect("a query");
@@ -110,18 +109,18 @@ fn expected(rules: &[Value]) -> Vec<Query> {
     all
 }
 
-/// A node of another cluster with certificates of the same CA: it gets as far as the greeting.
-fn strange_node(of: &Cluster) -> Cluster {
-    let mut strange = Cluster::empty(Options::default());
-    strange.use_pki_of(of);
-    let node = strange.add();
+/// Starts a node of another cluster with a certificate from the same CA. It is refused at the hello.
+fn foreign_node(cluster: &Cluster) -> Cluster {
+    let mut foreign = Cluster::empty(Options::default());
+    foreign.use_pki_of(cluster);
+    let node = foreign.add();
     node.start(&Formation::Bootstrap);
     node.stop();
-    node.launch(&Formation::Join(vec![of.nodes[0].peer]));
-    strange
+    node.launch(&Formation::Join(vec![cluster.nodes[0].peer]));
+    foreign
 }
 
-/// Adds a member in a second region, without replicas. Only a cluster with regions has their series.
+/// Adds a member without replicas in a second region. Only a cluster with regions exports the region series.
 fn add_region(cluster: &mut Cluster) {
     let contact = Formation::Join(vec![cluster.nodes[0].peer]);
     let node = cluster.add();
@@ -131,7 +130,7 @@ fn add_region(cluster: &mut Cluster) {
     cluster.wait_members(cluster.nodes.len());
 }
 
-/// More watches at a time than `limits.requests` allows, so that some are refused.
+/// Opens more concurrent watches than `limits.requests` allows, so that some are refused.
 fn too_many_watches(node: SocketAddr, count: usize) -> Vec<Connection> {
     let request = Request::get("/kv/default/watched?wait=60s").header("If-None-Match", "\"none\"");
     (0..count)
@@ -144,16 +143,16 @@ fn too_many_watches(node: SocketAddr, count: usize) -> Vec<Connection> {
 }
 
 #[test]
-fn every_query_of_dashboards_and_rules_finds_something_in_a_live_cluster() {
+fn every_query_returns_data_from_a_live_cluster() {
     if torc_e2e::lacks(&["prometheus", "redis-server", "rabbitmq-server"]) {
         return;
     }
-    let side = Side::start();
+    let side = SideServices::start();
     let mut cluster = Cluster::start(
         3,
         Options {
-            // So little room that hints are dropped as soon as a node is away, so few requests at a time
-            // that some are refused, and so small a write buffer that reads reach files.
+            // Low limits, so that hints are dropped as soon as a node is down, some requests are refused, and reads
+            // reach SST files.
             config: Some(
                 "[hints]\nbytes_per_target = \"16KiB\"\n[limits]\nrequests = 32\n\
                  [storage]\nwrite_buffer = \"1MiB\"\n"
@@ -172,9 +171,9 @@ fn every_query_of_dashboards_and_rules_finds_something_in_a_live_cluster() {
         autoscaler: vec![autoscaler],
     });
     let config = fs::read_to_string(cluster.folder().join("torc.toml")).expect("read");
-    let (folder, nodes) = (cluster.folder(), cluster.addresses());
-    let _worker = Worker::launch(worker, folder, &config, &nodes, &[]);
-    let _autoscaler = Autoscaler::launch(autoscaler, folder, &admins, prometheus.address);
+    let (directory, nodes) = (cluster.folder(), cluster.addresses());
+    let _worker = Worker::launch(worker, directory, &config, &nodes, &[]);
+    let _autoscaler = Autoscaler::launch(autoscaler, directory, &admins, prometheus.address);
     let rules = prometheus.rules();
     let queries = expected(&rules);
     assert!(
@@ -193,32 +192,32 @@ fn every_query_of_dashboards_and_rules_finds_something_in_a_live_cluster() {
         ..Mix::default()
     };
     let load = Load::start(&cluster.addresses()[..2], &mix, seed());
-    // More than the write buffer holds; read again below, from files and the block cache.
+    // Write more than the memtable holds. The reads below then use SST files and the block cache.
     let large = |number| format!("/kv/default/large-{number}");
-    for number in 0..LARGE {
+    for number in 0..LARGE_VALUES {
         cluster.nodes[0].put(&large(number), vec![b'x'; 64 << 10]);
     }
-    let _strange = strange_node(&cluster);
+    let _foreign = foreign_node(&cluster);
     let _watches = too_many_watches(cluster.nodes[0].http, 100);
     cluster.nodes[2].kill();
 
-    let mut left = queries.clone();
-    let outcome = wait::try_until("every query to find something", FOUND_MAX, || {
-        side::use_it(&cluster.nodes[0]);
+    let mut pending = queries.clone();
+    let outcome = wait::try_until("every query to return data", FOUND_MAX, || {
+        side::use_queue_and_cache(&cluster.nodes[0]);
         let listed = cluster.nodes[0].ask(&Request::get("/kv/default?prefix=metrics-&limit=10"));
         let listed = listed.map(|response| response.status);
-        for number in 0..LARGE {
+        for number in 0..LARGE_VALUES {
             let _ = cluster.nodes[0].ask(&Request::get(&large(number)));
         }
-        left.retain(|query| prometheus.finds(&query.expression).is_err());
-        if left.is_empty() {
+        pending.retain(|query| prometheus.finds(&query.expression).is_err());
+        if pending.is_empty() {
             Ok(())
         } else {
-            Err(format!("{} left, listing: {listed:?}", left.len()))
+            Err(format!("{} pending, listing: {listed:?}", pending.len()))
         }
     });
     load.finish();
-    let broken: Vec<_> = left
+    let broken: Vec<_> = pending
         .iter()
         .map(|query| {
             let found = prometheus.finds(&query.expression);
@@ -227,17 +226,17 @@ fn every_query_of_dashboards_and_rules_finds_something_in_a_live_cluster() {
         .collect();
     assert!(
         outcome.is_ok(),
-        "{outcome:?}; these find nothing:\n{}",
+        "{outcome:?}; these return no data:\n{}",
         broken.join("\n")
     );
     for rule in prometheus.rules() {
         assert_eq!(rule["health"], "ok", "{rule}");
     }
-    eprintln!("{} queries found something", queries.len());
+    eprintln!("{} queries returned data", queries.len());
 }
 
 #[test]
-fn a_node_that_is_away_raises_its_alert() {
+fn down_node_raises_its_alert() {
     if torc_e2e::lacks(&["prometheus"]) {
         return;
     }
@@ -258,7 +257,7 @@ fn a_node_that_is_away_raises_its_alert() {
     };
     assert_eq!(state("TorcNodeDown").as_deref(), Some("inactive"));
     cluster.nodes[0].kill();
-    wait::until("the alert to notice", FOUND_MAX, || {
+    wait::until("the alert to activate", FOUND_MAX, || {
         match state("TorcNodeDown").as_deref() {
             Some("pending" | "firing") => Ok(()),
             other => Err(format!("{other:?}")),
@@ -268,7 +267,7 @@ fn a_node_that_is_away_raises_its_alert() {
 
 #[test]
 fn compose_mounts_what_prometheus_reads() {
-    // The configuration names its rules relative to itself; Compose must put them there.
+    // The configuration refers to its rules by relative paths, so Compose must mount them there.
     let compose = fs::read_to_string(docker().join("compose.yaml")).expect("read");
     for (from, to) in [
         (
@@ -284,7 +283,7 @@ fn compose_mounts_what_prometheus_reads() {
         );
         assert!(
             docker().join(Path::new(from)).exists(),
-            "{from} is not there"
+            "{from} does not exist"
         );
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-/// A query and where it stands.
+/// A query and the panel or rule that it comes from.
 #[derive(Clone, Debug)]
 pub(crate) struct Query {
     pub(crate) origin: String,
@@ -16,11 +16,11 @@ pub(crate) fn docker() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docker")
 }
 
-/// Every query of every panel of every dashboard, with Grafana's variables replaced.
-pub(crate) fn of_dashboards() -> Vec<Query> {
-    let folder = docker().join("grafana/dashboards");
+/// Returns the queries of all dashboard panels, with Grafana's variables substituted.
+pub(crate) fn dashboard_queries() -> Vec<Query> {
+    let directory = docker().join("grafana/dashboards");
     let mut all = Vec::new();
-    for entry in fs::read_dir(&folder).expect("the folder of dashboards") {
+    for entry in fs::read_dir(&directory).expect("the directory of dashboards") {
         let path = entry.expect("an entry").path();
         let text = fs::read_to_string(&path).expect("read a dashboard");
         let dashboard: Value = serde_json::from_str(&text)
@@ -49,7 +49,7 @@ pub(crate) fn of_dashboards() -> Vec<Query> {
                 .and_then(|rest| rest.strip_suffix(')'))
                 .and_then(|rest| rest.rsplit_once(", "));
             let (series, label) =
-                inner.unwrap_or_else(|| panic!("{title}: not understood: {query}"));
+                inner.unwrap_or_else(|| panic!("{title}: unsupported query: {query}"));
             all.push(Query {
                 origin: format!("{title} / variable"),
                 expression: format!("count by ({label}) ({series})"),
@@ -59,10 +59,10 @@ pub(crate) fn of_dashboards() -> Vec<Query> {
     all
 }
 
-/// The series that an expression reads, with their selectors: `torc_ready{job="torc"}`. Names of labels and
-/// functions are told apart by what our metrics' names begin with.
+/// Returns the series that an expression reads, with their selectors, such as `torc_ready{job="torc"}`. Metric names
+/// are distinguished from labels and functions by their prefixes.
 pub(crate) fn selectors(expression: &str) -> Vec<String> {
-    const BEGINNINGS: [&str; 6] = [
+    const PREFIXES: [&str; 6] = [
         "torc_",
         "job:torc_",
         "job_op:",
@@ -78,11 +78,7 @@ pub(crate) fn selectors(expression: &str) -> Vec<String> {
         let end = rest.find(|c| !is_name(c)).unwrap_or(rest.len());
         let (name, after) = rest.split_at(end);
         rest = after;
-        if name != "up"
-            && !BEGINNINGS
-                .iter()
-                .any(|beginning| name.starts_with(beginning))
-        {
+        if name != "up" && !PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             continue;
         }
         let mut selector = name.to_owned();
@@ -98,8 +94,8 @@ pub(crate) fn selectors(expression: &str) -> Vec<String> {
 
 #[test]
 fn panels_of_nodes_show_no_other_processes() {
-    // Every process that is scraped has these, Prometheus itself too.
-    let of_processes: Vec<(String, String)> = of_dashboards()
+    // Every scraped process exports these series, including Prometheus itself.
+    let process_series: Vec<(String, String)> = dashboard_queries()
         .into_iter()
         .flat_map(|query| {
             let series = selectors(&query.expression).into_iter();
@@ -107,8 +103,8 @@ fn panels_of_nodes_show_no_other_processes() {
         })
         .filter(|(_, series)| series.starts_with("process_"))
         .collect();
-    assert!(!of_processes.is_empty());
-    for (origin, series) in of_processes {
+    assert!(!process_series.is_empty());
+    for (origin, series) in process_series {
         assert!(series.contains(r#"job="torc""#), "{origin}: {series}");
     }
 }

@@ -1,4 +1,4 @@
-//! The side services of the cluster whose figures are looked at.
+//! The side services of the cluster whose metrics are queried.
 
 use tempfile::TempDir;
 use torc_e2e::cluster::Node;
@@ -7,23 +7,23 @@ use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::services::redis::Redis;
 
 /// A Redis and a broker.
-pub(crate) struct Side {
+pub(crate) struct SideServices {
     redis: Redis,
     rabbit: Rabbit,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
-impl Side {
+impl SideServices {
     pub(crate) fn start() -> Self {
-        let folder = TempDir::with_prefix("torc-e2e-side-").expect("a folder");
+        let directory = TempDir::with_prefix("torc-e2e-side-").expect("a directory");
         Self {
-            redis: Redis::start(folder.path(), None),
+            redis: Redis::start(directory.path(), None),
             rabbit: Rabbit::start(1),
-            _folder: folder,
+            _directory: directory,
         }
     }
 
-    /// What nodes and workers have to know of them.
+    /// Returns the settings that connect nodes and workers to the services.
     pub(crate) fn settings(&self) -> String {
         format!(
             "[cache]\nredis = \"{}\"\n[queue]\nbrokers = [\"{}\"]\nchanges = true\n",
@@ -33,8 +33,8 @@ impl Side {
     }
 }
 
-/// A queued write, and a read that the cache may answer.
-pub(crate) fn use_it(node: &Node) {
+/// Sends a queued write and a cacheable read.
+pub(crate) fn use_queue_and_cache(node: &Node) {
     let put = Request::put("/kv/default/metrics-side", "x").header("prefer", "respond-async");
     let _ = node.ask(&put);
     let _ = node.ask(&Request::get("/kv/default/metrics-side?r=one"));

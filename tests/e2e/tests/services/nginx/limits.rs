@@ -8,7 +8,7 @@ use torc_e2e::http::{Connection, Request, Response};
 use torc_e2e::ports;
 use torc_e2e::services::nginx::Proxy;
 
-use super::fake::{Fake, Manner};
+use super::fake::{Behaviour, FakeNode};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SECRET: &str = "an-admin-secret-for-nginx";
@@ -24,9 +24,9 @@ fn send(proxy: &Proxy, bytes: &[u8]) -> Response {
 }
 
 fn chunked(request: Request, body: &[u8]) -> Vec<u8> {
-    let head = request.header("transfer-encoding", "chunked").encode();
+    let header = request.header("transfer-encoding", "chunked").encode();
     let length = format!("{:x}\r\n", body.len());
-    [&head, length.as_bytes(), body, b"\r\n0\r\n\r\n"].concat()
+    [&header, length.as_bytes(), body, b"\r\n0\r\n\r\n"].concat()
 }
 
 #[track_caller]
@@ -75,8 +75,8 @@ fn a_refused_upload_gets_its_status_and_disables_no_node() {
     assert_no_node_was_disabled(&proxy);
 
     // The refusal does not wait for the body, so Nginx cannot have stored it.
-    let head = put().header("content-length", "30000000").encode();
-    assert_eq!(send(&proxy, &head).status, 401);
+    let header = put().header("content-length", "30000000").encode();
+    assert_eq!(send(&proxy, &header).status, 401);
     proxy.stop();
 }
 
@@ -113,10 +113,10 @@ fn a_streamed_write_is_never_sent_twice() {
     let put = || Request::new("PUT", "/kv/default/k");
     let large = put().body(vec![b'x'; 200_000]).encode();
     for request in [&large, &chunked(put(), b"v"), &put().body("v").encode()] {
-        let nodes = [(); 3].map(|()| Fake::start(Manner::Drops));
+        let nodes = [(); 3].map(|()| FakeNode::start(Behaviour::Drops));
         let proxy = Proxy::start("nginx.conf", &nodes.each_ref().map(|node| node.address));
         let lost = send(&proxy, request);
-        assert_eq!(nodes.iter().flat_map(Fake::asked).count(), 1);
+        assert_eq!(nodes.iter().flat_map(FakeNode::requests).count(), 1);
         assert_eq!(lost.json()["outcome"], "unknown");
         assert_eq!((lost.status, lost.header("retry-after")), (502, None));
         proxy.stop();
@@ -144,25 +144,25 @@ fn a_streamed_write_is_never_sent_twice() {
 }
 
 #[test]
-fn a_read_gets_as_long_as_its_deadline_says() {
+fn read_timeout_follows_the_deadline() {
     if torc_e2e::lacks(&["nginx"]) {
         return;
     }
     let read = |deadline| Request::get("/kv/default/k").header("x-torc-deadline", deadline);
-    let start = |manners: [Manner; 2]| {
-        let addresses = manners.map(|manner| Fake::start(manner).address);
+    let start = |behaviours: [Behaviour; 2]| {
+        let addresses = behaviours.map(|behaviour| FakeNode::start(behaviour).address);
         Proxy::start("nginx.conf", &addresses)
     };
-    let slow = start([Manner::Slow; 2]);
-    let hung = start([Manner::Hangs, Manner::Answers]);
-    let starting = start([Manner::Refuses, Manner::Answers]);
+    let slow = start([Behaviour::Slow; 2]);
+    let hung = start([Behaviour::Hangs, Behaviour::Succeeds]);
+    let starting = start([Behaviour::Refuses, Behaviour::Succeeds]);
     thread::scope(|scope| {
         for (proxy, request) in [
             (&slow, read("10s")),
             (&slow, read("7999ms")),
             (&slow, read("1m")),
             (&slow, Request::get("/kv/default/k?deadline=10s")),
-            // A short deadline still moves on from a hung node, and any deadline from a 503.
+            // Nginx still fails over from a hung node with a short deadline, and from a 503 with any deadline.
             (&hung, read("4000ms")),
             (&hung, read("1999ms")),
             (&starting, read("10s")),

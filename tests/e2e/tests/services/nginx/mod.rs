@@ -1,5 +1,5 @@
-//! Nginx in front of the nodes, with the configurations of `docker/nginx`: what clients see when nodes die
-//! behind it, that keys pass unchanged, and that only reads are ever sent twice.
+//! Nginx in front of the nodes, with the configurations in `docker/nginx`. Checks how node failures appear to clients,
+//! that keys pass unchanged, and that only reads are ever sent twice.
 
 mod fake;
 mod limits;
@@ -23,7 +23,7 @@ use torc_e2e::services::{docker, program};
 use torc_e2e::workload::{Load, Mix, seed};
 use torc_e2e::{ports, wait};
 
-use fake::{Fake, Manner};
+use fake::{Behaviour, FakeNode};
 
 fn wait_operations(load: &Load, more: usize) {
     let target = load.operations_so_far() + more;
@@ -35,7 +35,7 @@ fn wait_operations(load: &Load, more: usize) {
 }
 
 #[test]
-fn no_get_fails_while_a_node_is_killed_and_comes_back_behind_nginx() {
+fn no_get_fails_while_a_node_restarts() {
     if torc_e2e::lacks(&["nginx"]) {
         return;
     }
@@ -76,8 +76,8 @@ fn no_get_fails_while_a_node_is_killed_and_comes_back_behind_nginx() {
                 .collect::<Vec<_>>()
         );
         assert!(reads.is_empty(), "{config}: GETs failed: {reads:?}");
-        // A write that was on its way to the dying node fails, and nothing else: each client has one at a
-        // time, and after 5 s nginx lets one request try the node again.
+        // Only writes in flight to the killed node fail. Each client has one at a time, and every 5 s Nginx lets one
+        // request try the node again.
         assert!(
             writes.len() <= 40,
             "{config}: {} writes failed: {writes:?}",
@@ -133,14 +133,14 @@ fn keys_pass_nginx_unchanged() {
                 "{config}: GET {target}"
             );
         }
-        // What differs only in its escapes is another key: none of the puts above has replaced another's.
+        // Keys that differ only in their escapes are distinct: none of the puts above overwrote another.
         let slash = proxy.ask(&Request::get("/kv/default/a%2Fb"));
         let plain = proxy.ask(&Request::get("/kv/default/a%2F%2Fb"));
         assert_ne!(slash.text(), plain.text());
         let request =
             Request::get("/kv/default/a%2Fb?r=one").header("X-Request-Id", "from-the-client");
-        let answer = proxy.ask(&request);
-        assert_eq!(answer.header("x-request-id"), Some("from-the-client"));
+        let response = proxy.ask(&request);
+        assert_eq!(response.header("x-request-id"), Some("from-the-client"));
         let missing = proxy.ask(&Request::get("/kv/default/nothing-here"));
         assert_eq!(missing.status, 404);
         missing.check_problem().expect("the node's own document");
@@ -165,30 +165,32 @@ fn only_reads_are_sent_twice() {
             ("POST", "_changes?deadline=5s&incr=1", 1),
             ("PUT", "_changes", 1),
         ] {
-            let nodes = [(); 3].map(|()| Fake::start(Manner::Drops));
+            let nodes = [(); 3].map(|()| FakeNode::start(Behaviour::Drops));
             let proxy = Proxy::start(config, &nodes.each_ref().map(|node| node.address));
             let mut request = Request::new(method, &format!("/kv/default/{key}"));
             if matches!(method, "PUT" | "POST") {
                 request = request.body(&b"value"[..]);
             }
-            let answer = proxy.ask(&request);
-            let asked: Vec<String> = nodes.iter().flat_map(Fake::asked).collect();
+            let response = proxy.ask(&request);
+            let requests: Vec<String> = nodes.iter().flat_map(FakeNode::requests).collect();
             assert_eq!(
-                asked.len(),
+                requests.len(),
                 sent,
-                "{config}: {method} {key} was sent to nodes: {asked:?}"
+                "{config}: {method} {key} was sent to nodes: {requests:?}"
             );
             if method == "HEAD" {
-                assert_eq!(answer.status, 503);
+                assert_eq!(response.status, 503);
             } else {
-                let document = answer.check_problem().expect("a document of nginx's own");
+                let document = response
+                    .check_problem()
+                    .expect("a problem document from nginx");
                 let outcome = document["outcome"].as_str();
                 let expected = if sent == 1 {
                     (502, Some("unknown"))
                 } else {
                     (503, None)
                 };
-                assert_eq!((answer.status, outcome), expected, "{config}: {method}");
+                assert_eq!((response.status, outcome), expected, "{config}: {method}");
             }
             proxy.stop();
         }
@@ -220,13 +222,17 @@ fn transactions_pass_nginx_at_most_once() {
             assert_eq!(proxy.ask(&request).json()["replayed"], true, "{name}");
         }
         proxy.stop();
-        for (manner, status) in [(Manner::Drops, 502), (Manner::Refuses, 503)] {
-            let nodes = [(); 3].map(|()| Fake::start(manner));
+        for (behaviour, status) in [(Behaviour::Drops, 502), (Behaviour::Refuses, 503)] {
+            let nodes = [(); 3].map(|()| FakeNode::start(behaviour));
             let proxy = Proxy::start(config, &nodes.each_ref().map(|node| node.address));
             let response = proxy.ask(&transaction(1));
             assert_eq!(response.status, status, "{config}");
             assert_eq!(response.header("retry-after"), None, "{config}");
-            assert_eq!(nodes.iter().flat_map(Fake::asked).count(), 1, "{config}");
+            assert_eq!(
+                nodes.iter().flat_map(FakeNode::requests).count(),
+                1,
+                "{config}"
+            );
             proxy.stop();
         }
     }
@@ -234,22 +240,22 @@ fn transactions_pass_nginx_at_most_once() {
 }
 
 #[test]
-fn a_write_that_no_node_has_seen_is_handed_to_another() {
+fn unsent_write_fails_over_to_another_node() {
     if torc_e2e::lacks(&["nginx"]) {
         return;
     }
     for config in BOTH {
-        let good = Fake::start(Manner::Answers);
-        // Nobody listens at the first two.
+        let good = FakeNode::start(Behaviour::Succeeds);
+        // The first two ports have no listener.
         let proxy = Proxy::start(config, &[ports::free(), ports::free(), good.address]);
         for key in 0..10 {
             let put = proxy.ask(&Request::put(&format!("/kv/default/{key}"), &b"value"[..]));
             assert_eq!(put.status, 200, "{config}: {}", put.text());
         }
-        assert_eq!(good.asked().len(), 10, "{config}: each arrives once");
+        assert_eq!(good.requests().len(), 10, "{config}: each arrives once");
         proxy.stop();
 
-        // When nobody can be reached nothing was written, and that is known.
+        // If no node is reachable, the write is known not to have happened.
         let proxy = Proxy::start(config, &[(); 3].map(|()| ports::free()));
         let put = proxy.ask(&Request::put("/kv/default/key", &b"value"[..]));
         assert_eq!(put.status, 503, "{config}: {}", put.text());
@@ -259,13 +265,16 @@ fn a_write_that_no_node_has_seen_is_handed_to_another() {
 }
 
 #[test]
-fn a_read_that_one_node_cannot_serve_is_asked_of_the_others_and_a_write_is_not() {
+fn only_reads_fail_over_after_a_503() {
     if torc_e2e::lacks(&["nginx"]) {
         return;
     }
     for config in BOTH {
-        let refusing = [Fake::start(Manner::Refuses), Fake::start(Manner::Refuses)];
-        let good = Fake::start(Manner::Answers);
+        let refusing = [
+            FakeNode::start(Behaviour::Refuses),
+            FakeNode::start(Behaviour::Refuses),
+        ];
+        let good = FakeNode::start(Behaviour::Succeeds);
         let nodes = [refusing[0].address, refusing[1].address, good.address];
         let proxy = Proxy::start(config, &nodes);
         let good_port = good.address.port().to_string();
@@ -281,7 +290,7 @@ fn a_read_that_one_node_cannot_serve_is_asked_of_the_others_and_a_write_is_not()
             let write = proxy.ask(&Request::put(&target, &b"value"[..]));
             *statuses.entry(write.status).or_insert(0) += 1;
         }
-        // A node that answers 503 is not taken out: it may be one client's quorum that is not there.
+        // A node that responds with 503 stays enabled, because only one client's quorum may be unavailable.
         assert!(
             statuses.contains_key(&503) && statuses.contains_key(&200),
             "{config}: {statuses:?}"
@@ -289,18 +298,18 @@ fn a_read_that_one_node_cannot_serve_is_asked_of_the_others_and_a_write_is_not()
         assert_eq!(statuses.len(), 2, "{config}: {statuses:?}");
         proxy.stop();
 
-        // When all of them refuse, the node's own answer arrives, with its numbers.
+        // If all nodes refuse, the client gets a node's own response, with its details.
         let proxy = Proxy::start(config, &refusing.each_ref().map(|node| node.address));
         for _ in 0..5 {
-            let answer = proxy.ask(&Request::get("/kv/default/key"));
-            assert_eq!(answer.status, 503);
+            let response = proxy.ask(&Request::get("/kv/default/key"));
+            assert_eq!(response.status, 503);
             let ports = refusing
                 .each_ref()
                 .map(|node| node.address.port().to_string());
             assert!(
-                ports.contains(&answer.text()),
+                ports.contains(&response.text()),
                 "{config}: {}",
-                answer.text()
+                response.text()
             );
         }
         proxy.stop();
@@ -308,42 +317,42 @@ fn a_read_that_one_node_cannot_serve_is_asked_of_the_others_and_a_write_is_not()
 }
 
 #[test]
-fn with_hashing_a_keys_requests_reach_one_node_and_keys_spread() {
+fn hashing_pins_each_key_to_one_node_and_spreads_keys() {
     if torc_e2e::lacks(&["nginx"]) {
         return;
     }
-    let nodes = [(); 3].map(|()| Fake::start(Manner::Answers));
+    let nodes = [(); 3].map(|()| FakeNode::start(Behaviour::Succeeds));
     let proxy = Proxy::start(
         "nginx-hash.conf",
         &nodes.each_ref().map(|node| node.address),
     );
-    let asked_of = |target: &str| {
-        let answer = proxy.ask(&Request::get(target));
-        assert_eq!(answer.status, 200);
-        answer.text()
+    let serving_node = |target: &str| {
+        let response = proxy.ask(&Request::get(target));
+        assert_eq!(response.status, 200);
+        response.text()
     };
     let mut used = [BTreeSet::new(), BTreeSet::new()];
     for key in 0..60 {
-        // Parameters are no part of the key, but the compatible routes have it in one.
-        for (form, target) in [
+        // Query parameters are not part of the key, except on the legacy routes, which pass the key in one.
+        for (route, target) in [
             format!("/kv/default/key-{key}"),
             format!("/kv?key=key-{key}"),
         ]
         .into_iter()
         .enumerate()
         {
-            let first = asked_of(&target);
-            assert_eq!(asked_of(&target), first);
-            if form == 0 {
-                assert_eq!(asked_of(&format!("{target}?r=one")), first);
+            let first = serving_node(&target);
+            assert_eq!(serving_node(&target), first);
+            if route == 0 {
+                assert_eq!(serving_node(&format!("{target}?r=one")), first);
             }
-            used[form].insert(first);
+            used[route].insert(first);
         }
     }
     assert_eq!(
         used.map(|ports| ports.len()),
         [3, 3],
-        "60 keys leave no node out"
+        "60 keys reach every node"
     );
     let upstreams: BTreeSet<SocketAddr> = proxy
         .access_log()
@@ -354,36 +363,39 @@ fn with_hashing_a_keys_requests_reach_one_node_and_keys_spread() {
     proxy.stop();
 }
 
-/// `wait` may be as long (docs/http-api.md).
+/// The maximum value of `wait` (docs/http-api.md).
 const WATCH_SECONDS_MAX: u64 = 300;
 
 #[test]
-fn the_longest_watch_is_not_taken_for_a_dead_node() {
+fn read_timeout_exceeds_the_longest_watch() {
     let config = fs::read_to_string(docker().join("nginx/torc-http.conf")).expect("read");
     for location in ["location @watch {", "location @changes {"] {
-        let (_, slow) = config.split_once(location).expect("a place for slow reads");
+        let (_, slow) = config
+            .split_once(location)
+            .expect("a location for slow reads");
         let (_, rest) = slow
             .split_once("proxy_read_timeout ")
-            .expect("a time for them");
+            .expect("a read timeout");
         let (seconds, _) = rest.split_once("s;").expect("in seconds");
         let seconds: u64 = seconds.parse().expect("a number");
         assert!(seconds > WATCH_SECONDS_MAX, "{seconds} s");
     }
 }
 
-/// The commands of docs/SETUP.md that make a service's configuration of a container's, for this folder.
-fn documented_edits(folder: &str) -> String {
+/// Returns the commands from docs/SETUP.md that adapt the container's configuration to a system service, rewritten for
+/// this directory.
+fn documented_edits(directory: &str) -> String {
     let page = Page::read("docs/SETUP.md");
     let mut blocks = page.blocks("sh").into_iter();
     let edits = blocks
         .find(|block| block.starts_with("sudo sed"))
         .expect("edits")
         .replace("sudo ", "")
-        .replace("/run/nginx.pid", &format!("{folder}/nginx.pid"))
-        .replace("/var/log/nginx", folder)
-        .replace("/etc/nginx", folder);
-    // Where it keeps what does not fit into memory is left as it is, but not by a test.
-    format!("{edits}\nsed -i 's|/tmp/nginx-|{folder}/nginx-|' {folder}/torc-http.conf")
+        .replace("/run/nginx.pid", &format!("{directory}/nginx.pid"))
+        .replace("/var/log/nginx", directory)
+        .replace("/etc/nginx", directory);
+    // The guide leaves Nginx's temporary files in /tmp, but a test must use its own directory.
+    format!("{edits}\nsed -i 's|/tmp/nginx-|{directory}/nginx-|' {directory}/torc-http.conf")
 }
 
 #[test]
@@ -392,34 +404,34 @@ fn nginx_starts_as_a_service_after_the_documented_edits() {
         return;
     }
     for config in BOTH {
-        let folder = TempDir::with_prefix("torc-e2e-nginx-").expect("a folder");
-        let path = folder.path().to_str().expect("a plain path");
+        let directory = TempDir::with_prefix("torc-e2e-nginx-").expect("a directory");
+        let path = directory.path().to_str().expect("a plain path");
         let copy = |from: &str, to: &str| {
-            fs::copy(docker().join("nginx").join(from), folder.path().join(to)).expect("copy");
+            fs::copy(docker().join("nginx").join(from), directory.path().join(to)).expect("copy");
         };
         copy(config, "nginx.conf");
         copy("torc-http.conf", "torc-http.conf");
-        fs::create_dir(folder.path().join("torc")).expect("a folder");
+        fs::create_dir(directory.path().join("torc")).expect("a directory");
         for list in ["servers.conf", "servers-again.conf"] {
             let server = "server 127.0.0.1:8081;";
-            fs::write(folder.path().join("torc").join(list), server).expect("write");
+            fs::write(directory.path().join("torc").join(list), server).expect("write");
         }
         let edits = documented_edits(path);
         let edited = Command::new("sh").args(["-ec", &edits]).status();
         assert!(edited.expect("sh runs").success(), "{edits}");
 
-        // A service's output goes to the journal by a socket, which cannot be opened by a name.
+        // A service's output goes to the journal through a socket, which cannot be opened by path.
         let (journal, output) = UnixStream::pair().expect("a pair");
         let mut check = Command::new(program("nginx"));
         check
             .args(["-t", "-e", "stderr", "-c"])
-            .arg(folder.path().join("nginx.conf"))
+            .arg(directory.path().join("nginx.conf"))
             .stdout(OwnedFd::from(output.try_clone().expect("another")))
             .stderr(OwnedFd::from(output));
         let status = check.status().expect("nginx runs");
         drop(check);
-        let mut said = String::new();
-        let _ = (&journal).read_to_string(&mut said);
-        assert!(status.success(), "{config}: {said}");
+        let mut printed = String::new();
+        let _ = (&journal).read_to_string(&mut printed);
+        assert!(status.success(), "{config}: {printed}");
     }
 }

@@ -1,5 +1,5 @@
-//! A write through Nginx is queued, applied by a worker, read back from another node, cached, and
-//! invalidated by a deletion: with requests, and by a person in a browser.
+//! A write through Nginx is queued, applied by a worker, read from another node, cached, and invalidated by a deletion.
+//! Tested with HTTP requests and in a browser.
 
 use std::path::{Path, PathBuf};
 
@@ -8,11 +8,11 @@ use torc_e2e::browser::Browser;
 use torc_e2e::http::{Request, Response};
 use torc_e2e::wait;
 
-use super::support::{Platform, SOON, Wish};
+use super::support::{Platform, PlatformOptions, WAIT_MAX};
 
-/// Entries live longer than the test: what goes from the cache goes because it was invalidated. And a
-/// budget for a machine on which processes wait for each other: it is the chain that is tested.
-const PATIENT: Wish = Wish {
+/// Cache entries outlive the test, so only invalidation removes them. The time budget allows for a busy machine,
+/// because these tests check the path and not its speed.
+const OPTIONS: PlatformOptions = PlatformOptions {
     cache: "ttl = \"1h\"\nbudget = \"1s\"",
     brokers: 1,
 };
@@ -25,43 +25,43 @@ fn location(response: &Response) -> String {
         .to_owned()
 }
 
-/// Value and source of `GET /kv?key=` through Nginx; `None` for 404.
-fn compatible(platform: &Platform, key: &str) -> Option<(String, String)> {
-    let answer = platform.ask(&Request::get(&format!("/kv?key={key}")));
-    if answer.status == 404 {
+/// Returns the value and source of `GET /kv?key=` through Nginx, or `None` for 404.
+fn legacy_get(platform: &Platform, key: &str) -> Option<(String, String)> {
+    let response = platform.ask(&Request::get(&format!("/kv?key={key}")));
+    if response.status == 404 {
         return None;
     }
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    let data = &answer.json()["data"];
+    assert_eq!(response.status, 200, "{}", response.text());
+    let data = &response.json()["data"];
     let text = |name: &str| data[name].as_str().unwrap_or("?").to_owned();
     Some((text("value"), text("source")))
 }
 
 #[test]
-fn a_write_goes_from_nginx_through_queue_and_worker_into_nodes_and_cache_and_its_deletion_too() {
+fn queued_write_and_delete_reach_nodes_and_cache() {
     if torc_e2e::lacks(&["nginx", "redis-sentinel", "rabbitmq-server"]) {
         return;
     }
-    let mut platform = Platform::start(&PATIENT);
+    let mut platform = Platform::start(&OPTIONS);
 
     let put = Request::put("/kv/default/chain", "first").header("prefer", "respond-async");
     let accepted = platform.ask(&put);
     let write = location(&accepted);
-    // The compatible route goes the same way.
-    let older = platform.ask(&Request::put(
+    // The legacy route also uses the queue.
+    let legacy = platform.ask(&Request::put(
         "/kv",
         r#"{"data":{"key":"older","value":"second"}}"#,
     ));
     assert_eq!(
-        (older.status, &older.json()["detail"]),
+        (legacy.status, &legacy.json()["detail"]),
         (202, &json!("queued"))
     );
-    // Nobody has applied it yet, on no node.
+    // No node has applied the write yet.
     assert_eq!(platform.wait_state(&write, "pending")["key"], "chain");
     for node in &platform.cluster.nodes {
         assert_eq!(node.get("/kv/default/chain"), None, "{}", node.name);
     }
-    assert_eq!(compatible(&platform, "older"), None);
+    assert_eq!(legacy_get(&platform, "older"), None);
 
     platform.start_worker();
     platform.wait_state(&write, "applied");
@@ -73,62 +73,62 @@ fn a_write_goes_from_nginx_through_queue_and_worker_into_nodes_and_cache_and_its
         assert_eq!(
             read.header("etag"),
             accepted.header("etag"),
-            "{} has the version of its acceptance",
+            "{} has the version assigned on acceptance",
             node.name
         );
     }
 
-    // Cached: whichever node Nginx asks, the answer comes from Redis.
+    // The value is cached: Redis serves it, whichever node Nginx picks.
     let hits = platform.hits();
     for _ in 0..6 {
-        let found = compatible(&platform, "chain");
+        let found = legacy_get(&platform, "chain");
         assert_eq!(found, Some(("first".into(), "cache".into())));
     }
     assert_eq!(platform.hits(), hits + 6);
-    wait::until("the compatible write", SOON, || {
-        match compatible(&platform, "older") {
+    wait::until("the legacy write", WAIT_MAX, || {
+        match legacy_get(&platform, "older") {
             Some((value, source)) if value == "second" && source == "cache" => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
 
-    // Deleted through the queue: the cache knows it with the nodes.
+    // A queued deletion reaches both the nodes and the cache.
     let delete = Request::delete("/kv/default/chain").header("prefer", "respond-async");
     let deletion = location(&platform.ask(&delete));
     platform.wait_state(&deletion, "applied");
     assert_eq!(platform.wait_state(&write, "applied")["superseded"], true);
-    assert_eq!(compatible(&platform, "chain"), None);
+    assert_eq!(legacy_get(&platform, "chain"), None);
     for node in &platform.cluster.nodes {
         for target in ["/kv/default/chain", "/kv/default/chain?r=one"] {
             assert_eq!(node.get(target), None, "{} {target}", node.name);
         }
     }
-    let gone = platform.ask(&Request::delete("/kv?key=older"));
+    let deleted = platform.ask(&Request::delete("/kv?key=older"));
     assert_eq!(
-        (gone.status, &gone.json()["detail"]),
+        (deleted.status, &deleted.json()["detail"]),
         (202, &json!("queued"))
     );
-    wait::until("the compatible deletion", SOON, || {
-        match compatible(&platform, "older") {
+    wait::until("the legacy deletion", WAIT_MAX, || {
+        match legacy_get(&platform, "older") {
             None => Ok(()),
             Some(found) => Err(format!("{found:?}")),
         }
     });
 }
 
-/// Where screenshots are kept.
-fn pictures() -> PathBuf {
+/// Returns the directory for screenshots.
+fn screenshot_directory() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("platform")
 }
 
 #[test]
-fn a_person_does_the_same_in_a_browser_through_nginx() {
+fn console_queues_a_write_and_a_delete_through_nginx() {
     if torc_e2e::lacks(&["nginx", "redis-sentinel", "rabbitmq-server"]) || Browser::is_missing() {
         return;
     }
-    let mut platform = Platform::start(&PATIENT);
+    let mut platform = Platform::start(&OPTIONS);
     let mut browser = Browser::start();
-    browser.keep_pictures_in(pictures());
+    browser.keep_pictures_in(screenshot_directory());
     browser.look(1280, 1000, "light");
     let origin = format!("http://{}", platform.nginx.address);
     browser.open(&format!("{origin}/"));
@@ -160,7 +160,7 @@ fn a_person_does_the_same_in_a_browser_through_nginx() {
     browser.click("#get");
     browser.shows("#key-facts", "Expires");
     browser.shows("#value", "from the page");
-    assert_eq!(platform.hits(), hits + 1, "the cache has answered");
+    assert_eq!(platform.hits(), hits + 1, "the cache served the read");
     browser.picture("3-read-from-the-cache.png");
 
     browser.click("#delete");
@@ -179,7 +179,7 @@ fn a_person_does_the_same_in_a_browser_through_nginx() {
             .any(|scheme| request.starts_with(scheme));
         assert!(
             local || request.starts_with(&origin),
-            "the page asked {request}"
+            "the page requested {request}"
         );
     }
 }

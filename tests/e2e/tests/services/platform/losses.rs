@@ -1,5 +1,5 @@
-//! Any one side service is killed while keys are read and written on the nodes: no operation fails, and
-//! when the service returns, everything catches up by itself.
+//! Each side service is killed in turn while clients read and write keys on the nodes. No operation fails, and
+//! everything catches up automatically when the service returns.
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
@@ -12,9 +12,9 @@ use torc_e2e::services::redis::Redis;
 use torc_e2e::workload::{Load, Mix, seed};
 use torc_e2e::{ports, wait};
 
-use super::support::{Platform, SOON, Wish};
+use super::support::{Platform, PlatformOptions, WAIT_MAX};
 
-/// Above what a busy machine makes of the nodes' own deadline: only what a lost service costs may fail.
+/// The workload. Its deadlines allow for a busy machine, so that only the loss of a service can cause a failure.
 const MIX: Mix = Mix {
     clients: 3,
     bucket: "default",
@@ -31,12 +31,12 @@ const MIX: Mix = Mix {
     one_clock: true,
 };
 
-/// Operations that have to succeed while something is away.
-const MEANWHILE: usize = 200;
+/// The number of operations that must succeed during each outage.
+const OUTAGE_OPERATIONS: usize = 200;
 
 struct Clients {
     quorum: Load,
-    /// Reads that the cache may answer.
+    /// A workload whose reads the cache may serve.
     cached: Load,
 }
 
@@ -54,18 +54,18 @@ impl Clients {
         }
     }
 
-    /// Until so many more operations have been made, none of which failed.
+    /// Waits for [`OUTAGE_OPERATIONS`] more operations, and asserts that none failed.
     #[track_caller]
-    fn go_on(&self, what: &str) {
+    fn assert_progress(&self, phase: &str) {
         for load in [&self.quorum, &self.cached] {
-            let target = load.operations_so_far() + MEANWHILE;
-            wait::until(&format!("operations {what}"), READY_MAX * 4, || match load
+            let target = load.operations_so_far() + OUTAGE_OPERATIONS;
+            wait::until(&format!("operations {phase}"), READY_MAX * 4, || match load
                 .operations_so_far()
             {
                 now if now >= target => Ok(()),
                 now => Err(format!("{now} of {target}")),
             });
-            assert_eq!(load.failures_so_far(), 0, "operations failed {what}");
+            assert_eq!(load.failures_so_far(), 0, "operations failed {phase}");
         }
     }
 
@@ -79,27 +79,27 @@ impl Clients {
     }
 }
 
-/// An asynchronous write through a node that is accepted within a while (its broker may have been lost a
-/// moment ago); where it can be asked for.
-fn queued(platform: &Platform, key: &str, value: &str) -> String {
+/// Sends an asynchronous write to a node, and retries until it is accepted, because the node may just have lost its
+/// broker. Returns the write's status URL.
+fn enqueue(platform: &Platform, key: &str, value: &str) -> String {
     let request =
         Request::put(&format!("/kv/default/{key}"), value).header("prefer", "respond-async");
     let node = &platform.cluster.nodes[0];
-    wait::until(&format!("{key} to be accepted"), SOON, || {
-        let answer = node.ask(&request)?;
-        match (answer.status, answer.header("location")) {
+    wait::until(&format!("{key} to be accepted"), WAIT_MAX, || {
+        let response = node.ask(&request)?;
+        match (response.status, response.header("location")) {
             (202, Some(location)) => Ok(location.to_owned()),
-            _ => Err(answer.text()),
+            _ => Err(response.text()),
         }
     })
 }
 
-/// The value, read from every node in the way that the cache may answer.
+/// Waits until a cacheable read returns `value` on every node.
 #[track_caller]
 fn wait_seen(platform: &Platform, key: &str, value: &str) {
     for node in &platform.cluster.nodes {
         let what = format!("{key} to be {value} on {}", node.name);
-        wait::until(&what, SOON, || {
+        wait::until(&what, WAIT_MAX, || {
             match node.get(&format!("/kv/default/{key}?r=one")) {
                 Some(found) if found == value.as_bytes() => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -110,10 +110,10 @@ fn wait_seen(platform: &Platform, key: &str, value: &str) {
 
 fn nginx(platform: &mut Platform, clients: &Clients) {
     platform.nginx.kill();
-    clients.go_on("without Nginx");
+    clients.assert_progress("without Nginx");
     platform.nginx.restart();
-    let answer = platform.ask(&Request::put("/kv/default/through", "again"));
-    assert_eq!(answer.status, 204, "{}", answer.text());
+    let response = platform.ask(&Request::put("/kv/default/through", "again"));
+    assert_eq!(response.status, 204, "{}", response.text());
 }
 
 fn worker(platform: &mut Platform, clients: &Clients) {
@@ -121,9 +121,9 @@ fn worker(platform: &mut Platform, clients: &Clients) {
         worker.service.kill();
     }
     let writes: Vec<_> = (0..20)
-        .map(|number| queued(platform, &format!("w-{number}"), "queued"))
+        .map(|number| enqueue(platform, &format!("w-{number}"), "queued"))
         .collect();
-    clients.go_on("without a worker");
+    clients.assert_progress("without a worker");
     platform.start_worker();
     for write in &writes {
         platform.wait_state(write, "applied");
@@ -131,18 +131,18 @@ fn worker(platform: &mut Platform, clients: &Clients) {
 }
 
 fn broker(platform: &mut Platform, clients: &Clients) {
-    let before = queued(platform, "b-before", "1");
+    let before = enqueue(platform, "b-before", "1");
     platform.rabbit.kill(0);
-    clients.go_on("without a broker");
-    let meanwhile = queued(platform, "b-meanwhile", "1");
+    clients.assert_progress("without a broker");
+    let during = enqueue(platform, "b-meanwhile", "1");
     platform.rabbit.restart(0);
-    let after = queued(platform, "b-after", "1");
-    for write in [before, meanwhile, after] {
+    let after = enqueue(platform, "b-after", "1");
+    for write in [before, during, after] {
         platform.wait_state(&write, "applied");
     }
 }
 
-/// The master goes, and another server takes its place; then all servers go.
+/// Kills the master, so that another server takes over, and then kills all servers.
 fn redis(platform: &mut Platform, clients: &Clients) {
     let node = |platform: &Platform, value: &'static str| {
         platform.cluster.nodes[0].put("/kv/default/cached", value);
@@ -157,25 +157,25 @@ fn redis(platform: &mut Platform, clients: &Clients) {
         .unwrap_or_else(|| panic!("no master: {master:?}"));
     platform.redis.servers[at].service.kill();
     node(platform, "2");
-    clients.go_on("without the cache's master");
+    clients.assert_progress("without the cache's master");
     platform.wait_connected();
     wait_seen(platform, "cached", "2");
     for server in &mut platform.redis.servers {
         server.service.kill();
     }
     node(platform, "3");
-    clients.go_on("without the cache");
+    clients.assert_progress("without the cache");
     wait_seen(platform, "cached", "3");
-    // They come back with nothing, as what they were at first; the sentinels sort it out.
-    let folder = platform.cluster.folder().to_owned();
+    // The servers restart empty and in their original configuration. The sentinels then reassign their roles.
+    let directory = platform.cluster.folder().to_owned();
     for at in 0..platform.redis.servers.len() {
         let address = platform.redis.servers[at].address;
-        platform.redis.servers[at] = Redis::start_at(&folder, address, None);
+        platform.redis.servers[at] = Redis::start_at(&directory, address, None);
     }
     platform.wait_connected();
-    wait::until("the cache to answer again", SOON, || {
+    wait::until("the cache to serve reads again", WAIT_MAX, || {
         let before = platform.hits();
-        clients.go_on("with the cache again");
+        clients.assert_progress("with the cache again");
         if platform.hits() > before {
             Ok(())
         } else {
@@ -187,19 +187,19 @@ fn redis(platform: &mut Platform, clients: &Clients) {
 
 fn sentinels(platform: &mut Platform, clients: &Clients) {
     platform.redis.kill_sentinels();
-    clients.go_on("without the sentinels");
+    clients.assert_progress("without the sentinels");
     platform.redis.restart_sentinels();
     platform.wait_connected();
 }
 
-/// Whoever watches: figures, and the autoscaler that decides by them.
-struct Watch {
+/// Prometheus, and the autoscaler that acts on its metrics.
+struct Monitoring {
     prometheus: Prometheus,
     autoscaler: Autoscaler,
     admins: Vec<SocketAddr>,
 }
 
-/// What Prometheus must have of each of three nodes after that moment, in seconds since 1970.
+/// Returns a query that matches once all three nodes were scraped after `moment`, in Unix seconds.
 fn scraped_after(moment: u64) -> String {
     format!("count(timestamp(up{{job=\"torc\"}} == 1) > {moment}) == 3")
 }
@@ -209,7 +209,7 @@ fn now() -> u64 {
     since.map_or(0, |since| since.as_secs())
 }
 
-impl Watch {
+impl Monitoring {
     fn start(platform: &Platform) -> Self {
         let admins: Vec<_> = platform
             .cluster
@@ -221,67 +221,68 @@ impl Watch {
             nodes: admins.clone(),
             ..Scraped::default()
         });
-        let folder = platform.cluster.folder();
-        let autoscaler = Autoscaler::launch(ports::free(), folder, &admins, prometheus.address);
-        let watch = Self {
+        let directory = platform.cluster.folder();
+        let autoscaler = Autoscaler::launch(ports::free(), directory, &admins, prometheus.address);
+        let monitoring = Self {
             prometheus,
             autoscaler,
             admins,
         };
-        watch.wait_scraped(now());
-        watch.autoscaler.wait_ready();
-        watch
+        monitoring.wait_scraped(now());
+        monitoring.autoscaler.wait_ready();
+        monitoring
     }
 
     fn wait_scraped(&self, after: u64) {
         let query = scraped_after(after);
-        wait::until("figures of each node", SOON, || {
+        wait::until("metrics of each node", WAIT_MAX, || {
             self.prometheus.finds(&query)
         });
     }
 }
 
-/// Nobody watches for a while. What was seen before is still there, and what comes is seen.
-fn prometheus(watch: &mut Watch, clients: &Clients) {
+/// Restarts Prometheus. Earlier samples must survive, and scraping must resume.
+fn prometheus(monitoring: &mut Monitoring, clients: &Clients) {
     let before = now();
-    watch.wait_scraped(before);
+    monitoring.wait_scraped(before);
     let seen = now();
-    watch.prometheus.kill();
-    clients.go_on("without Prometheus");
-    watch.autoscaler.wait_down("Prometheus");
-    watch.prometheus.restart();
-    watch.wait_scraped(now());
-    watch.autoscaler.wait_ready();
+    monitoring.prometheus.kill();
+    clients.assert_progress("without Prometheus");
+    monitoring.autoscaler.wait_down("Prometheus");
+    monitoring.prometheus.restart();
+    monitoring.wait_scraped(now());
+    monitoring.autoscaler.wait_ready();
     let earlier = format!("count(up{{job=\"torc\"}} @ {seen} == 1) == 3");
-    wait::until("figures from before", SOON, || {
-        watch.prometheus.finds(&earlier)
+    wait::until("earlier metrics", WAIT_MAX, || {
+        monitoring.prometheus.finds(&earlier)
     });
 }
 
-fn autoscaler(platform: &Platform, watch: &mut Watch, clients: &Clients) {
-    watch.autoscaler.service.kill();
-    clients.go_on("without the autoscaler");
-    let (folder, at) = (platform.cluster.folder(), watch.autoscaler.http);
-    let asked = watch.prometheus.address;
-    watch.autoscaler = Autoscaler::launch(at, folder, &watch.admins, asked);
-    watch.autoscaler.wait_ready();
+fn autoscaler(platform: &Platform, monitoring: &mut Monitoring, clients: &Clients) {
+    monitoring.autoscaler.service.kill();
+    clients.assert_progress("without the autoscaler");
+    let (directory, at) = (platform.cluster.folder(), monitoring.autoscaler.http);
+    let prometheus_address = monitoring.prometheus.address;
+    monitoring.autoscaler =
+        Autoscaler::launch(at, directory, &monitoring.admins, prometheus_address);
+    monitoring.autoscaler.wait_ready();
 }
 
 #[test]
-fn any_side_service_is_killed_and_no_operation_fails_and_all_catches_up() {
+fn killing_any_side_service_fails_no_operation() {
     if torc_e2e::lacks(&["nginx", "redis-sentinel", "rabbitmq-server", "prometheus"]) {
         return;
     }
-    let mut platform = Platform::start(&Wish {
+    let mut platform = Platform::start(&PlatformOptions {
         cache: "ttl = \"2s\"",
         brokers: 3,
     });
     platform.start_worker();
-    let mut watch = Watch::start(&platform);
+    let mut monitoring = Monitoring::start(&platform);
     let clients = Clients::start(&platform);
-    clients.go_on("with everything");
-    prometheus(&mut watch, &clients);
-    autoscaler(&platform, &mut watch, &clients);
+    clients.assert_progress("with everything");
+    prometheus(&mut monitoring, &clients);
+    autoscaler(&platform, &mut monitoring, &clients);
     sentinels(&mut platform, &clients);
     nginx(&mut platform, &clients);
     worker(&mut platform, &clients);

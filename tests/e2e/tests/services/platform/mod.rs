@@ -1,4 +1,4 @@
-//! The platform as a whole: Nginx, nodes, queue, worker and cache as real processes, one chain.
+//! The whole platform as real processes: Nginx, nodes, queue, worker and cache.
 
 mod chain;
 mod losses;

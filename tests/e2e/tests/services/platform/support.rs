@@ -1,4 +1,4 @@
-//! Everything around a cluster of three nodes: Redis with sentinels, RabbitMQ, a worker, Nginx.
+//! A three-node cluster with its side services: Redis with sentinels, RabbitMQ, a worker and Nginx.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::services::redis::Sentinels;
 use torc_e2e::wait;
 
-/// For anything that only has to come true.
-pub(crate) const SOON: Duration = Duration::from_secs(240);
+/// A generous timeout for conditions whose timing is not under test.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(240);
 
-/// The platform; what is declared first ends first.
+/// The running platform. Its fields are dropped, and so stopped, in declaration order.
 pub(crate) struct Platform {
     pub(crate) nginx: Proxy,
     pub(crate) worker: Option<Worker>,
@@ -25,11 +25,11 @@ pub(crate) struct Platform {
     pub(crate) redis: Sentinels,
     /// The nodes' `torc.toml`, which the worker shares.
     config: String,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
-/// What differs between tests.
-pub(crate) struct Wish {
+/// The settings that differ between tests.
+pub(crate) struct PlatformOptions {
     /// Settings of the cache.
     pub(crate) cache: &'static str,
     /// How many brokers the queue has.
@@ -37,20 +37,20 @@ pub(crate) struct Wish {
 }
 
 impl Platform {
-    /// Everything but a worker.
-    pub(crate) fn start(wish: &Wish) -> Self {
-        let folder = TempDir::with_prefix("torc-platform-")
-            .unwrap_or_else(|error| panic!("make a folder: {error}"));
-        let redis = Sentinels::start(folder.path());
-        let rabbit = Rabbit::start(wish.brokers);
+    /// Starts everything except a worker.
+    pub(crate) fn start(options: &PlatformOptions) -> Self {
+        let directory = TempDir::with_prefix("torc-platform-")
+            .unwrap_or_else(|error| panic!("create a directory: {error}"));
+        let redis = Sentinels::start(directory.path());
+        let rabbit = Rabbit::start(options.brokers);
         let list = |all: &[SocketAddr]| {
-            let all: Vec<_> = all.iter().map(|one| format!("\"{one}\"")).collect();
+            let all: Vec<_> = all.iter().map(|address| format!("\"{address}\"")).collect();
             all.join(", ")
         };
         let config = format!(
             "[cache]\n{}{}\n[queue]\nbrokers = [{}]\n",
             redis.config(),
-            wish.cache,
+            options.cache,
             list(&rabbit.addresses())
         );
         let cluster = Cluster::start(3, Options::with_broker(&config));
@@ -62,57 +62,59 @@ impl Platform {
             rabbit,
             redis,
             config,
-            _folder: folder,
+            _directory: directory,
         };
         platform.wait_connected();
         platform
     }
 
-    /// Until every node has its cache and its queue.
+    /// Waits until every node is connected to its cache and its queue.
     pub(crate) fn wait_connected(&self) {
         for node in &self.cluster.nodes {
             for metric in ["torc_cache_connected", "torc_queue_connected"] {
-                wait::until(&format!("{metric} of {}", node.name), SOON, || {
-                    match node.metric(metric, &[])? {
+                wait::until(
+                    &format!("{metric} of {}", node.name),
+                    WAIT_MAX,
+                    || match node.metric(metric, &[])? {
                         Some(connected) if connected > 0.0 => Ok(()),
                         other => Err(format!("{other:?}")),
-                    }
-                });
+                    },
+                );
             }
         }
     }
 
-    /// Starts a worker and waits until it takes messages.
+    /// Starts a worker and waits until it consumes messages.
     pub(crate) fn start_worker(&mut self) {
-        let (folder, nodes) = (self.cluster.folder(), self.cluster.addresses());
-        self.worker = Some(Worker::start(folder, &self.config, &nodes, &[]));
+        let (directory, nodes) = (self.cluster.folder(), self.cluster.addresses());
+        self.worker = Some(Worker::start(directory, &self.config, &nodes, &[]));
     }
 
-    /// One request through Nginx.
+    /// Sends one request through Nginx.
     #[track_caller]
     pub(crate) fn ask(&self, request: &Request) -> Response {
         self.nginx.ask(request)
     }
 
-    /// What `/writes/{id}` says through Nginx, once it says that.
+    /// Polls `/writes/{id}` through Nginx until the write is in the state `wanted`. Returns the response body.
     pub(crate) fn wait_state(&self, write: &str, wanted: &str) -> Value {
-        wait::until(&format!("{write} to be {wanted}"), SOON, || {
-            let said = self.nginx.try_ask(&Request::get(write))?.json();
-            if said["state"] == wanted {
-                Ok(said)
+        wait::until(&format!("{write} to be {wanted}"), WAIT_MAX, || {
+            let status = self.nginx.try_ask(&Request::get(write))?.json();
+            if status["state"] == wanted {
+                Ok(status)
             } else {
-                Err(said.to_string())
+                Err(status.to_string())
             }
         })
     }
 
-    /// Hits of the cache, of all nodes together.
+    /// Returns the total cache hits of all nodes.
     pub(crate) fn hits(&self) -> u64 {
-        let of = |node: &Node| {
+        let node_hits = |node: &Node| {
             node.metric("torc_cache_requests_total", &[("result", "hit")])
                 .unwrap_or_else(|error| panic!("{error}"))
                 .unwrap_or(0.0) as u64
         };
-        self.cluster.nodes.iter().map(of).sum()
+        self.cluster.nodes.iter().map(node_hits).sum()
     }
 }

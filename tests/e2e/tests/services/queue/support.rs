@@ -1,4 +1,4 @@
-//! A cluster, its queue, its workers, and whoever listens to its changes.
+//! Helpers for a cluster's queue, its workers and subscribers to its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,12 +19,12 @@ use torc_e2e::http::{Request, Response};
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::wait;
 
-/// For anything that only has to come true.
-pub(crate) const SOON: Duration = Duration::from_secs(240);
-/// For a broker to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// A generous timeout for conditions whose timing is not under test.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(240);
+/// The timeout for a broker's response.
+const RESPONSE_MAX: Duration = Duration::from_secs(10);
 
-/// A `torc.toml` with this queue.
+/// Returns a `torc.toml` that uses this queue.
 pub(crate) fn config(rabbit: &Rabbit, more: &str) -> String {
     let brokers: Vec<_> = rabbit
         .addresses()
@@ -35,7 +35,7 @@ pub(crate) fn config(rabbit: &Rabbit, more: &str) -> String {
 }
 
 pub(crate) fn wait_connected(node: &Node) {
-    wait::until("the node's queue", SOON, || {
+    wait::until("the node's queue", WAIT_MAX, || {
         match node.metric("torc_queue_connected", &[])? {
             Some(connected) if connected > 0.0 => Ok(()),
             other => Err(format!("{other:?}\n{}", node.log_end())),
@@ -43,18 +43,18 @@ pub(crate) fn wait_connected(node: &Node) {
     });
 }
 
-/// `PUT` that does not wait.
+/// Returns an asynchronous `PUT`.
 pub(crate) fn put_async(target: &str, value: impl Into<Vec<u8>>) -> Request {
     Request::put(target, value).header("prefer", "respond-async")
 }
 
-/// Where the write can be asked for, when it was accepted.
+/// Returns the write's status URL, if it was accepted.
 pub(crate) fn location(response: &Response) -> Option<String> {
     let location = response.header("location").map(str::to_owned);
     (response.status == 202).then_some(location?)
 }
 
-/// What a node says of a write.
+/// Returns a write's status from this node.
 #[track_caller]
 pub(crate) fn state(node: &Node, location: &str) -> Value {
     match node.ask(&Request::get(location)) {
@@ -66,19 +66,19 @@ pub(crate) fn state(node: &Node, location: &str) -> Value {
 
 #[track_caller]
 pub(crate) fn wait_state(node: &Node, location: &str, wanted: &str) -> Value {
-    wait::until(&format!("{location} to be {wanted}"), SOON, || {
-        let said = node.ask(&Request::get(location))?.json();
-        if said["state"] == wanted {
-            Ok(said)
+    wait::until(&format!("{location} to be {wanted}"), WAIT_MAX, || {
+        let status = node.ask(&Request::get(location))?.json();
+        if status["state"] == wanted {
+            Ok(status)
         } else {
-            Err(said.to_string())
+            Err(status.to_string())
         }
     })
 }
 
 /// Waits until the queue is empty, as nodes see it.
 pub(crate) fn wait_drained(node: &Node) {
-    wait::until("the queue to be empty", SOON, || {
+    wait::until("the queue to be empty", WAIT_MAX, || {
         match node.metric("torc_queue_depth", &[])? {
             Some(depth) if depth < 0.5 => Ok(()),
             other => Err(format!("{other:?}")),
@@ -86,32 +86,32 @@ pub(crate) fn wait_drained(node: &Node) {
     });
 }
 
-/// Everything that the change feed has told so far: versions by key, in the order in which they came.
+/// The events received from the change feed so far, by key and in order of arrival.
 #[derive(Clone, Default)]
-pub(crate) struct Heard(Arc<Mutex<BTreeMap<String, Vec<Value>>>>);
+pub(crate) struct EventLog(Arc<Mutex<BTreeMap<String, Vec<Value>>>>);
 
-impl Heard {
+impl EventLog {
     fn add(&self, key: String, event: Value) {
-        let mut heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.entry(key).or_default().push(event);
+        let mut feed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        feed.entry(key).or_default().push(event);
     }
 
-    /// The distinct versions of a key that were told.
+    /// Returns the distinct published versions of a key.
     pub(crate) fn versions(&self, key: &str) -> BTreeSet<String> {
-        let heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let events = heard.get(key).map_or(&[][..], Vec::as_slice);
+        let feed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = feed.get(key).map_or(&[][..], Vec::as_slice);
         let etag = |event: &Value| event["etag"].as_str().unwrap_or("?").to_owned();
         events.iter().map(etag).collect()
     }
 
-    /// Everything that was told of a key.
+    /// Returns all events of a key.
     pub(crate) fn events(&self, key: &str) -> Vec<Value> {
-        let heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.get(key).cloned().unwrap_or_default()
+        let feed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        feed.get(key).cloned().unwrap_or_default()
     }
 
     pub(crate) fn wait_versions(&self, key: &str, count: usize) -> BTreeSet<String> {
-        wait::until(&format!("{count} changes of {key}"), SOON, || {
+        wait::until(&format!("{count} changes of {key}"), WAIT_MAX, || {
             let versions = self.versions(key);
             if versions.len() >= count {
                 Ok(versions)
@@ -122,39 +122,40 @@ impl Heard {
     }
 }
 
-/// Listens to the change feed with a durable queue, from before this returns, for as long as the test
-/// process lives; connects again whenever the broker is back.
-pub(crate) fn listen(broker: SocketAddr, pattern: &'static str) -> Heard {
-    let heard = Heard::default();
-    let (into, bound) = (heard.clone(), std::sync::mpsc::channel());
+/// Subscribes to the change feed with a durable queue, and returns once the subscription is active. The subscriber runs
+/// until the test process exits, and reconnects whenever the broker returns.
+pub(crate) fn listen(broker: SocketAddr, pattern: &'static str) -> EventLog {
+    let feed = EventLog::default();
+    let (into, bound) = (feed.clone(), std::sync::mpsc::channel());
     thread::spawn(move || {
         let runtime = runtime();
         loop {
-            let ended = runtime.block_on(listen_once(broker, pattern, &into, &bound.0));
-            if let Err(error) = ended {
-                eprintln!("the listener to changes: {error}");
+            let result = runtime.block_on(listen_once(broker, pattern, &into, &bound.0));
+            if let Err(error) = result {
+                eprintln!("the change subscriber: {error}");
             }
             thread::sleep(Duration::from_millis(300));
         }
     });
     bound
         .1
-        .recv_timeout(SOON)
-        .unwrap_or_else(|error| panic!("nobody listens to changes: {error}"));
-    heard
+        .recv_timeout(WAIT_MAX)
+        .unwrap_or_else(|error| panic!("cannot subscribe to changes: {error}"));
+    feed
 }
 
 async fn listen_once(
     broker: SocketAddr,
     pattern: &str,
-    into: &Heard,
+    into: &EventLog,
     bound: &std::sync::mpsc::Sender<()>,
 ) -> Result<(), String> {
-    // A broker that has just started may take the connection and then never answer.
-    let begun = tokio::time::timeout(ANSWER_MAX, subscribe(broker, pattern)).await;
-    let begun = begun.map_err(|_| "the broker does not answer".to_owned())?;
-    let (_connection, _channel, mut deliveries) = begun.map_err(|error| error.to_string())?;
-    // Nobody waits for it the second time.
+    // A broker that has just started may accept the connection and then never respond.
+    let subscription = tokio::time::timeout(RESPONSE_MAX, subscribe(broker, pattern)).await;
+    let subscription = subscription.map_err(|_| "the broker does not respond".to_owned())?;
+    let (_connection, _channel, mut deliveries) =
+        subscription.map_err(|error| error.to_string())?;
+    // The receiver is gone after the first subscription.
     let _ = bound.send(());
     while let Some(delivery) = deliveries.next().await {
         let delivery = delivery.map_err(|error| error.to_string())?;
@@ -198,7 +199,7 @@ async fn subscribe(
     Ok((connection, channel, deliveries))
 }
 
-/// Puts a message into the queue of writes that no node has made.
+/// Publishes a message to the write queue directly, bypassing the nodes.
 pub(crate) fn publish(broker: SocketAddr, message: &[u8]) {
     let sent = runtime().block_on(async {
         let connection = connect(broker).await?;

@@ -1,4 +1,4 @@
-//! Asynchronous writes: accepted once, applied once in effect, whatever happens to broker and workers.
+//! Asynchronous writes: each accepted write takes effect exactly once, despite broker and worker failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::wait;
 
 use super::support::{
-    SOON, config, location, publish, put_async, state, wait_connected, wait_drained, wait_state,
+    WAIT_MAX, config, location, publish, put_async, state, wait_connected, wait_drained, wait_state,
 };
 
 #[test]
-fn a_queued_write_is_applied_by_a_worker_and_every_node_says_so() {
+fn worker_applies_a_queued_write_and_all_nodes_report_it() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
         return;
     }
@@ -28,7 +28,7 @@ fn a_queued_write_is_applied_by_a_worker_and_every_node_says_so() {
         unreachable!("three nodes")
     };
 
-    // Accepted while no worker is there: pending, on every node.
+    // Without a worker, an accepted write is pending on every node.
     let request = put_async("/kv/default/k?ttl=1h", "v").header("content-type", "text/x-test");
     let accepted = one.ask(&request).unwrap_or_else(|error| panic!("{error}"));
     let at = location(&accepted).unwrap_or_else(|| panic!("{accepted:?}"));
@@ -38,9 +38,9 @@ fn a_queued_write_is_applied_by_a_worker_and_every_node_says_so() {
         assert_eq!(node.get("/kv/default/k"), None, "nothing is stored yet");
     }
     let worker = Worker::start(cluster.folder(), &config, &cluster.addresses(), &[]);
-    let said = wait_state(two, &at, "applied");
+    let status = wait_state(two, &at, "applied");
     assert_eq!(
-        (&said["superseded"], &said["key"]),
+        (&status["superseded"], &status["key"]),
         (&false.into(), &"k".into())
     );
     let read = three.ask(&Request::get("/kv/default/k"));
@@ -50,10 +50,10 @@ fn a_queued_write_is_applied_by_a_worker_and_every_node_says_so() {
     assert_eq!(
         read.header("etag"),
         accepted.header("etag"),
-        "the version of its acceptance"
+        "the version assigned on acceptance"
     );
 
-    // A deletion; an id that nobody has made; a write after the queued one orders after it.
+    // A later deletion supersedes the queued write, and an unknown ID gets 404.
     let deletion = Request::delete("/kv/default/k").header("prefer", "respond-async");
     let deleted = two.ask(&deletion).unwrap_or_else(|error| panic!("{error}"));
     let deleted = location(&deleted).unwrap_or_else(|| panic!("{deleted:?}"));
@@ -61,20 +61,20 @@ fn a_queued_write_is_applied_by_a_worker_and_every_node_says_so() {
     assert_eq!(one.get("/kv/default/k"), None);
     assert_eq!(state(one, &at)["superseded"], true);
     for bad in ["/writes/AQAA", "/writes/%00", "/writes/"] {
-        let answer = one
+        let response = one
             .ask(&Request::get(bad))
             .unwrap_or_else(|e| panic!("{e}"));
-        assert_eq!(answer.status, 404, "{bad}");
-        answer
+        assert_eq!(response.status, 404, "{bad}");
+        response
             .check_problem()
             .unwrap_or_else(|error| panic!("{bad}: {error}"));
     }
 
-    compatible_clients_go_through_the_queue(one, two);
+    legacy_clients_use_the_queue(one, two);
     poison_goes_to_the_dead_letters(&rabbit, one, &worker);
-    a_broker_that_is_away_harms_only_asynchronous_writes(&mut rabbit, &cluster);
+    broker_outage_fails_only_asynchronous_writes(&mut rabbit, &cluster);
 
-    // States outlast every node; the broker's messages outlast the broker.
+    // Write states survive a restart of all nodes, as messages survive a restart of the broker.
     let survivor = one
         .ask(&put_async("/kv/default/again", "1"))
         .unwrap_or_else(|error| panic!("{error}"));
@@ -83,10 +83,10 @@ fn a_queued_write_is_applied_by_a_worker_and_every_node_says_so() {
     cluster.kill_all();
     cluster.restart_all();
     assert_eq!(state(&cluster.nodes[2], &survivor)["state"], "applied");
-    worker_stops_in_order(worker);
+    worker_shuts_down_gracefully(worker);
 }
 
-fn compatible_clients_go_through_the_queue(one: &Node, two: &Node) {
+fn legacy_clients_use_the_queue(one: &Node, two: &Node) {
     let body = r#"{"data":{"key":"old","value":"client"}}"#;
     let put = one
         .ask(&Request::put("/kv", body))
@@ -95,7 +95,7 @@ fn compatible_clients_go_through_the_queue(one: &Node, two: &Node) {
         (put.status, put.text().as_str()),
         (202, r#"{"detail":"queued"}"#)
     );
-    wait::until("the compatible write", SOON, || {
+    wait::until("the legacy write", WAIT_MAX, || {
         let got = two.ask(&Request::get("/kv?key=old"))?;
         let expected = serde_json::json!({"data": {"value": "client", "source": "database"}});
         if got.json() == expected {
@@ -111,7 +111,7 @@ fn compatible_clients_go_through_the_queue(one: &Node, two: &Node) {
         (delete.status, delete.text().as_str()),
         (202, r#"{"detail":"queued"}"#)
     );
-    wait::until("the compatible deletion", SOON, || {
+    wait::until("the legacy deletion", WAIT_MAX, || {
         let got = one.ask(&Request::get("/kv?key=old"))?;
         if got.status == 404 {
             Ok(())
@@ -140,7 +140,7 @@ fn poison_goes_to_the_dead_letters(rabbit: &Rabbit, node: &Node, worker: &Worker
     for poison in [&b""[..], b"no queued write", &[1; 100]] {
         publish(broker, poison);
     }
-    wait::until("dead letters", SOON, || {
+    wait::until("dead letters", WAIT_MAX, || {
         match node.metric("torc_queue_dead", &[])? {
             Some(dead) if dead >= 3.0 => Ok(()),
             other => Err(format!("{other:?}")),
@@ -150,37 +150,33 @@ fn poison_goes_to_the_dead_letters(rabbit: &Rabbit, node: &Node, worker: &Worker
     assert_eq!(poison, 3, "each was tried once");
 }
 
-fn a_broker_that_is_away_harms_only_asynchronous_writes(rabbit: &mut Rabbit, cluster: &Cluster) {
+fn broker_outage_fails_only_asynchronous_writes(rabbit: &mut Rabbit, cluster: &Cluster) {
     let node = &cluster.nodes[0];
     rabbit.stop(0);
-    let refused = wait::until("the loss to be seen", SOON, || {
-        let answer = node.ask(&put_async("/kv/default/away", "1"))?;
-        let kind = answer.json()["type"].clone();
+    let refused = wait::until("the outage to be detected", WAIT_MAX, || {
+        let response = node.ask(&put_async("/kv/default/away", "1"))?;
+        let kind = response.json()["type"].clone();
         if kind == "urn:torc:problem:queue-away" {
-            Ok(answer)
+            Ok(response)
         } else {
-            Err(answer.text())
+            Err(response.text())
         }
     });
     assert_eq!(refused.status, 503);
     assert!(refused.header("retry-after").is_some(), "{refused:?}");
     let document = refused.check_problem().unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(document["outcome"], "not-written");
-    let began = Instant::now();
-    let compatible = node
+    let started = Instant::now();
+    let legacy = node
         .ask(&Request::put("/kv", r#"{"data":{"key":"a","value":"b"}}"#))
         .unwrap_or_else(|error| panic!("{error}"));
-    assert_eq!(compatible.status, 503);
+    assert_eq!(legacy.status, 503);
+    assert!(legacy.json()["detail"].is_string(), "{}", legacy.text());
     assert!(
-        compatible.json()["detail"].is_string(),
-        "{}",
-        compatible.text()
+        started.elapsed() < REQUEST_MAX,
+        "requests fail fast while the broker is down"
     );
-    assert!(
-        began.elapsed() < REQUEST_MAX,
-        "nobody waits for a broker that is away"
-    );
-    // All else is unharmed.
+    // Other requests are unaffected.
     node.put("/kv/default/direct", "1");
     assert_eq!(node.get("/kv/default/direct").as_deref(), Some(&b"1"[..]));
     let health = node
@@ -190,31 +186,31 @@ fn a_broker_that_is_away_harms_only_asynchronous_writes(rabbit: &mut Rabbit, clu
     assert_eq!(health.json()["components"]["queue"]["status"], "down");
     rabbit.restart(0);
     cluster.nodes.iter().for_each(wait_connected);
-    wait::until("asynchronous writes again", SOON, || {
-        let answer = node.ask(&put_async("/kv/default/back", "1"))?;
-        if answer.status == 202 {
+    wait::until("asynchronous writes again", WAIT_MAX, || {
+        let response = node.ask(&put_async("/kv/default/back", "1"))?;
+        if response.status == 202 {
             Ok(())
         } else {
-            Err(answer.text())
+            Err(response.text())
         }
     });
 }
 
-fn worker_stops_in_order(mut worker: Worker) {
+fn worker_shuts_down_gracefully(mut worker: Worker) {
     let live = http::send(worker.http, &Request::get("/health/live"), REQUEST_MAX);
     assert_eq!(live.map(|response| response.status).ok(), Some(200));
-    let began = Instant::now();
+    let started = Instant::now();
     worker.service.stop();
     assert!(
-        began.elapsed() < Duration::from_secs(15),
+        started.elapsed() < Duration::from_secs(15),
         "{:?}",
-        began.elapsed()
+        started.elapsed()
     );
     assert!(worker.service.log_end().contains("stopped"));
 }
 
 #[test]
-fn a_write_that_waited_too_long_is_reported_as_failed_and_goes_to_the_dead_letters() {
+fn expired_write_fails_and_is_dead_lettered() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
         return;
     }
@@ -227,21 +223,21 @@ fn a_write_that_waited_too_long_is_reported_as_failed_and_goes_to_the_dead_lette
         .ask(&put_async("/kv/default/late", "1"))
         .unwrap_or_else(|error| panic!("{error}"));
     let at = location(&accepted).unwrap_or_else(|| panic!("{accepted:?}"));
-    // Nothing is known of it any more once its time is over and nobody has taken it.
-    wait::until("the write's time to be over", SOON, || {
-        let answer = node.ask(&Request::get(&at))?;
-        if answer.status == 404 {
+    // A write that no worker has consumed is unknown once its lifetime has passed.
+    wait::until("the write to expire", WAIT_MAX, || {
+        let response = node.ask(&Request::get(&at))?;
+        if response.status == 404 {
             Ok(())
         } else {
-            Err(answer.text())
+            Err(response.text())
         }
     });
     let worker = Worker::start(cluster.folder(), &config, &cluster.addresses(), &[]);
-    let said = wait_state(node, &at, "failed");
-    let reason = said["reason"].as_str().unwrap_or_default();
-    assert!(reason.contains("accepted more than"), "{said}");
+    let status = wait_state(node, &at, "failed");
+    let reason = status["reason"].as_str().unwrap_or_default();
+    assert!(reason.contains("accepted more than"), "{status}");
     assert_eq!(node.get("/kv/default/late"), None);
-    wait::until("the dead letter", SOON, || {
+    wait::until("the dead letter", WAIT_MAX, || {
         match node.metric("torc_queue_dead", &[])? {
             Some(dead) if dead >= 1.0 => Ok(()),
             other => Err(format!("{other:?}")),
@@ -254,7 +250,7 @@ fn a_write_that_waited_too_long_is_reported_as_failed_and_goes_to_the_dead_lette
 }
 
 #[test]
-fn whoever_is_given_another_length_uses_the_queue_as_it_is() {
+fn worker_with_another_length_setting_uses_the_existing_queue() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
         return;
     }
@@ -269,65 +265,65 @@ fn whoever_is_given_another_length_uses_the_queue_as_it_is() {
         .unwrap_or_else(|error| panic!("{error}"));
     let at = location(&accepted).unwrap_or_else(|| panic!("{accepted:?}"));
     wait_state(node, &at, "applied");
-    let said = worker.service.log();
-    assert!(said.contains("rabbitmqctl delete_queue"), "{said}");
+    let log = worker.service.log();
+    assert!(log.contains("rabbitmqctl delete_queue"), "{log}");
 }
 
-/// What writers know of their writes.
+/// The outcomes of writes, as their writers saw them.
 #[derive(Default)]
-struct Made {
-    /// Every accepted write: its key, the number that it writes, its tag.
+struct Outcomes {
+    /// The ETag of every accepted write, by its key and the number that it writes.
     accepted: BTreeMap<(usize, u32), String>,
-    /// Writes whose outcome is unknown: they may have been accepted all the same.
+    /// Writes with an unknown outcome. They may have been accepted.
     unknown: BTreeSet<(usize, u32)>,
 }
 
-/// Writes numbers to keys of its own until `count` writes are accepted, each number once.
-fn write_all(nodes: &[SocketAddr], writer: usize, count: u32) -> Made {
-    let mut made = Made::default();
+/// Writes distinct numbers to this writer's own keys until `count` writes are accepted.
+fn write_all(nodes: &[SocketAddr], writer: usize, count: u32) -> Outcomes {
+    let mut outcomes = Outcomes::default();
     let mut clients: Vec<_> = nodes
         .iter()
         .map(|&node| http::Client::new(node, REQUEST_MAX * 4))
         .collect();
     let (mut number, mut failures) = (0_u32, 0_u32);
-    while made.accepted.len() < count as usize {
+    while outcomes.accepted.len() < count as usize {
         number += 1;
         let key = writer * 1_000_000 + (number % 100) as usize;
         let request = put_async(&format!("/kv/default/w{key}"), number.to_string());
         let at = number as usize % clients.len();
         match clients[at].send(&request) {
-            Ok(answer) if answer.status == 202 => {
-                let etag = answer.header("etag").unwrap_or("?").to_owned();
-                made.accepted.insert((key, number), etag);
+            Ok(response) if response.status == 202 => {
+                let etag = response.header("etag").unwrap_or("?").to_owned();
+                outcomes.accepted.insert((key, number), etag);
                 continue;
             }
-            Ok(answer) => {
-                assert_eq!(answer.status, 503, "{}", answer.text());
+            Ok(response) => {
+                assert_eq!(response.status, 503, "{}", response.text());
                 assert_eq!(
-                    answer.header("retry-after").is_some(),
-                    answer.json()["outcome"] != "unknown",
-                    "{answer:?}"
+                    response.header("retry-after").is_some(),
+                    response.json()["outcome"] != "unknown",
+                    "{response:?}"
                 );
-                if answer.json()["outcome"] != "not-written" {
-                    made.unknown.insert((key, number));
+                if response.json()["outcome"] != "not-written" {
+                    outcomes.unknown.insert((key, number));
                 }
             }
             Err(error) => {
                 eprintln!("writer {writer}: {error}");
-                made.unknown.insert((key, number));
+                outcomes.unknown.insert((key, number));
             }
         }
         failures += 1;
         assert!(
             failures < 5_000,
-            "writer {writer} gets nothing accepted any more"
+            "the writes of writer {writer} are no longer accepted"
         );
         thread::sleep(Duration::from_millis(50));
     }
-    made
+    outcomes
 }
 
-/// How many writes: a few for every run, very many when there is time (`TORC_LONG=1`).
+/// Returns the number of writes: few by default, and many with `TORC_LONG=1`.
 fn count() -> u32 {
     if std::env::var_os("TORC_LONG").is_some() {
         100_000
@@ -336,31 +332,31 @@ fn count() -> u32 {
     }
 }
 
-/// Clients that write at a time. Each waits for its answer, so that they, not the worker, are what takes time.
+/// The number of concurrent writers. Each waits for its response, so the writers are the bottleneck, not the worker.
 const WRITERS: usize = 16;
 
 #[test]
-fn every_accepted_write_is_applied_once_in_effect_whatever_happens_to_worker_and_broker() {
+fn accepted_writes_take_effect_once_despite_worker_and_broker_failures() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
         return;
     }
-    let each = count() / WRITERS as u32;
+    let per_writer = count() / WRITERS as u32;
     let mut rabbit = Rabbit::start(1);
     let config = config(&rabbit, "");
     let mut cluster = Cluster::start(3, Options::with_broker(&config));
     cluster.nodes.iter().for_each(wait_connected);
     let nodes = cluster.addresses();
     let mut worker = Worker::start(cluster.folder(), &config, &nodes, &["--prefetch", "32"]);
-    let began = Instant::now();
-    let made = thread::scope(|scope| {
+    let started = Instant::now();
+    let outcomes = thread::scope(|scope| {
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| {
                 let nodes = &nodes;
-                scope.spawn(move || write_all(nodes, writer, each))
+                scope.spawn(move || write_all(nodes, writer, per_writer))
             })
             .collect();
-        let waited = |count: f64| {
-            wait::until("writes to be applied", SOON, || {
+        let wait_applied = |count: f64| {
+            wait::until("writes to be applied", WAIT_MAX, || {
                 let labels = [("op", "store"), ("outcome", "ok")];
                 let mut sum = 0.0;
                 for node in cluster.nodes.iter().filter(|node| node.is_launched()) {
@@ -375,36 +371,36 @@ fn every_accepted_write_is_applied_once_in_effect_whatever_happens_to_worker_and
                 }
             });
         };
-        // In the middle of it: a worker is killed with messages in work, then the broker restarts.
-        waited(f64::from(count()) * 0.1);
+        // Under load, kill a worker with messages in flight, and then restart the broker.
+        wait_applied(f64::from(count()) * 0.1);
         worker.service.kill();
         worker = Worker::start(cluster.folder(), &config, &nodes, &["--prefetch", "32"]);
-        waited(f64::from(count()) * 0.3);
+        wait_applied(f64::from(count()) * 0.3);
         rabbit.stop(0);
         rabbit.restart(0);
-        let mut all = Made::default();
+        let mut all = Outcomes::default();
         for writer in writers {
-            let made = writer.join().unwrap_or_else(|_| panic!("a writer failed"));
-            all.accepted.extend(made.accepted);
-            all.unknown.extend(made.unknown);
+            let outcomes = writer.join().unwrap_or_else(|_| panic!("a writer failed"));
+            all.accepted.extend(outcomes.accepted);
+            all.unknown.extend(outcomes.unknown);
         }
         all
     });
-    let Made { accepted, unknown } = made;
-    let taken = began.elapsed();
-    // And a node, after the writes were accepted.
+    let Outcomes { accepted, unknown } = outcomes;
+    let accept_time = started.elapsed();
+    // Also kill a node, after the writes were accepted.
     cluster.nodes[2].kill();
     wait_drained(&cluster.nodes[0]);
     cluster.nodes[2].start(&Formation::Known);
     cluster.wait_members(3);
     wait_drained(&cluster.nodes[0]);
-    assert_eq!(accepted.len(), WRITERS * each as usize);
+    assert_eq!(accepted.len(), WRITERS * per_writer as usize);
     eprintln!(
-        "{} writes accepted in {taken:?}, all applied after {:?}",
+        "{} writes accepted in {accept_time:?}, all applied after {:?}",
         accepted.len(),
-        began.elapsed()
+        started.elapsed()
     );
-    // Of each key the newest version is there: the version of an acceptance, not one of an application.
+    // Each key has its newest version, which was assigned when the write was accepted and not when it was applied.
     let mut newest: BTreeMap<usize, (&String, u32)> = BTreeMap::new();
     for ((key, number), etag) in &accepted {
         let entry = newest.entry(*key).or_insert((etag, *number));
@@ -414,11 +410,11 @@ fn every_accepted_write_is_applied_once_in_effect_whatever_happens_to_worker_and
     }
     for (at, (key, (etag, number))) in newest.iter().enumerate() {
         let node = &cluster.nodes[at % 3];
-        wait::until("the newest version", SOON, || {
+        wait::until("the newest version", WAIT_MAX, || {
             let read = node.ask(&Request::get(&format!("/kv/default/w{key}")))?;
             let found = read.text().parse::<u32>().unwrap_or_default();
             let expected = read.header("etag") == Some(etag) && found == *number;
-            // One whose outcome was unknown may be newer than all that were accepted.
+            // A write with an unknown outcome may be newer than all accepted ones.
             if expected || unknown.contains(&(*key, found)) {
                 Ok(())
             } else {
@@ -426,8 +422,8 @@ fn every_accepted_write_is_applied_once_in_effect_whatever_happens_to_worker_and
             }
         });
     }
-    let buried = cluster.nodes[0].metric("torc_queue_dead", &[]);
-    assert_eq!(buried, Ok(Some(0.0)), "nothing was given up");
+    let dead_letters = cluster.nodes[0].metric("torc_queue_dead", &[]);
+    assert_eq!(dead_letters, Ok(Some(0.0)), "no write was dead-lettered");
     assert_eq!(
         worker.metric("torc_worker_messages_total{result=\"failed\"}"),
         0
@@ -435,7 +431,7 @@ fn every_accepted_write_is_applied_once_in_effect_whatever_happens_to_worker_and
 }
 
 #[test]
-fn a_queue_of_three_brokers_goes_on_when_one_is_killed() {
+fn three_broker_queue_survives_a_killed_broker() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
         return;
     }
@@ -452,7 +448,7 @@ fn a_queue_of_three_brokers_goes_on_when_one_is_killed() {
     worker.wait_ready();
     for ((key, number), etag) in before.iter().chain(&after) {
         // Each key was written once: 50 numbers are 50 keys.
-        wait::until(&format!("w{key}"), SOON, || {
+        wait::until(&format!("w{key}"), WAIT_MAX, || {
             let read = node.ask(&Request::get(&format!("/kv/default/w{key}")))?;
             let same = read.header("etag") == Some(etag) && read.text() == number.to_string();
             let newer = read
@@ -468,7 +464,7 @@ fn a_queue_of_three_brokers_goes_on_when_one_is_killed() {
     }
     rabbit.restart(0);
     let last = write_all(&nodes, 2, 20).accepted;
-    wait::until("the last writes", SOON, || {
+    wait::until("the last writes", WAIT_MAX, || {
         let missing = last
             .keys()
             .find(|(key, _)| node.get(&format!("/kv/default/w{key}")).is_none());

@@ -21,8 +21,8 @@ fn admin(node: &Node, method: &str, target: &str, token: &str, body: &Value) -> 
     response.json()
 }
 
-fn create_token(node: &Node, by: &str, wish: &Value) -> String {
-    let created = admin(node, "POST", "/tokens", by, wish);
+fn create_token(node: &Node, secret: &str, settings: &Value) -> String {
+    let created = admin(node, "POST", "/tokens", secret, settings);
     created["token"].as_str().expect("a secret").to_owned()
 }
 
@@ -90,7 +90,7 @@ fn scoped_token_sees_only_its_prefix_until_revoked() {
     busy.expect("GET app/a => 1\nSELECT 1 => +OK\nGET app/a => -NOPERM...\nDBSIZE => -NOPERM...");
 
     admin(node, "DELETE", "/tokens/app", &root, &Value::Null);
-    // Its periodic check may close it before the command arrives.
+    // The periodic token check may close the connection before the command arrives.
     let _ = busy.send(b"PING\r\nPING\r\n");
     let last = busy.rest();
     assert!(

@@ -9,7 +9,7 @@ use super::Nodes;
 use super::client::Client;
 
 #[test]
-fn each_conflict_mode_serves_what_it_can_keep() {
+fn each_conflict_mode_serves_only_supported_commands() {
     let nodes = Nodes::start(1, "");
     let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());
     nodes.cluster.create_bucket_in_mode("second", "siblings");
@@ -249,7 +249,7 @@ fn scan_cursors_survive_deletes_and_work_on_any_node() {
                 "database {database}: {seen:?}"
             );
         }
-        // A page with a prefix is not spent on other keys.
+        // A prefix scan does not spend its page size on other keys.
         let page = clients[0].scan("0", &["MATCH", "oth*", "COUNT", "1"]);
         assert_eq!(page, (vec!["other".to_owned()], "0".to_owned()));
         clients[1].expect("FLUSHDB => +OK\nDBSIZE => :0");

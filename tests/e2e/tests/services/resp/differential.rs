@@ -16,7 +16,7 @@ use super::generate::{Command, Generator};
 
 /// torc adds an explanation to these errors.
 const EXTENDED_ERRORS: [&str; 2] = ["-ERR unknown command '", "-ERR unknown subcommand '"];
-/// The time between the two servers' commands by which a TTL may differ.
+/// The allowed difference between two TTLs, which covers the time between the two servers' commands.
 const TTL_SLACK_SECONDS: u64 = 100;
 
 struct Servers {
@@ -68,7 +68,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// Sends a pipeline to both servers, and returns a difference.
+    /// Sends a pipeline to both servers, and returns the first difference as an error.
     fn compare(&mut self, commands: &[Command]) -> Result<(), String> {
         let bytes: Vec<u8> = commands.iter().flat_map(|it| encode(it)).collect();
         self.torc.send(&bytes).expect("send");
@@ -101,13 +101,13 @@ impl Pair {
                 ours.len() == theirs.len() && ours.iter().all(|key| theirs.contains(key))
             }
             ("hello", Reply::List(a, ours), Reply::List(b, theirs)) => {
-                // All but the values of `version`, `id` and `modules`.
+                // Compare everything except the values of `version`, `id` and `modules`.
                 let is_equal = |at| [3, 7, 13].contains(&at) || ours.get(at) == theirs.get(at);
                 a == b && (0..=ours.len()).all(is_equal)
             }
             ("ttl" | "pttl" | "expiretime" | "pexpiretime", Reply::Line(a), Reply::Line(b)) => {
                 let unit = if name.starts_with('p') { 1_000 } else { 1 };
-                // Absolute times, which are from 4,000,000,000 s on, must be equal.
+                // Absolute times, which start at 4,000,000,000 s, must be equal.
                 let is_relative =
                     |time: u64| !name.ends_with("time") || time < 4_000_000_000 * unit;
                 let times = (a[1..].parse::<u64>(), b[1..].parse::<u64>());
@@ -132,14 +132,14 @@ struct Run {
 }
 
 impl Run {
-    fn send(&mut self, who: usize, commands: &[Command]) {
+    fn send(&mut self, client_index: usize, commands: &[Command]) {
         for command in commands {
             self.names.insert(command[0].to_lowercase());
             self.recent
-                .push_back(format!("{who}: {:.200}", format!("{command:?}")));
+                .push_back(format!("{client_index}: {:.200}", format!("{command:?}")));
         }
         self.recent.drain(..self.recent.len().saturating_sub(60));
-        if let Err(difference) = self.pairs[who].compare(commands) {
+        if let Err(difference) = self.pairs[client_index].compare(commands) {
             let recent = Vec::from(self.recent.clone()).join("\n");
             panic!(
                 "{recent}\nTORC_SEED={}, RESP{}: {difference:.2000}",
@@ -149,14 +149,14 @@ impl Run {
         }
     }
 
-    fn say(&mut self, who: usize, lines: &[&str]) {
+    fn send_lines(&mut self, client_index: usize, lines: &[&str]) {
         let words = |line: &&str| line.split(' ').map(str::to_owned).collect();
-        self.send(who, &lines.iter().map(words).collect::<Vec<_>>());
+        self.send(client_index, &lines.iter().map(words).collect::<Vec<_>>());
     }
 
     fn step(&mut self) {
-        let who = self.generator.random.below(2);
-        let is_queuing = self.pairs[who].queued.is_some();
+        let client_index = self.generator.random.below(2);
+        let is_queuing = self.pairs[client_index].queued.is_some();
         let command = match (self.generator.random.below(100), is_queuing) {
             (..20, _) => self.generator.read(),
             (..68, _) => self.generator.write(),
@@ -202,32 +202,35 @@ impl Run {
                 "command count 1",
                 "info no",
             ]),
-            (_, false) => return self.sequence(who),
+            (_, false) => return self.sequence(client_index),
         };
-        if is_queuing || !self.is_lenient_increment(who, &command) {
-            self.send(who, &[command]);
+        if is_queuing || !self.is_lenient_increment(client_index, &command) {
+            self.send(client_index, &[command]);
         }
     }
 
-    fn sequence(&mut self, who: usize) {
-        let other_is_free = self.pairs[1 - who].queued.is_none();
+    fn sequence(&mut self, client_index: usize) {
+        let other_is_free = self.pairs[1 - client_index].queued.is_none();
         match self.generator.random.below(8) {
             0 => {
                 let select = self.generator.pick(&["select 0", "select 0", "select 1"]);
-                self.say(who, &["unwatch", select]);
+                self.send_lines(client_index, &["unwatch", select]);
             }
-            1 => self.say(who, &["reset", &format!("hello {}", self.protocol)]),
+            1 => self.send_lines(
+                client_index,
+                &["reset", &format!("hello {}", self.protocol)],
+            ),
             2 => {
                 let flush = self
                     .generator
                     .pick(&["flushdb", "flushdb async", "flushdb SYNC"]);
-                self.say(who, &[flush]);
+                self.send_lines(client_index, &[flush]);
             }
             // Redis's versions disagree on whether this changes a watched key that is absent.
             3 if other_is_free => {
-                self.say(1 - who, &["unwatch"]);
-                self.say(
-                    who,
+                self.send_lines(1 - client_index, &["unwatch"]);
+                self.send_lines(
+                    client_index,
                     &[
                         "unwatch",
                         "set a 1 exat 1",
@@ -248,7 +251,7 @@ impl Run {
                     "type",
                     kind,
                 ];
-                let pair = &mut self.pairs[who];
+                let pair = &mut self.pairs[client_index];
                 let mut theirs = pair.redis.scan_all(&options);
                 theirs.dedup();
                 assert_eq!(pair.torc.scan_all(&options), theirs, "{options:?}");
@@ -261,18 +264,21 @@ impl Run {
                         _ => generator.read(),
                     });
                 let pipeline: Vec<_> = pipeline.collect();
-                self.send(who, &pipeline);
+                self.send(client_index, &pipeline);
             }
         }
     }
 
-    /// Returns whether this increments a value that only torc takes for a number, such as `007`.
-    fn is_lenient_increment(&mut self, who: usize, command: &Command) -> bool {
+    /// Returns whether the command increments a value that only torc parses as a number, such as `007`.
+    fn is_lenient_increment(&mut self, client_index: usize, command: &Command) -> bool {
         let name = command[0].to_lowercase();
         if !["incr", "decr", "incrby", "decrby"].contains(&&name[..]) || command.len() < 2 {
             return false;
         }
-        let value = self.pairs[who].redis.call(&["get", &command[1]]).text();
+        let value = self.pairs[client_index]
+            .redis
+            .call(&["get", &command[1]])
+            .text();
         let number = value.trim().parse::<i64>();
         number.is_ok_and(|number| number.to_string() != value)
     }
@@ -297,11 +303,11 @@ fn random_commands_get_the_replies_of_redis() {
             recent: VecDeque::new(),
             names,
         };
-        for who in 0..2 {
-            run.say(who, &[&format!("hello {protocol} setname client")]);
+        for client_index in 0..2 {
+            run.send_lines(client_index, &[&format!("hello {protocol} setname client")]);
         }
         (0..steps).for_each(|_| run.step());
-        run.say(0, &["reset", "flushdb", "unlink a", "quit"]);
+        run.send_lines(0, &["reset", "flushdb", "unlink a", "quit"]);
         names = run.names;
     }
     let listed = servers.nodes.client().inline("COMMAND LIST");

@@ -84,7 +84,7 @@ impl Load {
         while !self.stop.load(SeqCst) {
             let address = nodes[random.below(nodes.len())];
             if Client::try_connect(address)
-                .and_then(|it| self.turn(it, id))
+                .and_then(|it| self.run_round(it, id))
                 .is_err()
             {
                 thread::sleep(Duration::from_millis(20));
@@ -92,7 +92,7 @@ impl Load {
         }
     }
 
-    fn turn(&self, mut client: Client, id: u64) -> io::Result<()> {
+    fn run_round(&self, mut client: Client, id: u64) -> io::Result<()> {
         let mut last_reply = |lines: &[&str]| client.try_pipeline(lines);
         let last = |mut replies: Vec<Reply>| replies.pop().expect("a reply");
         if id.is_multiple_of(2) {

@@ -1,5 +1,5 @@
-//! Random commands with odd arguments. They avoid only the differences that `docs/redis.md` lists, and expiry times that
-//! are near enough for a reply to depend on timing.
+//! Random commands with unusual arguments. They avoid only the differences that `docs/redis.md` lists, and expiry times
+//! that are near enough for a reply to depend on timing.
 
 use torc_e2e::workload::Random;
 
@@ -45,7 +45,7 @@ const INTEGERS: &[&str] = &[
     "-9223372036854775808",
     "9223372036854775808",
 ];
-/// Redis's `long double` is that of x86.
+/// torc matches the `long double` of Redis on x86, so other targets use only simple values.
 const FLOATS: &[&str] = if cfg!(target_arch = "x86_64") {
     &[
         "0.1",
@@ -83,7 +83,7 @@ const PATTERNS: &[&str] = &[
     "*", "a*", "?", "a?", "*b", "[a-c]", "[c-a]*", "[^a]", "[ab", "k\\[1]", "k[1]", "k[[]*", "a\\",
     "", "**a**", "[]", "[^]", "[a\\]b]", "a[ -]b", "é*",
 ];
-/// The digest of `1` in both cases, and another one.
+/// The digest of `1` in lower and upper case, and a different digest.
 const DIGESTS: &[&str] = &["65cd25028f98f158", "65CD25028F98F158", "0000000000000000"];
 
 pub(super) struct Generator {

@@ -6,8 +6,8 @@ use super::client::{Client, encode};
 
 const MIB: usize = 1 << 20;
 
-/// Sends `bytes` over and over without reading, until the node closes the connection. It may take one command's size,
-/// and discard 64 MiB while it closes.
+/// Sends `bytes` repeatedly without reading, until the node closes the connection. The node may buffer one command, and
+/// discard 64 MiB while it closes.
 #[track_caller]
 fn flood(mut client: Client, bytes: &[u8]) {
     let chunk = bytes.repeat((64 << 10) / bytes.len() + 1);

@@ -10,7 +10,7 @@ use torc_e2e::{lacks, ports, process, wait};
 use super::Nodes;
 use super::client::Client;
 
-/// Runs the container's start scripts and Nginx, with the cluster's directory for the container's paths.
+/// Runs the container's start scripts and Nginx, with the cluster's directory in place of the container's paths.
 fn start(nodes: &Nodes, listen: &str) -> Service {
     let folder = nodes.cluster.folder();
     let http = ports::free().to_string();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::records;
 
-/// Whatever decodes as a record encodes to the same bytes.
+/// Checks that every decoded record encodes to the same bytes.
 pub fn backup_records(data: &[u8]) {
     let mut input = Bytes::copy_from_slice(data);
     let mut encoded = Vec::new();

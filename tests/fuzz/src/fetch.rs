@@ -6,19 +6,20 @@ use serde_json::Value;
 use super::items::decode;
 use super::syntax::parse_fetch_line;
 
-/// An accepted line is an object with the key and the ETag that a JSON parser finds.
+/// Checks that an accepted line is an object with the key and the ETag that a JSON parser finds.
 pub fn line(data: &[u8]) {
     let Some(line) = parse_fetch_line(data) else {
         return;
     };
-    // A tree cannot hold every valid text: for example 1e999, or deep nesting.
+    // `Value` cannot represent every valid JSON text, such as 1e999 or deep nesting.
     if let Ok(tree) = serde_json::from_slice::<Value>(data) {
         assert_eq!(tree["key"], *line.key);
         assert_eq!(tree["etag"], *line.etag);
     }
 }
 
-/// The first byte is the number of keys. A response is accepted for that number alone, and only if it is whole.
+/// Checks that a response is accepted only if it is complete and has the expected number of keys. The first byte is
+/// that number.
 pub fn response(data: &[u8]) {
     let Some((&count, body)) = data.split_first() else {
         return;

@@ -1,6 +1,6 @@
-//! Exports of other stores, in each of their forms.
+//! Exports from other stores, in each supported format.
 //!
-//! Whoever includes this file has the reader in scope.
+//! The including module has the reader in scope.
 
 use std::io::{BufRead, BufReader};
 
@@ -9,8 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::{Columns, Format, JsonLayout, Options, Reader, Record};
 
-/// Any bytes are records up to an end or an error; how they arrive makes no difference; and the records that
-/// were read are the same when they are written down and read again.
+/// Checks that any input yields records until its end or an error, that buffering does not change the result, and that
+/// the records survive a round trip.
 pub fn import_file(data: &[u8]) {
     for (format, layout) in [
         (Format::Csv, None),
@@ -19,12 +19,12 @@ pub fn import_file(data: &[u8]) {
         (Format::Sql, None),
     ] {
         let (records, error) = read(data, format, layout);
-        let slowly = read(BufReader::with_capacity(1, data), format, layout);
-        assert_eq!((&records, &error), (&slowly.0, &slowly.1), "{format}");
+        let bytewise = read(BufReader::with_capacity(1, data), format, layout);
+        assert_eq!((&records, &error), (&bytewise.0, &bytewise.1), "{format}");
         assert!(records.iter().all(|record| !record.key.is_empty()));
-        let written = written(&records, format);
-        let again = read(written.as_slice(), format, None);
-        assert_eq!(again, (records, None), "{format}");
+        let serialized = serialize(&records, format);
+        let round_trip = read(serialized.as_slice(), format, None);
+        assert_eq!(round_trip, (records, None), "{format}");
     }
 }
 
@@ -54,7 +54,7 @@ fn read(
     }
 }
 
-fn written(records: &[Record], format: Format) -> Vec<u8> {
+fn serialize(records: &[Record], format: Format) -> Vec<u8> {
     let mut text = Vec::new();
     if matches!(format, Format::Csv) {
         text.extend(b"key,value\n");
@@ -81,16 +81,16 @@ fn written(records: &[Record], format: Format) -> Vec<u8> {
                 );
                 text.extend(line.into_bytes());
             }
-            // Escapes and bytes: the two forms that can hold everything.
+            // Escape strings and byte literals are the two notations that can hold any bytes.
             Format::Sql => {
-                let each = |prefix: &str, bytes: &[u8]| -> String {
+                let hex = |prefix: &str, bytes: &[u8]| -> String {
                     let digits = bytes.iter().map(|byte| format!("{prefix}{byte:02x}"));
                     digits.collect()
                 };
                 let row = format!(
                     "INSERT INTO kv (key, value) VALUES (e'{}', '\\x{}');\n",
-                    each("\\x", key),
-                    each("", value)
+                    hex("\\x", key),
+                    hex("", value)
                 );
                 text.extend(row.into_bytes());
             }

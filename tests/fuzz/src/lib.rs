@@ -1,17 +1,16 @@
-//! What the fuzz targets do with their bytes. The same functions run with generated inputs in
-//! `fuzz_short.rs` of the crates that they look into, which need no other compiler flags.
+//! The bodies of the fuzz targets. The same functions also run on generated inputs in `fuzz_short.rs` of the crates
+//! under test, which needs no special compiler flags.
 //!
-//! The parsers of torc-node are compiled in from their files: the whole crate would bring
-//! RocksDB and QUIC into each target.
+//! The parsers of torc-node are included by path, because the whole crate would link RocksDB and QUIC into each target.
 
-// The settings call one function of the storage crate, for which this crate stands in.
+// The settings call one function of the storage crate, which this crate stubs.
 extern crate self as torc_storage;
 
 fn write_buffer_max(_data: &std::path::Path) -> u64 {
     u64::MAX
 }
 
-// Of what these files hold, the targets use a part.
+// The targets use only part of these files.
 #[allow(dead_code, unused_imports, unreachable_pub)]
 #[path = "../../../node/src"]
 mod settings {

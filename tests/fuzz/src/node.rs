@@ -1,7 +1,6 @@
-//! Everything of the shell that parses bytes from outside and is not another's parser: key paths and the
-//! configuration file.
+//! The node's own parsers of outside input: key paths and the configuration file.
 //!
-//! Whoever includes this file has the parsers themselves in scope.
+//! The including module has the parsers in scope.
 
 use std::fmt::Write as _;
 
@@ -10,14 +9,14 @@ use super::{
     parse_config, parse_key_path,
 };
 
-/// Greatest length of a message that a wrong configuration ends in, in bytes.
+/// The maximum length of a configuration error message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 2_048;
 
-/// Paths of keys: any path is taken apart or refused; what was taken apart keeps the limits, and is the same
-/// key in every spelling.
+/// Checks that any key path is parsed or rejected. A parsed path respects the limits, and gives the same key in every
+/// encoding.
 pub fn key_path(data: &[u8]) {
     check_path(data);
-    // Guessing the fixed part would teach nothing.
+    // Add the fixed prefix, which the fuzzer would waste time guessing.
     check_path(&[b"/kv/default/", data].concat());
 }
 
@@ -51,8 +50,8 @@ fn check_path(path: &[u8]) {
     assert_eq!((again.bucket, again.key), (bucket, key));
 }
 
-/// Configuration files: any text is a whole, valid set of settings or an error that fits on a line; settings
-/// that are written down are the same when they are read again.
+/// Checks that any configuration file gives complete, valid settings or a one-line error, and that the settings survive
+/// a round trip.
 pub fn config_file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
@@ -60,8 +59,8 @@ pub fn config_file(data: &[u8]) {
     match parse_config(text) {
         Ok(settings) => {
             check_settings(&settings);
-            let written = written(&settings);
-            assert_eq!(parse_config(&written), Ok(settings), "{written}");
+            let toml = to_toml(&settings);
+            assert_eq!(parse_config(&toml), Ok(settings), "{toml}");
         }
         Err(error) => check_error(&error, text),
     }
@@ -96,8 +95,8 @@ fn check_error(error: &SettingsError, text: &str) {
     }
 }
 
-/// The settings as a file.
-fn written(settings: &Settings) -> String {
+/// Returns the settings as a TOML file.
+fn to_toml(settings: &Settings) -> String {
     let mut text = String::new();
     let mut line = |key: &str, value: String| {
         let _ = writeln!(text, "{key} = {value}");
@@ -184,7 +183,7 @@ fn written(settings: &Settings) -> String {
     text
 }
 
-/// A basic string of TOML.
+/// Returns `value` as a TOML basic string.
 fn quoted(value: &str) -> String {
     let mut text = String::from('"');
     for c in value.chars() {

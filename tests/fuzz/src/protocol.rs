@@ -1,4 +1,4 @@
-//! Everything of the protocol that parses bytes from outside: frames, records, headers of clients.
+//! The protocol's parsers of outside input: frames, records and client headers.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -16,46 +16,46 @@ use torc_protocol::wire::{self, WIRE_VERSION};
 use torc_ring::{BucketId, NodeId, Secret};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-/// Frames from peers: whatever the bytes, decoding ends in a message or an error, and a message encodes to
-/// the very bytes that it came from. So does a configuration.
+/// Checks that any peer frame decodes to a message or an error, and that a message encodes to exactly its original
+/// bytes. The same holds for a configuration.
 pub fn wire_decode(data: &[u8]) {
-    // The version byte is put in front: guessing it would teach nothing.
+    // Prepend the version byte, which the fuzzer would waste time guessing.
     let mut frame = BytesMut::with_capacity(1 + data.len());
     frame.extend_from_slice(&[WIRE_VERSION]);
     frame.extend_from_slice(data);
     let frame: Bytes = frame.freeze();
     for bytes in [&frame[..], data] {
         if let Ok(config) = wire::decode_config(bytes) {
-            let again = wire::encode_config(&config).expect("what was decoded is within the limit");
+            let again = wire::encode_config(&config).expect("a decoded value is within the limit");
             assert_eq!(again, bytes);
         }
     }
     if let Ok(message) = wire::decode(&frame) {
         let mut again = BytesMut::new();
-        wire::encode(&message, &mut again).expect("what was decoded is within the limit");
+        wire::encode(&message, &mut again).expect("a decoded value is within the limit");
         assert_eq!(again, frame);
     }
     let _ = wire::decode(&frame.slice(1..));
 }
 
-/// Records from disk and wire, and stored votes: parsing never panics, and what parses can be looked at and
-/// merged with itself.
+/// Checks that parsing records and stored votes never panics, and that a parsed record can be inspected and merged with
+/// itself.
 ///
-/// A record carries a checksum that nobody guesses, so the right one is also put into the bytes.
+/// A fuzzer cannot guess a record's checksum, so the bytes are also tried with the correct one.
 pub fn record_parse(data: &[u8]) {
     if let Ok(acceptor) = Acceptor::decode(data) {
         let again = acceptor
             .encode()
-            .expect("what was decoded is within the limit");
+            .expect("a decoded value is within the limit");
         assert_eq!(again, data);
     }
     let _ = record::digest_of(data);
     let _ = record::merge_picks_first(data, data);
-    look(Bytes::copy_from_slice(data));
-    look(with_checksum(data));
+    check_record(Bytes::copy_from_slice(data));
+    check_record(with_checksum(data));
 }
 
-fn look(bytes: Bytes) {
+fn check_record(bytes: Bytes) {
     let Ok(record) = Record::parse(bytes) else {
         return;
     };
@@ -79,7 +79,7 @@ fn look(bytes: Bytes) {
     assert_eq!(record.clone().merge(record.clone()), Ok(record));
 }
 
-/// The bytes with the hash in them that a record of this content has.
+/// Returns the bytes with the correct record checksum filled in.
 fn with_checksum(data: &[u8]) -> Bytes {
     let mut bytes = data.to_vec();
     if bytes.len() >= 26 {
@@ -91,21 +91,21 @@ fn with_checksum(data: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// The key whose contexts [`context_header`] reads.
+/// Returns the key that signs the contexts in [`context_header`].
 pub fn context_key() -> ContextKey {
     ContextKey::new(&Secret([7; 32]))
 }
 
-/// Headers of clients: a causal context, which nobody makes but the store, and entity tags.
+/// Checks client headers: causal contexts, which only the store creates, and entity tags.
 pub fn context_header(data: &[u8]) {
     let key = context_key();
     if let Ok(context) = key.decode(BucketId(1), b"key", data) {
         let again = key
             .encode(BucketId(1), b"key", &context)
-            .expect("what was decoded fits");
+            .expect("a decoded context fits");
         assert_eq!(again.as_bytes(), data);
     }
-    // What a client could only get from a node: a sound context, damaged or not.
+    // Build a valid context, as a node would issue it, and then corrupt it.
     let mut seen = Causal::new();
     for chunk in data.chunks_exact(17).take(CONTEXT_DOTS_MAX) {
         let word = |at: usize| {
@@ -118,15 +118,15 @@ pub fn context_header(data: &[u8]) {
         });
     }
     let context = Context::Dots(seen);
-    let mut sound = key
+    let mut valid = key
         .encode(BucketId(1), b"key", &context)
         .expect("it fits")
         .into_bytes();
-    assert_eq!(key.decode(BucketId(1), b"key", &sound), Ok(context));
+    assert_eq!(key.decode(BucketId(1), b"key", &valid), Ok(context));
     if let Some((&bit, at)) = data.split_first() {
-        let at = at.first().map_or(0, |at| usize::from(*at)) % sound.len();
-        sound[at] ^= 1 << (bit % 8);
-        assert!(key.decode(BucketId(1), b"key", &sound).is_err());
+        let at = at.first().map_or(0, |at| usize::from(*at)) % valid.len();
+        valid[at] ^= 1 << (bit % 8);
+        assert!(key.decode(BucketId(1), b"key", &valid).is_err());
     }
     let text = String::from_utf8_lossy(data);
     if let Some(digest) = parse_etag(&text) {
@@ -135,11 +135,11 @@ pub fn context_header(data: &[u8]) {
     }
 }
 
-/// Cursors of the change stream: decoding never panics, and a cursor has only one text. A fuzzer cannot guess the
-/// checksum, so the bytes are also tried with theirs. The same holds for a log's stored head.
+/// Checks that decoding a change stream cursor never panics, and that a cursor has only one encoding. A fuzzer cannot
+/// guess the checksum, so the bytes are also tried with the correct one. The same holds for a log's stored head.
 pub fn change_cursor(data: &[u8]) {
-    let summed = URL_SAFE_NO_PAD.encode([data, &xxh3_64(data).to_be_bytes()].concat());
-    for text in [&*String::from_utf8_lossy(data), &summed] {
+    let checksummed = URL_SAFE_NO_PAD.encode([data, &xxh3_64(data).to_be_bytes()].concat());
+    for text in [&*String::from_utf8_lossy(data), &checksummed] {
         if let Ok(cursor) = ChangeCursor::decode(text) {
             assert_eq!(cursor.encode(), text);
         }

@@ -8,7 +8,7 @@ use super::request::{ARG_BYTES, ParseError, Parser};
 
 const COMMAND_BYTES_MAX: usize = 1_024;
 
-/// Requests: the commands do not depend on how the input is split, stay within the limit, and survive re-encoding.
+/// Checks that parsed commands do not depend on how the input is split, stay within the limit, and survive re-encoding.
 pub fn request(data: &[u8]) {
     let whole = commands(data, data.len().max(1));
     assert_eq!(whole, commands(data, 1));
@@ -47,7 +47,7 @@ fn commands(data: &[u8], step: usize) -> (Vec<Vec<Bytes>>, Option<ParseError>) {
     }
 }
 
-/// Patterns and floats, as two arguments that a space separates.
+/// Checks patterns and floats. The input is two arguments separated by a space.
 pub fn arguments(data: &[u8]) {
     let mut parts = data.splitn(2, |byte| *byte == b' ');
     let (a, b) = (

@@ -1,6 +1,6 @@
 //! The body of a transaction, and the syntax of its operations, which batch lines share.
 //!
-//! Whoever includes this file has the module `syntax` in scope.
+//! The including module has `syntax` in scope.
 
 use serde_json::Value;
 
@@ -9,7 +9,8 @@ use super::syntax::{parse_line, split_transaction};
 const OPS_MAX: usize = 3;
 const MESSAGE_BYTES_MAX: usize = 2_048;
 
-/// Any body is split or refused with a short message. Its operations are exactly those that a JSON parser finds.
+/// Checks that any body is split or rejected with a short message, and that its operations are exactly those that a
+/// JSON parser finds.
 pub fn body(data: &[u8]) {
     check_line(data);
     let ops = match split_transaction(data, OPS_MAX) {
@@ -17,7 +18,7 @@ pub fn body(data: &[u8]) {
         Err(message) => return assert!(message.len() <= MESSAGE_BYTES_MAX),
     };
     ops.iter().flatten().for_each(|op| check_line(op));
-    // A tree cannot hold every valid text: for example 1e999, or deep nesting.
+    // `Value` cannot represent every valid JSON text, such as 1e999 or deep nesting.
     let Ok(tree) = serde_json::from_slice::<Value>(data) else {
         return;
     };
